@@ -52,20 +52,16 @@ from rollbook_registry.records.stores.local_socket import serve_store_socket
 from rollbook_registry.records.stores.selection import make_store
 from rollbook_registry.records.writer import RecordWriter
 from rollbook_registry.registry import Registry
-from rollbook_registry.replication import membership
-from rollbook_registry.replication.bootstrap import SavedReplicaState
-from rollbook_registry.replication.messages import ClientReport
-from rollbook_registry.replication.peers.connections import PeerConnections, PeerTlsConfig
-from rollbook_registry.replication.replicator import HybridClock, Replication
+from rollbook_registry.replication.client_reports import ClientReport
+from rollbook_registry.replication.hybrid_clock import HybridClock
 from rollbook_registry.snapshots.files import lock_directory
 from rollbook_registry.snapshots.reserved_time import ReservedTimeRange
 from rollbook_registry.snapshots.snapshot_format import MAX_SLICE_RECORDS
 from rollbook_registry.snapshots.snapshots import SnapshotManager
 from rollbook_registry.transport.connection_limits import HttpPortKind
 from rollbook_registry.transport.connection_monitor import ConnectionMonitor
-from rollbook_registry.transport.http_connection import get_connection
 from rollbook_registry.transport.http_ports import SHUTDOWN_TIMEOUT, HttpPorts, name_port_flag
-from rollbook_registry.transport.tls import ServerCertificateFiles, get_served_fingerprint
+from rollbook_registry.transport.tls import ServerCertificateFiles
 from rollbook_registry.transport.udp import UdpPushSocket
 
 if TYPE_CHECKING:
@@ -77,7 +73,9 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
     from rollbook_registry.auth.api_server_client import ApiServerClient
     from rollbook_registry.auth.authenticator import Authenticator
+    from rollbook_registry.replication.replicator import Replication
     from rollbook_registry.settings import RegistrySettings
+    from rollbook_registry.snapshots.snapshots import LoadedState
 
 log = structlog.get_logger("rollbook.registry")
 
@@ -298,22 +296,7 @@ class RegistryServer:
         self._reserved_time = ReservedTimeRange(settings.data_dir)
         await self._reserved_time.load_floor()
         if settings.peers:
-            # The other replicas decide whether the snapshot is used.
-            self.replication = Replication(
-                registry,
-                expected_replicas=frozenset(settings.peer_addresses),
-                config=settings.distro_config,
-                hide_share=settings.self_preservation_share,
-                rng=random.Random(),  # noqa: S311  # not for secrets
-                clock=self.time,
-                saved=(
-                    SavedReplicaState(
-                        saved.writes, saved.pods, saved.header.streams, saved.removals.apply_removals
-                    )
-                    if saved.header is not None
-                    else None
-                ),
-            )
+            self._set_up_replication(saved)
         else:
             registry.apply(lambda c, now: c.restore_leases(saved.writes, saved.pods, now))
         for event_type in (LeaseWritten, PodsEnded):
@@ -410,7 +393,7 @@ class RegistryServer:
         application = make_application(self.registry, authenticator, self.availability)
         application.add_routes(route.make_aiohttp_route() for route in self.sessions.routes())
         if self.replication is not None:
-            application.add_routes(self._connect_replicas(self.replication))
+            application.add_routes(self._peers.routes())
         return await self._ports.open_http_port(application, HttpPortKind.SESSION, self.settings.session_port)
 
     def _serve_console(self, application: web.Application, routes: list[Route]) -> None:
@@ -432,41 +415,20 @@ class RegistryServer:
 
     # --- replicas --------------------------------------------------------------------------------------
 
-    def _connect_replicas(self, replication: Replication) -> list[web.RouteDef]:
-        """Prepare connections to the other replicas; return the routes for those that they open."""
-        settings = self.settings
-        if settings.peer_secret_file is None:
-            raise LookupError("--peer-secret-file is not given")
+    def _set_up_replication(self, saved: LoadedState) -> None:
+        """The other replicas decide whether the snapshot is used."""
+        # A single registry does without its modules, which take 1 MiB.
+        from rollbook_registry.replication import setup  # noqa: PLC0415
 
-        def set_unlimited_addresses(addresses: frozenset[str]) -> None:
-            self.connection_monitor.limiter.unlimited_addresses = addresses
-
-        def limit_request_bytes(request: web.Request, limit: int | None) -> None:
-            connection = get_connection(request)
-            if connection is not None:
-                connection.remaining_allowance = limit
-
-        tls = PeerTlsConfig(settings.tls_required, get_served_fingerprint)
-        peers = self._peers = PeerConnections(
-            ordinal=settings.replica_ordinal,
-            boot=self.registry.boot,
-            peer_addresses=settings.peer_addresses,
-            secret_file=settings.peer_secret_file,
-            peer_timeout=settings.peer_timeout,
-            max_unsent_bytes=settings.max_peer_unsent,
-            clock=self.registry.now,
-            replication=replication,
-            tls=tls if self.certificates is not None else None,
-            on_addresses_resolved=set_unlimited_addresses,
-            limit_request_bytes=limit_request_bytes,
+        replication = self.replication = setup.make_replication(self.registry, self.time, saved)
+        self._peers = setup.connect_replicas(
+            self.registry, replication, self.connection_monitor, uses_tls=self.certificates is not None
         )
-        replication.use_connections(peers)
         replication.answer_client_queries(
             describe_listeners=self.configs.describe_clients,
             describe_subscribers=self.registry.subscriptions.describe_subscribers,
             describe_client=self._describe_client,
         )
-        return peers.routes()
 
     def _describe_client(self, ip: str, limit: int) -> ClientReport:
         return ClientReport(
@@ -508,10 +470,7 @@ class RegistryServer:
     def _distribute_checks(self) -> None:
         """Each replica checks its share of the persistent instances."""
         if self.replication is not None:
-            serving, ordinal = self.replication.serving_replicas(), self.settings.replica_ordinal
-            self.instance_checks.assign_health_checks(
-                lambda ref: membership.choose_instance_checker(ref, serving) == ordinal
-            )
+            self.instance_checks.assign_health_checks(self.replication.share_health_checks())
 
     def _redirect_clients(self) -> None:
         self.sessions.redirect_sessions("this replica does not see a majority of the others")

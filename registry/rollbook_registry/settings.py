@@ -18,7 +18,7 @@ from rollbook_registry.dashboard_links import parse_dashboard_links
 from rollbook_registry.flags import RegistryFlags
 from rollbook_registry.naming.quotas import Quotas
 from rollbook_registry.records.stores.etcd.access import EtcdAccess
-from rollbook_registry.replication.distro import DistroConfig
+from rollbook_registry.replication.distro_config import DistroConfig
 from rollbook_registry.replication.peers.addresses import (
     PEERS_FORMAT,
     PeerAddress,

@@ -8,7 +8,7 @@ from rollbook._shared.identifiers import check_ip
 from rollbook_registry.console.page import Page
 from rollbook_registry.console.service_pages import REPLICA_TIMEOUT
 from rollbook_registry.console.views.client import build_client_view
-from rollbook_registry.replication.client_queries import collect_reports
+from rollbook_registry.replication.client_reports import collect_reports
 
 if TYPE_CHECKING:
     from aiohttp import web

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.console.routes import Console
     from rollbook_registry.registry import Registry
-    from rollbook_registry.replication.messages import ClientReport
+    from rollbook_registry.replication.client_reports import ClientReport
     from rollbook_registry.replication.replicator import Replication
 
 CONSOLE_PATH_SEGMENTS: Final = ("", "console")

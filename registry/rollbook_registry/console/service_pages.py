@@ -36,7 +36,7 @@ from rollbook_registry.console.views.service_list import (
     list_services,
 )
 from rollbook_registry.console.views.subscribers import MAX_SUBSCRIBERS
-from rollbook_registry.replication.client_queries import collect_reports
+from rollbook_registry.replication.client_reports import collect_reports
 
 if TYPE_CHECKING:
     from rollbook._shared.config_models import ConfigKey

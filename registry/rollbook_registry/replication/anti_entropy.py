@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from rollbook._shared.identifiers import LeaseId
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.leases import LeaseWrite
-    from rollbook_registry.replication.distro import DistroConfig
+    from rollbook_registry.replication.distro_config import DistroConfig
     from rollbook_registry.replication.membership import Membership, ReplicaPeer
     from rollbook_registry.replication.outbox import Outbox
 

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.leases import LeaseWrite, PodRecord
     from rollbook_registry.replication.anti_entropy import AntiEntropy
-    from rollbook_registry.replication.distro import DistroConfig
+    from rollbook_registry.replication.distro_config import DistroConfig
     from rollbook_registry.replication.membership import Membership, ReplicaPeer
     from rollbook_registry.replication.messages import PullPart
     from rollbook_registry.replication.orphans import OrphanedLeases

@@ -6,14 +6,14 @@ Replicas of earlier versions don't know all questions, so no replica waits for a
 from __future__ import annotations
 
 import dataclasses
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from rollbook._shared.config_models import ConfigKey
 from rollbook._shared.identifiers import ServiceKey
 from rollbook_registry.configs.listening import ListeningReport
+from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.messages import (
     ClientAnswer,
-    ClientReport,
     ClientRequest,
     ConfigClientsAnswer,
     ConfigClientsRequest,
@@ -23,13 +23,10 @@ from rollbook_registry.replication.messages import (
 from rollbook_registry.subscriptions.progress import SubscriberReport
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Callable
 
     from rollbook_registry.replication.membership import Membership, ReplicaPeer
     from rollbook_registry.replication.outbox import Outbox
-    from rollbook_registry.replication.replicator import Replication
-
-R = TypeVar("R")
 
 Question = ConfigClientsRequest | SubscribersRequest | ClientRequest
 Answer = ConfigClientsAnswer | SubscribersAnswer | ClientAnswer
@@ -112,15 +109,3 @@ class ClientQueries:
             query.reports[peer.ordinal] = answer.report
             if not query.waiting:
                 query.on_complete()
-
-
-async def collect_reports(
-    replication: Replication | None,
-    ask_others: Callable[[Replication], Awaitable[dict[int, R | None]]],
-    describe_own: Callable[[], R],
-) -> dict[int, R | None]:
-    """Return the reports of all replicas, this one included, by ordinal; ``None``: no answer."""
-    if replication is None:
-        return {0: describe_own()}
-    reports = await ask_others(replication)
-    return {**reports, replication.ordinal: describe_own()}

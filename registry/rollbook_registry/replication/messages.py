@@ -14,9 +14,10 @@ from rollbook._shared.identifiers import LeaseId, ServiceKey
 from rollbook._shared.unknown_fields import TolerantDecoder
 from rollbook.errors import Problem, problem_from_validation
 from rollbook.model import EntryRef  # noqa: TC001  # msgspec reads annotations at run time
-from rollbook_registry.configs.listening import ListenedConfig, ListeningReport  # as above
+from rollbook_registry.configs.listening import ListeningReport  # as above
 from rollbook_registry.naming.leases import LeaseWrite, PodRecord
-from rollbook_registry.subscriptions.progress import ClientSubscription, SubscriberReport  # as above
+from rollbook_registry.replication.client_reports import ClientReport
+from rollbook_registry.subscriptions.progress import SubscriberReport  # as above
 
 PROTOCOL_VERSION: Final = 1
 """The versions before and after this one are accepted, too, so that upgrades can roll."""
@@ -237,13 +238,6 @@ class SubscribersRequest(PeerMessage, frozen=True, kw_only=True, tag="subscriber
 class SubscribersAnswer(PeerMessage, frozen=True, kw_only=True, tag="subscriberreport"):
     n: int
     report: SubscriberReport
-
-
-class ClientReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What the clients at an address read from one replica."""
-
-    configs: list[ListenedConfig] = []
-    services: list[ClientSubscription] = []
 
 
 class ClientRequest(PeerMessage, frozen=True, kw_only=True, tag="client"):

@@ -9,7 +9,7 @@ from rollbook_registry.replication.outbox import ClusterEvent
 if TYPE_CHECKING:
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.replication.anti_entropy import AntiEntropy
-    from rollbook_registry.replication.distro import DistroConfig
+    from rollbook_registry.replication.distro_config import DistroConfig
     from rollbook_registry.replication.membership import Membership
     from rollbook_registry.replication.outbox import Outbox
     from rollbook_registry.replication.write_stream import ReplicationStream

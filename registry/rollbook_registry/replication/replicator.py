@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Final
 
-import msgspec
 import structlog
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
@@ -20,10 +19,12 @@ from rollbook_registry.configs.listening import ListeningReport
 from rollbook_registry.log_throttle import LogThrottle
 from rollbook_registry.metrics import StaticCounter
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded
+from rollbook_registry.replication.client_reports import ClientReport
+from rollbook_registry.replication.cluster_view import ClusterView, MemberView, StreamView
 from rollbook_registry.replication.distro import DistroProtocol
+from rollbook_registry.replication.membership import choose_instance_checker
 from rollbook_registry.replication.messages import (
     MESSAGE_TYPES,
-    ClientReport,
     ClientRequest,
     ConfigClientsRequest,
     Refusal,
@@ -51,7 +52,8 @@ if TYPE_CHECKING:
     from rollbook_registry.registry import Registry
     from rollbook_registry.replication.bootstrap import Readiness, SavedReplicaState
     from rollbook_registry.replication.client_queries import Question, Report
-    from rollbook_registry.replication.distro import DistroConfig
+    from rollbook_registry.replication.distro_config import DistroConfig
+    from rollbook_registry.replication.hybrid_clock import HybridClock
     from rollbook_registry.replication.messages import RefusalReason, StreamPosition
     from rollbook_registry.replication.peers.connections import PeerConnections
 
@@ -76,93 +78,6 @@ _MISMATCH_EVENTS: Final = {ClusterEvent.DIVERGED: "records", ClusterEvent.LISTS_
 
 LEAVE_TIMEOUT: Final = 1.0
 """Seconds for peers to receive the last writes of a replica that stops."""
-
-
-class HybridClock:
-    """Wall-clock time that never falls behind the other replicas' (Kulkarni et al., "Logical Physical
-    Clocks", 2014).
-
-    Only Nacos' clients need it: they ignore a list with a smaller time than the last one, whichever
-    replica sent that. ``offset`` is in milliseconds.
-    """
-
-    def __init__(self, wall: Callable[[], float]) -> None:
-        self._wall = wall
-        self.offset = 0
-
-    def read_milliseconds(self) -> int:
-        return int(self._wall() * 1000) + self.offset
-
-    def merge_peer_time(self, peer_time: int) -> None:
-        self.offset += max(0, peer_time - self.read_milliseconds())
-
-
-class MemberView(msgspec.Struct, kw_only=True):
-    """Another replica as this one sees it.
-
-    Attributes:
-        boot: ID of its process; empty if it was never heard.
-        address: of the connection to it; empty without one.
-        heard: whether its pings arrive.
-        linked: whether it also receives this replica's pings.
-        behind: this replica's writes that it lacked at its last ping.
-        unsent: bytes that wait to be sent to it.
-    """
-
-    ordinal: int
-    boot: str
-    address: str
-    heard: bool
-    linked: bool
-    rank: str
-    behind: int
-    unsent: int
-
-
-class StreamView(msgspec.Struct, kw_only=True):
-    """The leases of one replica as this one has them.
-
-    Attributes:
-        seq: number of the last write.
-        digest: of the leases' content, hexadecimal.
-        complete: whether the copy is complete.
-        orphaned: seconds since the replica was lost; ``None`` while it is alive.
-    """
-
-    boot: str
-    seq: int
-    leases: int
-    digest: str
-    complete: bool
-    orphaned: float | None
-
-
-class ClusterView(msgspec.Struct, kw_only=True):
-    """The cluster as one replica sees it.
-
-    Attributes:
-        ready: whether this replica answers clients.
-        why: the reason, as a code.
-        rank: how reliable its catalog is.
-        replicas: number of configured replicas.
-        majority: whether more than half of them are alive.
-        members: the other replicas.
-        streams: the leases of each replica, by ordinal.
-        visible: digest of all lists, hexadecimal.
-        turns: number of events, by code.
-    """
-
-    ordinal: int
-    boot: str
-    ready: bool
-    why: str
-    rank: str
-    replicas: int
-    majority: bool
-    members: list[MemberView]
-    streams: dict[int, StreamView]
-    visible: str
-    turns: dict[str, int]
 
 
 class Replication:
@@ -253,6 +168,11 @@ class Replication:
 
     def serving_replicas(self) -> set[int]:
         return self._protocol.membership.serving_replicas(self._registry.now())
+
+    def share_health_checks(self) -> Callable[[EntryRef], bool]:
+        """Return which persistent instances this replica checks, while the same replicas serve."""
+        serving, ordinal = self.serving_replicas(), self.ordinal
+        return lambda ref: choose_instance_checker(ref, serving) == ordinal
 
     def positions_to_save(self) -> dict[int, StreamPosition]:
         return self._protocol.anti_entropy.positions_to_save()

@@ -14,7 +14,7 @@ from rollbook_registry.naming.expiry import LeaseExpiry, SelfPreservation, SelfP
 from rollbook_registry.naming.state import ExpiryTimings
 from rollbook_registry.naming.timer_wheel import TimerWheel
 from rollbook_registry.replication.bootstrap import SavedReplicaState
-from rollbook_registry.replication.distro import DistroConfig
+from rollbook_registry.replication.distro_config import DistroConfig
 from rollbook_registry.replication.messages import decode_peer_message, encode_peer_message
 from rollbook_registry.replication.outbox import ClusterEvent
 

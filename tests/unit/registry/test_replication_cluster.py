@@ -18,10 +18,10 @@ from rollbook.client import Client
 from rollbook_registry import log_throttle
 from rollbook_registry.log_throttle import LogThrottle
 from rollbook_registry.naming.leases import PodRecord
+from rollbook_registry.replication.cluster_view import ClusterView
 from rollbook_registry.replication.outbox import ClusterEvent
 from rollbook_registry.replication.peers import handshake
 from rollbook_registry.replication.peers.connections import HANDSHAKE_TIMEOUT, MAX_PENDING_HANDSHAKES
-from rollbook_registry.replication.replicator import ClusterView
 from serverkit import until
 
 BODY = {"ip": "10.0.0.1", "port": 8080}

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rollbook.errors import Problem
+from rollbook_registry.replication.hybrid_clock import HybridClock
 from rollbook_registry.replication.peers import handshake
 from rollbook_registry.replication.peers.addresses import PeerAddress, parse_ordinal, parse_peer_addresses
-from rollbook_registry.replication.replicator import HybridClock
 from rollbook_registry.settings import RegistrySettings
 
 SECRET = b"sixteen bytes or more"

@@ -16,7 +16,8 @@ from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 from rollbook_registry.naming.state import ExpiryTimings
 from rollbook_registry.replication import distro, membership
 from rollbook_registry.replication.bootstrap import ReadinessReason, SavedReplicaState
-from rollbook_registry.replication.distro import DIGESTS_PER_TICK, DistroConfig, DistroProtocol
+from rollbook_registry.replication.distro import DIGESTS_PER_TICK, DistroProtocol
+from rollbook_registry.replication.distro_config import DistroConfig
 from rollbook_registry.replication.full_sync import MAX_PARTS_AHEAD, make_stream_parts
 from rollbook_registry.replication.messages import (
     MERGE_RULES_VERSION,

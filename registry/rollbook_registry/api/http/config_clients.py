@@ -17,7 +17,7 @@ from rollbook_registry.api.http.requests import make_json_response
 from rollbook_registry.api.http.routes import ResponseSpec, Route
 from rollbook_registry.auth.config_access import READ
 from rollbook_registry.configs.records import FORMAL, VersionKey
-from rollbook_registry.replication.client_queries import collect_reports
+from rollbook_registry.replication.client_reports import collect_reports
 
 if TYPE_CHECKING:
     from aiohttp import web

@@ -18,7 +18,7 @@ from rollbook_registry.naming.diagnostics import (
     explain_instance,
     find_drifting_pods,
 )
-from rollbook_registry.replication.replicator import ClusterView
+from rollbook_registry.replication.cluster_view import ClusterView
 
 if TYPE_CHECKING:
     from aiohttp import web

@@ -2,7 +2,7 @@
 
 It is in milliseconds and grows with every change of a service, also across restarts: clients discard lists
 with a smaller time, and some with an equal one. It is the time of
-:class:`~rollbook_registry.replication.replicator.HybridClock`, or one more than the last if that is larger.
+:class:`~rollbook_registry.replication.hybrid_clock.HybridClock`, or one more than the last if that is larger.
 Because the clock may be set back before a restart, a later time is on disk before one is used
 (:mod:`rollbook_registry.snapshots.reserved_time`).
 """

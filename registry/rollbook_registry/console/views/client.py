@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.catalog import ConfigCatalog
     from rollbook_registry.configs.listening import ConfigClientState
     from rollbook_registry.naming.state import CatalogState
-    from rollbook_registry.replication.messages import ClientReport
+    from rollbook_registry.replication.client_reports import ClientReport
     from rollbook_registry.subscriptions.progress import ClientSubscription
 
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from rollbook_registry.console.views.service_list import ServiceRow
     from rollbook_registry.naming.diagnostics import DriftingPod
     from rollbook_registry.registry import Registry
-    from rollbook_registry.replication.replicator import ClusterView
+    from rollbook_registry.replication.cluster_view import ClusterView
 
 MAX_LISTED: Final = 20
 

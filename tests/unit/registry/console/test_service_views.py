@@ -18,7 +18,7 @@ from rollbook_registry.console.views.service_list import ServiceQuery, list_serv
 from rollbook_registry.console.views.shares import compute_request_shares
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.records.durable_records import SubscriberSettings
-from rollbook_registry.replication.replicator import ClusterView, MemberView
+from rollbook_registry.replication.cluster_view import ClusterView, MemberView
 
 
 def an_instance(name, **fields):
