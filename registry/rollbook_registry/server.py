@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
 import random
 import secrets
 import time
@@ -31,6 +30,7 @@ from rollbook_registry.api.http.requests import ERROR_ENCODERS_KEY, Availability
 from rollbook_registry.api.http.roles import RolesApi
 from rollbook_registry.api.http.users import UsersApi
 from rollbook_registry.api.nacos.common import NacosContext
+from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
 from rollbook_registry.api.nacos.http.router import NacosHttpApi
 from rollbook_registry.api.nacos.udp import NacosUdpCodec, NacosUdpSubscribers
 from rollbook_registry.api.sessions.connections import SessionServer
@@ -70,7 +70,6 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_registry.api.http.routes import Route
-    from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
     from rollbook_registry.auth.api_server_client import ApiServerClient
     from rollbook_registry.auth.authenticator import Authenticator
     from rollbook_registry.replication.replicator import Replication
@@ -184,9 +183,6 @@ class RegistryServer:
     async def _start(self) -> None:
         settings = self.settings
         settings.data_dir.mkdir(parents=True, exist_ok=True)
-        if settings.serves_nacos_grpc:
-            # Takes half a second or more. Later, the other replicas would take this one for lost meanwhile.
-            importlib.import_module("rollbook_registry.api.nacos.grpc.server")
         authenticator = await self._stack.enter_async_context(
             open_authenticator(settings, self.logins, self._kube_api)
         )
@@ -542,9 +538,6 @@ class RegistryServer:
         return api
 
     async def _serve_nacos_grpc(self, stack: contextlib.AsyncExitStack) -> int:
-        # Loads h2.
-        from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer  # noqa: PLC0415
-
         server = self.nacos_grpc = NacosGrpcServer(
             self.nacos_context,
             self.connection_monitor,

@@ -12,7 +12,8 @@ from rollbook_registry.transport.sockets import SocketAcceptor, open_listeners
 from rollbook_registry.transport.tls import HTTP_1, TlsAcceptor
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    import socket
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from rollbook._shared.http_fast_path import FastPathRequest
     from rollbook_registry.settings import RegistrySettings
@@ -61,33 +62,34 @@ class HttpPorts:
             cast("web.Server", runner.server), port_kind, fast_path
         )
         with name_port_flag(host, port, f"--{port_kind.value}-port"):
-            return await open_port(
-                make_connection, host, port, HTTP_1, self._settings, self._certificates, self._stack
-            )
+            listeners = await open_listeners(host, port, LISTEN_BACKLOG)
+        number = int(listeners[0].getsockname()[1])
+        await serve_listeners(
+            listeners, make_connection, HTTP_1, self._settings, self._certificates, self._stack
+        )
+        return number
 
 
-async def open_port(
+async def serve_listeners(
+    listeners: Sequence[socket.socket],
     make_connection: Callable[[], MonitoredConnection],
-    host: str,
-    port: int,
     protocols: tuple[str, ...],
     settings: RegistrySettings,
     certificates: ServerCertificateFiles | None,
     stack: contextlib.AsyncExitStack,
-) -> int:
-    """Listen until ``stack`` is closed, and return the port's number.
+) -> None:
+    """Accept connections until ``stack`` is closed.
 
     Args:
         protocols: those that clients may ask for with TLS.
     """
-    listeners = await open_listeners(host, port, LISTEN_BACKLOG)
     if certificates is None:
         for listener in listeners:
             server = await asyncio.get_running_loop().create_server(
                 make_connection, sock=listener, backlog=LISTEN_BACKLOG
             )
             stack.callback(server.close)
-        return int(listeners[0].getsockname()[1])
+        return
     tls = TlsAcceptor(
         make_connection,
         certificates=certificates,
@@ -96,9 +98,7 @@ async def open_port(
         handshake_timeout=2 * settings.request_timeout,
         shutdown_timeout=settings.write_timeout,
     )
-    acceptor = SocketAcceptor(listeners, tls.accept_client)
-    stack.push_async_callback(acceptor.close)
-    return acceptor.port_number
+    stack.push_async_callback(SocketAcceptor(listeners, tls.accept_client).close)
 
 
 @contextlib.contextmanager

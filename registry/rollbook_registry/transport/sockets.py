@@ -45,19 +45,25 @@ async def open_listeners(host: str, port: int, backlog: int) -> list[socket.sock
     return listeners
 
 
+async def wait_until_readable(sockets: Sequence[socket.socket]) -> None:
+    """Wait until one of them has data, or as a listener a client. Nothing is read or accepted."""
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    for one in sockets:
+        loop.add_reader(one, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        for one in sockets:
+            loop.remove_reader(one)
+
+
 async def detect_tls(accepted: socket.socket) -> bool:
     """Wait for the first byte, without consuming it."""
-    loop = asyncio.get_running_loop()
     while True:
         try:
             first = accepted.recv(1, socket.MSG_PEEK)
         except (BlockingIOError, InterruptedError):
-            readable = asyncio.Event()
-            loop.add_reader(accepted, readable.set)
-            try:
-                await readable.wait()
-            finally:
-                loop.remove_reader(accepted)
+            await wait_until_readable((accepted,))
         else:
             if not first:
                 raise ConnectionResetError("it was closed before any data came")
@@ -79,10 +85,6 @@ class SocketAcceptor:
         self._closed = False
         for listener in listeners:
             self._resume_accepting(listener)
-
-    @property
-    def port_number(self) -> int:
-        return int(self._listeners[0].getsockname()[1])
 
     async def close(self) -> None:
         self._closed = True

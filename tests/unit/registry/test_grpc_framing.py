@@ -19,11 +19,11 @@ from rollbook_registry.transport.grpc.framing import (
     CallStarted,
     CallUnblocked,
     GrpcFraming,
-    GrpcStatus,
     MessageIncomplete,
     MessageReceived,
     RequestEnded,
 )
+from rollbook_registry.transport.grpc.methods import GrpcStatus
 
 HEADERS = [
     (":method", "POST"),

@@ -10,7 +10,7 @@ from google.protobuf import descriptor_pb2
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rollbook_registry.api.nacos.grpc import payload
+from rollbook_registry.api.nacos.grpc import payload, proto
 from rollbook_registry.api.nacos.grpc.payload import InvalidPayload, Payload
 
 PROTO = Path(payload.__file__).with_name("nacos.proto")
@@ -60,7 +60,7 @@ def _spelled(file):
 
 
 def test_proto_file_matches_the_descriptors():
-    described = payload.describe_proto_file()
+    described = proto.describe_proto_file()
     text = PROTO.read_text().partition("service ")[0]
     lines = [line.strip() for line in text.splitlines() if line.strip() and not line.startswith("//")]
     assert lines == [f'syntax = "{described.syntax}";', *_spelled(described)]

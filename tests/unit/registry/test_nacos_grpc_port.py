@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import importlib
 import json
 import os
 import signal
 import struct
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from grpckit import TIMEOUT, Raw, connected
 from rollbook_registry.server import RegistryServer
 from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.transport.grpc import port
 
 BIN = Path(sys.executable).parent
 
@@ -112,9 +116,39 @@ def logged_events(lines):
 
 
 @linux
+async def test_libraries_are_loaded_for_the_first_clients_and_all_of_them_are_served(run):
+    process, serving = await run("--grpc-port", "0")
+    assert (serving["event"], loaded(process)) == ("serving", False)
+    clients = [Raw(serving["grpc"]) for _ in range(20)]
+    await asyncio.gather(*(raw.set_up() for raw in clients))
+    assert loaded(process)
+    await asyncio.gather(*(raw.close() for raw in clients))
+
+
+async def test_first_client_waits_while_the_libraries_cannot_be_loaded(start, monkeypatch):
+    failures, import_module = [OSError(errno.EMFILE, "Too many open files")] * 2, importlib.import_module
+
+    def fail_twice(name):
+        if failures:
+            raise failures.pop()
+        return import_module(name)
+
+    monkeypatch.setattr(port, "importlib", SimpleNamespace(import_module=fail_twice))
+    monkeypatch.setattr(port, "ACCEPT_RETRY_DELAY", 0.01)
+    registry = await start(nacos_grpc=True, grpc_port=0)
+    async with connected(registry.server.grpc_port):
+        assert (len(registry.server.nacos_grpc), failures) == (1, [])
+
+
+async def test_port_without_a_client_is_free_after_the_end(start):
+    registry = await start(nacos_grpc=True, grpc_port=0)
+    await registry.server._stack.aclose()
+    with pytest.raises(ConnectionRefusedError):
+        await asyncio.open_connection("127.0.0.1", registry.server.grpc_port)
+
+
 async def test_command_asks_clients_to_reconnect_when_it_stops(run):
     process, serving = await run("--grpc-port", "0")
-    assert (serving["event"], loaded(process)) == ("serving", True)
     async with connected(serving["grpc"]) as raw:
         silent = await raw.stream()
         process.send_signal(signal.SIGTERM)

@@ -1,9 +1,9 @@
-"""A client's connection to a gRPC port, and the methods that it can call."""
+"""A client's connection to a gRPC port, and its calls."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, cast
+from typing import TYPE_CHECKING, Final, cast
 
 import structlog
 
@@ -14,15 +14,15 @@ from rollbook_registry.transport.grpc.framing import (
     CallUnblocked,
     GrpcCall,
     GrpcFraming,
-    GrpcStatus,
     MessageIncomplete,
     MessageReceived,
     RequestEnded,
 )
+from rollbook_registry.transport.grpc.methods import GrpcStatus
 from rollbook_registry.transport.monitored_connection import LINGER_TIMEOUT, MonitoredConnection
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Awaitable, Callable
 
     from rollbook.errors import Problem
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
@@ -43,25 +43,6 @@ MAX_UNSENT_BYTES: Final = 64 * 1024 * 1024
 
 PING_AFTER: Final = 120.0
 PING_TIMEOUT: Final = 60.0
-
-
-class StreamHandler(Protocol):
-    """The server's side of a call with many messages both ways."""
-
-    def handle_message(self, data: bytes) -> None: ...
-
-    def handle_unblocked(self) -> None:
-        """All messages have been sent, after ``GrpcCall.is_blocked``."""
-
-    def handle_end(self, reason: str) -> None:
-        """The client has ended the call; or the server its connection, for a reason."""
-
-
-class GrpcMethods(NamedTuple):
-    """By their path, such as ``/Request/request``."""
-
-    unary: Mapping[str, Callable[[GrpcServerConnection, bytes], Awaitable[bytes]]]
-    streaming: Mapping[str, Callable[[GrpcServerConnection, GrpcCall], StreamHandler]]
 
 
 class _UnaryCall:

@@ -5,7 +5,6 @@ It follows gRPC's description of its protocol (``PROTOCOL-HTTP2.md``). Messages 
 
 from __future__ import annotations
 
-import enum
 import struct
 from collections import deque
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
@@ -29,6 +28,7 @@ from rollbook_registry.transport.grpc.http2 import (
     Http2Connection,
     encode_window_update,
 )
+from rollbook_registry.transport.grpc.methods import GrpcStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -60,14 +60,6 @@ _RESPONSE_HEADERS: Final = b"\x88\x0f\x10\x10" + _CONTENT_TYPE  # :status is 200
 _OK_TRAILERS: Final = b"\x00\x0bgrpc-status\x010"
 
 _MESSAGE_CHARACTERS: Final = " !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~"
-
-
-class GrpcStatus(enum.IntEnum):
-    OK = 0
-    RESOURCE_EXHAUSTED = 8
-    UNIMPLEMENTED = 12
-    INTERNAL = 13
-    UNAVAILABLE = 14
 
 
 class GrpcCall:

@@ -1,24 +1,35 @@
-"""Opens a gRPC port, and closes its connections when the server stops."""
+"""Opens a gRPC port, and closes its connections when the server stops.
+
+The libraries for its protocols take 4 MiB, and many registries have no gRPC client. So they are loaded when
+the first one connects, which waits for that in the system's queue.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from rollbook_registry.transport.grpc.connection import GrpcServerConnection
+import structlog
+
 from rollbook_registry.transport.grpc.incomplete_messages import IncompleteMessages
-from rollbook_registry.transport.http_ports import open_port
+from rollbook_registry.transport.http_ports import LISTEN_BACKLOG, serve_listeners
+from rollbook_registry.transport.sockets import ACCEPT_RETRY_DELAY, open_listeners, wait_until_readable
 from rollbook_registry.transport.tls import HTTP_2
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    import socket
+    from collections.abc import Callable, Sequence
 
     from rollbook_registry.settings import RegistrySettings
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
-    from rollbook_registry.transport.grpc.connection import GrpcMethods
+    from rollbook_registry.transport.grpc.connection import GrpcServerConnection
+    from rollbook_registry.transport.grpc.methods import GrpcMethods
     from rollbook_registry.transport.tls import ServerCertificateFiles
+
+log = structlog.get_logger("rollbook.connections")
 
 CLOSE_GRACE: Final = 0.5
 """Seconds that running calls have when the server stops, and clients to close their connections."""
@@ -28,13 +39,19 @@ LIVENESS_INTERVAL: Final = 5.0
 
 
 class GrpcPort:
+    """``modules``: what the methods need to be loaded before the first call."""
+
     def __init__(
         self,
         methods: GrpcMethods,
         monitor: ConnectionMonitor,
         settings: RegistrySettings,
         count_refusal: Callable[[str], object],
+        *,
+        modules: Sequence[str],
     ) -> None:
+        self._modules = ("rollbook_registry.transport.grpc.connection", *modules)
+        self._starting: asyncio.Task[None] | None = None
         self.methods = methods
         self.connections: set[GrpcServerConnection] = set()
         self.incomplete_messages = IncompleteMessages(settings.request_timeout)
@@ -53,12 +70,23 @@ class GrpcPort:
         Raises:
             OSError: the port is taken, or there is no such address.
         """
-        make_connection = partial(GrpcServerConnection, self, self._monitor)
-        number = await open_port(
-            make_connection, host, port, HTTP_2, self._settings, certificates, self._stack
-        )
+        listeners = await open_listeners(host, port, LISTEN_BACKLOG)
+        for listener in listeners:
+            self._stack.callback(listener.close)
+        self._starting = asyncio.create_task(self._serve_on_demand(listeners, certificates), name="gRPC port")
         self._monitor.checks.append(self.check_connections)
-        return number
+        return int(listeners[0].getsockname()[1])
+
+    async def _serve_on_demand(
+        self, listeners: list[socket.socket], certificates: ServerCertificateFiles | None
+    ) -> None:
+        await wait_until_readable(listeners)
+        for name in self._modules:
+            await _load_module(name)
+        from rollbook_registry.transport.grpc.connection import GrpcServerConnection  # noqa: PLC0415
+
+        make_connection = partial(GrpcServerConnection, self, self._monitor)
+        await serve_listeners(listeners, make_connection, HTTP_2, self._settings, certificates, self._stack)
 
     def remove_connection(self, connection: GrpcServerConnection) -> None:
         self.connections.discard(connection)
@@ -74,6 +102,9 @@ class GrpcPort:
                 connection.check_liveness(now)
 
     async def close(self) -> None:
+        if self._starting is not None:
+            self._starting.cancel()
+            await asyncio.wait((self._starting,))
         await self._stack.aclose()
         if self.check_connections in self._monitor.checks:
             self._monitor.checks.remove(self.check_connections)
@@ -89,3 +120,15 @@ class GrpcPort:
                     await self._all_closed.wait()
         for connection in list(self.connections):
             connection.abort_connection()
+
+
+async def _load_module(name: str) -> None:
+    """Import in a thread, so that other clients don't wait; a process without descriptors tries again."""
+    while True:
+        try:
+            await asyncio.to_thread(importlib.import_module, name)
+        except Exception as error:  # noqa: BLE001  # a damaged installation may raise anything
+            log.error("cannot_load_grpc", module=name, reason=repr(error), again_in=ACCEPT_RETRY_DELAY)  # noqa: TRY400
+            await asyncio.sleep(ACCEPT_RETRY_DELAY)
+        else:
+            return

@@ -25,11 +25,10 @@ from rollbook_registry.api.nacos.grpc.config_handlers import ConfigRequestHandle
 from rollbook_registry.api.nacos.grpc.connection import GrpcPeer, NacosConnection
 from rollbook_registry.api.nacos.grpc.handlers import NamingRequestHandlers
 from rollbook_registry.api.nacos.grpc.messages import ErrorCode
-from rollbook_registry.api.nacos.grpc.payload import InvalidPayload, Payload, decode_payload
+from rollbook_registry.api.nacos.grpc.payload import PROTO_MODULE, InvalidPayload, Payload, decode_payload
 from rollbook_registry.auth.identity import CURRENT_IDENTITY, Role
 from rollbook_registry.metrics import StaticCounter
-from rollbook_registry.transport.grpc.connection import GrpcMethods
-from rollbook_registry.transport.grpc.framing import GrpcStatus
+from rollbook_registry.transport.grpc.methods import GrpcMethods, GrpcStatus
 from rollbook_registry.transport.grpc.port import GrpcPort
 
 if TYPE_CHECKING:
@@ -213,6 +212,7 @@ class NacosGrpcServer:
             monitor,
             context.registry.settings,
             count_refusal,
+            modules=(PROTO_MODULE,),
         )
         self._streams: dict[GrpcServerConnection, NacosStream] = {}
         self._pending_setups: dict[GrpcServerConnection, asyncio.Future[None]] = {}

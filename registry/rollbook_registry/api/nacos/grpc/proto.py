@@ -1,0 +1,57 @@
+"""The messages of ``nacos.proto`` for the library protobuf.
+
+They are described at run time instead of by a generated module, because
+
+- a generated module works only with the protobuf versions around the one that generated it;
+- it would register its messages in the process-wide pool, where they clash with those of
+  ``nacos-sdk-python``.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from google.protobuf import any_pb2, descriptor_pb2, descriptor_pool, message_factory
+from google.protobuf.message import DecodeError
+
+__all__ = ["DecodeError", "PayloadMessage", "describe_proto_file"]
+
+PROTO_FILE: Final = "nacos.proto"
+
+
+def describe_proto_file() -> descriptor_pb2.FileDescriptorProto:
+    field = descriptor_pb2.FieldDescriptorProto
+    string = {"type": field.TYPE_STRING, "label": field.LABEL_OPTIONAL}
+    message = {"type": field.TYPE_MESSAGE, "label": field.LABEL_OPTIONAL}
+    file = descriptor_pb2.FileDescriptorProto(
+        name=PROTO_FILE, syntax="proto3", dependency=[any_pb2.DESCRIPTOR.name]
+    )
+    metadata = file.message_type.add(name="Metadata")
+    metadata.field.add(name="type", number=3, **string)
+    metadata.field.add(
+        name="headers",
+        number=7,
+        type=field.TYPE_MESSAGE,
+        label=field.LABEL_REPEATED,
+        type_name=".Metadata.HeadersEntry",
+    )
+    metadata.field.add(name="clientIp", number=8, **string)
+    # In protobuf a map is a repeated message with this name.
+    entry = metadata.nested_type.add(name="HeadersEntry")
+    entry.options.map_entry = True
+    entry.field.add(name="key", number=1, **string)
+    entry.field.add(name="value", number=2, **string)
+    payload = file.message_type.add(name="Payload")
+    payload.field.add(name="metadata", number=2, type_name=".Metadata", **message)
+    payload.field.add(name="body", number=3, type_name=".google.protobuf.Any", **message)
+    return file
+
+
+def _create_payload_class() -> Any:
+    pool = descriptor_pool.DescriptorPool()
+    pool.AddSerializedFile(any_pb2.DESCRIPTOR.serialized_pb)
+    pool.AddSerializedFile(describe_proto_file().SerializeToString())
+    return message_factory.GetMessageClass(pool.FindMessageTypeByName("Payload"))
+
+
+PayloadMessage: Final = _create_payload_class()
