@@ -3,27 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
 import os
 import signal
 import sys
 from typing import TYPE_CHECKING, Final
 
-import structlog
+from rollbook_registry.runtime.lean_imports import lean_imports
 
-from rollbook import __version__
-from rollbook._shared import logs
-from rollbook._shared.settings import settings_command
-from rollbook.errors import Problem
-from rollbook_registry.runtime.garbage_collection import GarbageCollector
-from rollbook_registry.runtime.loop_monitor import EventLoopMonitor
-from rollbook_registry.runtime.memory_compaction import MemoryCompaction
-from rollbook_registry.settings import RegistrySettings
+with lean_imports():
+    import structlog
+
+    from rollbook import __version__
+    from rollbook._shared import logs
+    from rollbook._shared.settings import settings_command
+    from rollbook.errors import Problem
+    from rollbook_registry.runtime.garbage_collection import GarbageCollector
+    from rollbook_registry.runtime.loop_monitor import EventLoopMonitor
+    from rollbook_registry.runtime.memory_compaction import MemoryCompaction
+    from rollbook_registry.server import RegistryServer
+    from rollbook_registry.settings import RegistrySettings
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from rollbook_registry.registry import Registry
 
 log = structlog.get_logger("rollbook.registry")
@@ -31,28 +32,6 @@ log = structlog.get_logger("rollbook.registry")
 EXIT_USAGE: Final = 2
 SERVICE_CLEANUP: Final = 20.0
 """Seconds in which services without instances are gone after their time."""
-
-
-@contextlib.contextmanager
-def _without_system_certificates() -> Iterator[None]:
-    """Keep aiohttp, which is imported within the block, from loading the system's certificates.
-
-    It would load them twice and keep them, which takes 2 MiB. The registry never uses them: each of its TLS
-    connections has a context with the certificates that it needs.
-    """
-    name = "SSL_CERT_FILE"
-    former = os.environ.get(name)
-    os.environ[name] = os.devnull
-    try:
-        yield
-    finally:
-        del os.environ[name]
-        if former is not None:
-            os.environ[name] = former
-
-
-with _without_system_certificates():
-    from rollbook_registry.server import RegistryServer
 
 
 async def run_registry(settings: RegistrySettings) -> None:

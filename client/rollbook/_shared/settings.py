@@ -12,10 +12,8 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import difflib
 import os
 import re
-import tomllib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, get_type_hints
 
@@ -278,6 +276,8 @@ def is_service_link(name: str, value: str) -> bool:
 
 
 def find_closest_name(name: str, names: Collection[str], *, min_similarity: float = 0.6) -> str:
+    import difflib  # noqa: PLC0415  # only for mistakes, and it would stay in memory
+
     found = difflib.get_close_matches(name, list(names), n=1, cutoff=min_similarity)
     return found[0] if found else ""
 
@@ -308,6 +308,8 @@ def check_environment_variables(environment: Mapping[str, str], known_variables:
 
 
 def read_settings_file(path: Path, keys: Collection[str]) -> dict[str, object]:
+    import tomllib  # noqa: PLC0415  # few have a file, and it would stay in memory
+
     try:
         found = tomllib.loads(read_text(path))
     except OSError as error:

@@ -52,7 +52,7 @@ class MemoryCompaction:
         self._containers = containers
         self._delay = delay
         self._count_instances = count_instances
-        self._cached_functions = [o for o in gc.get_objects() if isinstance(o, _CachedFunction)]
+        self._cached_functions = [o for o in gc.get_referrers(_CachedFunction) if type(o) is _CachedFunction]
         self._most_instances = 0
         self._steady_count = 0
         self._steady_since = 0.0

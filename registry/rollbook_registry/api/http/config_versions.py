@@ -11,7 +11,6 @@ from aiohttp import web
 
 from rollbook._shared.config_models import ConfigKey, check_data_id
 from rollbook._shared.identifiers import check_group, check_ip, check_namespace, unmap_ipv4
-from rollbook._shared.text_diff import make_unified_diff
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.config_requests import (
@@ -332,6 +331,8 @@ class ConfigVersionsApi:
             old = self._find_side(other, values[FROM] or FORMAL, "from")
         else:
             old = self._restore_version(key, self._find_previous_number(key, new.record.version))
+        from rollbook._shared.text_diff import make_unified_diff  # noqa: PLC0415  # few registries need difflib
+
         # Comparing large texts takes a while.
         difference = await asyncio.to_thread(
             make_unified_diff, old.content, new.content, old_name=_name_side(old), new_name=_name_side(new)

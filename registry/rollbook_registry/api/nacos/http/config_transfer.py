@@ -9,12 +9,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from rollbook._shared.config_archive import (
-    MAX_UNPACKED_BYTES,
-    ArchivedConfig,
-    ConfigArchive,
-    write_config_archive,
-)
 from rollbook._shared.config_models import make_config_key
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.api.http.config_requests import split_names
@@ -35,6 +29,7 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
+    from rollbook._shared.config_archive import ConfigArchive
     from rollbook._shared.config_models import ConfigKey
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.api.nacos.http.config_search import ConfigSearchHandlers
@@ -172,7 +167,7 @@ class ConfigTransferHandlers:
                 raise Problem(
                     "bad_value", "the form has no field file", field="file", accepted="the zip file as file"
                 )
-            archive = await asyncio.to_thread(ConfigArchive, form["file"])
+            archive = await asyncio.to_thread(_open_archive, form["file"])
             new = [
                 NewConfig(
                     config_parameters.parse_config_key(config.data_id, config.group, tenant),
@@ -263,6 +258,22 @@ async def check_may_import(center: ConfigCenter, identity: ClientIdentity) -> No
 
 async def pack_configs(configs: Sequence[StoredConfig], *, old_format: bool = False) -> bytes:
     """Return a zip file with configurations."""
+    return await asyncio.to_thread(_write_archive, configs, old_format=old_format)
+
+
+def _open_archive(data: bytes) -> ConfigArchive:
+    from rollbook._shared.config_archive import ConfigArchive  # noqa: PLC0415  # few registries need zipfile
+
+    return ConfigArchive(data)
+
+
+def _write_archive(configs: Sequence[StoredConfig], *, old_format: bool) -> bytes:
+    from rollbook._shared.config_archive import (  # noqa: PLC0415  # as above
+        MAX_UNPACKED_BYTES,
+        ArchivedConfig,
+        write_config_archive,
+    )
+
     if sum(len(config.content) for config in configs) > MAX_UNPACKED_BYTES:
         raise Problem(
             "bad_value",
@@ -270,8 +281,11 @@ async def pack_configs(configs: Sequence[StoredConfig], *, old_format: bool = Fa
             field="ids",
             accepted="a part of them",
         )
-    contents = [(_describe_for_archive(config), config.content) for config in configs]
-    return await asyncio.to_thread(write_config_archive, contents, old_format=old_format)
+    contents = []
+    for config in configs:
+        key, details = config.key.config, msgspec.structs.asdict(get_details(config.record))
+        contents.append((ArchivedConfig(key.group, key.data_id, **details), config.content))
+    return write_config_archive(contents, old_format=old_format)
 
 
 def _check_policy(text: str) -> str:
@@ -279,11 +293,6 @@ def _check_policy(text: str) -> str:
     if policy not in POLICIES:
         raise bad_value("policy", text, ", ".join(POLICIES))
     return policy
-
-
-def _describe_for_archive(config: StoredConfig) -> ArchivedConfig:
-    key = config.key.config
-    return ArchivedConfig(key.group, key.data_id, **msgspec.structs.asdict(get_details(config.record)))
 
 
 def _describe_key(key: ConfigKey) -> dict[str, str]:
