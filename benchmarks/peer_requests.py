@@ -43,6 +43,7 @@ class Requests(NamedTuple):
         publish: the n-th change, which is one of the hundred configurations.
         read_config: the n-th of them.
         registered: the status of a registration.
+        deregistered: the status of a deregistration.
         heard: the status of a heartbeat.
         created: the status of a new configuration.
     """
@@ -54,6 +55,7 @@ class Requests(NamedTuple):
     publish: Callable[[int], bytes]
     read_config: Callable[[int], bytes]
     registered: int = 200
+    deregistered: int = 200
     heard: int = 200
     created: int = 200
 
@@ -116,6 +118,7 @@ def make_own_requests() -> Requests:
         publish=_of_config(publication.replace(b"application/json", b"text/plain")),
         read_config=_of_config(request("GET", f"/configs/{config}")),
         registered=201,
+        deregistered=204,
         heard=202,
         created=201,
     )

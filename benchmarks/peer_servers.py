@@ -1,7 +1,7 @@
-"""Other registries that understand Nacos' clients: how they are built and started.
+"""Starts other registries that understand Nacos' clients.
 
-Both are built from their public sources, and kept in ``~/.cache/rollbook/peers``. Their settings are the
-defaults, except that instances stay without heartbeats, and that only warnings are logged, as by Rollbook.
+Their settings are the defaults, except that instances stay without heartbeats, and that only warnings are
+logged, as by Rollbook.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from benchmarks.process import Process, free_port
 
 BUILDS: Final = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "rollbook" / "peers"
 NACOS_VERSION: Final = "2.5.1"
-NACOS_SOURCE: Final = "https://github.com/alibaba/nacos.git"
 R_NACOS_VERSION: Final = "0.8.8"
 
+NACOS_JAR: Final = "target/nacos-server.jar"
 NACOS_PORT: Final = 18_848
 
 SILENCE: Final = "600"
 """Seconds that instances stay without heartbeats."""
 
 
-def build_r_nacos() -> Path:
-    """Return the program, which is built by Cargo unless it exists."""
+def install_r_nacos() -> Path:
+    """Return the program, which Cargo installs into ``~/.cache/rollbook/peers`` unless it is there."""
     home = BUILDS / f"r-nacos-{R_NACOS_VERSION}"
     program = home / "bin" / "rnacos"
     if not program.exists():
@@ -37,29 +37,6 @@ def build_r_nacos() -> Path:
         subprocess.run([*install, "--root", str(home), "--target-dir", str(unfinished)], check=True)
         shutil.rmtree(unfinished)
     return program
-
-
-def build_nacos(source: str) -> Path:
-    """Return the directory with ``nacos-server.jar`` and its settings, built by Maven unless it exists.
-
-    Args:
-        source: the Git repository. Maven Central has only the client's modules.
-    """
-    home = BUILDS / f"nacos-{NACOS_VERSION}"
-    if not home.exists():
-        BUILDS.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=BUILDS) as directory:
-            checkout, finished = Path(directory) / "nacos", Path(directory) / "finished"
-            clone = f"git clone --quiet --depth 1 --branch {NACOS_VERSION}".split()
-            subprocess.run([*clone, source, str(checkout)], check=True)
-            build = ["mvn", "--batch-mode", "--quiet", "-Prelease-nacos", "--also-make"]
-            checks = ("maven.test", "checkstyle", "rat", "pmd", "jacoco")
-            skipped = [f"-D{check}.skip" for check in checks]
-            subprocess.run([*build, *skipped, "--projects", "console", "package"], cwd=checkout, check=True)
-            shutil.copytree(checkout / "distribution" / "conf", finished)
-            shutil.copy(checkout / "console" / "target" / "nacos-server.jar", finished)
-            finished.rename(home)
-    return home
 
 
 class RNacos(Process):
@@ -96,6 +73,9 @@ class Nacos(Process):
     """Nacos alone, with its embedded database and the memory of its own start script.
 
     It needs a network of its own, since it listens at all addresses, on ports with fixed distances.
+
+    Args:
+        home: an unpacked release, with ``conf/`` and ``target/nacos-server.jar``.
     """
 
     start_timeout = 300.0
@@ -105,7 +85,7 @@ class Nacos(Process):
         self.grpc_port = NACOS_PORT + 1000
         data = self._directory.name
         logging = Path(data) / "logback.xml"
-        logging.write_text((home / "nacos-logback.xml").read_text().replace('"INFO"', '"WARN"'))
+        logging.write_text((home / "conf" / "nacos-logback.xml").read_text().replace('"INFO"', '"WARN"'))
         super().__init__(
             *(
                 "java",
@@ -116,8 +96,8 @@ class Nacos(Process):
                 "-Dnacos.server.ip=127.0.0.1",
             ),
             *(f"-Dnacos.home={data}", f"-Duser.home={data}", f"-Djava.io.tmpdir={data}"),
-            *(f"-Dderby.stream.error.file={data}/derby.log", "-jar", str(home / "nacos-server.jar")),
-            f"--spring.config.additional-location=file:{home}/",
+            *(f"-Dderby.stream.error.file={data}/derby.log", "-jar", str(home / NACOS_JAR)),
+            f"--spring.config.additional-location=file:{home}/conf/",
             f"--logging.config={logging}",
             "--server.address=127.0.0.1",
             f"--server.port={NACOS_PORT}",

@@ -31,7 +31,7 @@ from benchmarks.report import Spread, number
 from rollbook._shared.system_resources import raise_descriptor_limit
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
 OUT: Final = process.ROOT / "build" / "benchmarks" / "peers.json"
 PARTS: Final = ("grpc", "http", "memory")
@@ -47,7 +47,7 @@ RESUMED: Final = 0.7
 """Seconds until a server that was paused has read the clock again; r-nacos refuses requests before."""
 
 STANDING: Final = 1000
-"""Instances that get heartbeats."""
+"""Instances that get heartbeats, and stay."""
 
 FRESH: Final = 100_000
 """The first of the instances that registrations bring."""
@@ -65,6 +65,7 @@ class Scale(NamedTuple):
         warm_up: seconds of requests until a JVM is fast.
         subscribers: of the larger service.
         changes: for subscribers, in a round.
+        fleet: instances whose heartbeats are too many for caches, and which are deregistered.
         instances: in memory at a time.
         quiet: seconds after which the memory of those that have left is measured again.
     """
@@ -74,12 +75,13 @@ class Scale(NamedTuple):
     warm_up: float = 5.0
     subscribers: int = 1000
     changes: int = 3
+    fleet: int = 20_000
     instances: int = 100_000
     quiet: float = 120.0
 
 
 QUICK: Final = Scale(
-    rounds=1, seconds=0.3, warm_up=0.5, subscribers=100, changes=2, instances=10_000, quiet=1.0
+    rounds=1, seconds=0.3, warm_up=0.5, subscribers=100, changes=2, fleet=2000, instances=10_000, quiet=1.0
 )
 
 
@@ -111,41 +113,80 @@ class Figures:
         print(f"{row:50} {peer:20} {number(figure['median']):>10} {unit}  {more or ''}", flush=True)
 
 
-async def _measure_requests(peers: dict[str, tuple[Any, Peer]], scale: Scale, figures: Figures) -> None:
-    """Measure how many requests each server answers, and the processor time of one."""
-    for server, peer in peers.values():
-        await _prepare(server.port, peer.requests)
-    makers: dict[str, Callable[[Requests], tuple[Iterator[bytes], int]]] = {
-        "heartbeats": lambda r: (_cycle(r.heartbeat, STANDING), r.heard),
-        "lists of 10": lambda r: (itertools.repeat(r.list_instances("of-10")), 200),
-        "lists of 100": lambda r: (itertools.repeat(r.list_instances("of-100")), 200),
-        "configurations of 5 KB: reads": lambda r: (_cycle(r.read_config, CONFIGS), 200),
-        PUBLISHES: lambda r: (map(r.publish, itertools.count(CONFIGS)), 200),
-        "registrations": lambda r: (map(r.register, itertools.count(FRESH)), r.registered),
-    }
-    options = Options(seconds=scale.seconds)
-    for row, make in makers.items():
-        connections = 1 if row == PUBLISHES else CONNECTIONS
+class _RequestRows:
+    """Measures how many requests each server answers, and the processor time of one."""
+
+    def __init__(self, peers: dict[str, tuple[Any, Peer]], scale: Scale, figures: Figures) -> None:
+        self._peers = peers
+        self._scale = scale
+        self._figures = figures
+
+    async def measure_all(self) -> None:
+        for server, peer in self._peers.values():
+            await _prepare(server.port, peer.requests)
+        measure = self._measure_for_a_time
+        await measure("heartbeats", lambda r: (_cycle(r.heartbeat, range(STANDING)), r.heard))
+        await measure("lists of 10", lambda r: (itertools.repeat(r.list_instances("of-10")), 200))
+        await measure("lists of 100", lambda r: (itertools.repeat(r.list_instances("of-100")), 200))
+        await measure("configurations of 5 KB: reads", lambda r: (_cycle(r.read_config, range(CONFIGS)), 200))
+        await measure(PUBLISHES, lambda r: (map(r.publish, itertools.count(CONFIGS)), 200), connections=1)
+        fleet = range(STANDING, STANDING + self._scale.fleet)
+        for server, peer in self._peers.values():
+            await _send_all(server.port, peer.requests.register, fleet, peer.requests.registered)
+        await measure(
+            f"heartbeats of {len(fleet):,} instances", lambda r: (_cycle(r.heartbeat, fleet), r.heard)
+        )
+        await self._measure_deregistrations(fleet)
+        await measure("registrations", lambda r: (map(r.register, itertools.count(FRESH)), r.registered))
+
+    async def _measure_for_a_time(
+        self,
+        row: str,
+        make: Callable[[Requests], tuple[Iterator[bytes], int]],
+        connections: int = CONNECTIONS,
+    ) -> None:
         sides = {
             name: _make_side(server, *make(peer.requests), connections)
-            for name, (server, peer) in peers.items()
+            for name, (server, peer) in self._peers.items()
         }
 
-        async def measure(name: str, options: Options, sides: dict[str, Side] = sides) -> Round:
-            async with _others_paused(peers, name):
-                return await measure_round(sides[name], options)
+        async def measure(name: str, number: int) -> Round:
+            warm_up = self._scale.warm_up if self._peers[name][1].compiles else 0.3
+            return await measure_round(
+                sides[name], Options(seconds=self._scale.seconds if number else warm_up)
+            )
 
-        for name in sides:
-            await measure(name, Options(seconds=scale.warm_up if peers[name][1].compiles else 0.3))
-        rounds = [{name: await measure(name, options) for name in sides} for _ in range(scale.rounds)]
-        for name in sides:
-            own = [each[name] for each in rounds]
-            rates = [each.rate for each in own]
+        await self._measure_in_turns(row, measure)
+
+    async def _measure_deregistrations(self, fleet: range) -> None:
+        """Each instance can leave only once, so a round is a part of the fleet."""
+        size = len(fleet) // (self._scale.rounds + 1)
+
+        async def measure(name: str, number: int) -> Round:
+            server, peer = self._peers[name]
+            requests = map(peer.requests.deregister, fleet[number * size : (number + 1) * size])
+            began, used, own = time.perf_counter(), server.cpu_seconds, time.process_time()
+            await HttpLoad(server.port, requests, peer.requests.deregistered).until(size)
+            took = time.perf_counter() - began
+            used, own = server.cpu_seconds - used, time.process_time() - own
+            return Round(rate=size / took, server_busy=used / took, load_busy=own / took)
+
+        await self._measure_in_turns("deregistrations", measure)
+
+    async def _measure_in_turns(self, row: str, measure: Callable[[str, int], Awaitable[Round]]) -> None:
+        """``measure`` gets a server's name and the round's number; round 0 doesn't count."""
+        found: dict[str, list[Round]] = {name: [] for name in self._peers}
+        for number in range(self._scale.rounds + 1):
+            for name, rounds in found.items():
+                async with _others_paused(self._peers, name):
+                    rounds.append(await measure(name, number))
+        for name, (_, *rounds) in found.items():
+            rates = [each.rate for each in rounds]
             if not all(rates):
                 raise RuntimeError(f"{name} answered none of the requests of a round: {row}")
-            processor_us = sum(each.server_busy or 0 for each in own) / sum(rates) * 1e6
-            load_busy = max(each.load_busy for each in own)
-            figures.add(row, "/s", name, rates, processor_us=processor_us, load_busy=load_busy)
+            processor_us = sum(each.server_busy or 0 for each in rounds) / sum(rates) * 1e6
+            load_busy = max(each.load_busy for each in rounds)
+            self._figures.add(row, "/s", name, rates, processor_us=processor_us, load_busy=load_busy)
 
 
 @contextlib.asynccontextmanager
@@ -162,8 +203,14 @@ async def _others_paused(peers: dict[str, tuple[Any, Peer]], name: str) -> Async
             os.kill(pid, signal.SIGCONT)
 
 
-def _cycle(make: Callable[[int], bytes], count: int) -> Iterator[bytes]:
-    return itertools.cycle([make(n) for n in range(count)])
+def _cycle(make: Callable[[int], bytes], numbers: range) -> Iterator[bytes]:
+    return itertools.cycle([make(n) for n in numbers])
+
+
+async def _send_all(port: int, make: Callable[[int], bytes], numbers: range, status: int) -> None:
+    for first in numbers[::GROUP]:
+        group = range(first, min(first + GROUP, numbers.stop))
+        await HttpLoad(port, map(make, group), status).until(len(group))
 
 
 def _make_side(server: Any, requests: Iterator[bytes], status: int, connections: int) -> Side:
@@ -227,22 +274,16 @@ async def _measure_memory(peers: list[Peer], scale: Scale, figures: Figures) -> 
 
 async def _register_waves(port: int, requests: Requests, most: int) -> AsyncIterator[str]:
     """Yield what is registered; at the end, when nothing is, an empty text."""
-
-    async def send(make: Callable[[int], bytes], numbers: range, status: int) -> None:
-        for first in numbers[::GROUP]:
-            group = range(first, min(first + GROUP, numbers.stop))
-            await HttpLoad(port, map(make, group), status).until(len(group))
-
     yield "idle"
-    await send(requests.register, range(most // 10), requests.registered)
+    await _send_all(port, requests.register, range(most // 10), requests.registered)
     yield f"{most // 10:,} instances"
-    await send(requests.register, range(most // 10, most), requests.registered)
+    await _send_all(port, requests.register, range(most // 10, most), requests.registered)
     yield f"{most:,} instances"
-    await send(requests.deregister, range(most), 200)
+    await _send_all(port, requests.deregister, range(most), requests.deregistered)
     for first in (most, most * 17 // 10):
         others = range(first, first + most * 7 // 10)
-        await send(requests.register, others, requests.registered)
-        await send(requests.deregister, others, 200)
+        await _send_all(port, requests.register, others, requests.registered)
+        await _send_all(port, requests.deregister, others, requests.deregistered)
     yield ""
 
 
@@ -257,7 +298,7 @@ async def compare_peers(peers: list[Peer], parts: list[str], scale: Scale) -> Fi
             if "grpc" in parts:
                 await _measure_changes(of_nacos, scale, figures)
             if "http" in parts:
-                await _measure_requests(started, scale, figures)
+                await _RequestRows(started, scale, figures).measure_all()
     if "memory" in parts:
         await _measure_memory([peer for peer in peers if peer.name != OWN], scale, figures)
     return figures
@@ -271,26 +312,24 @@ def _parse() -> argparse.Namespace:
     )
     parser.add_argument("--quick", action="store_true", help="try everything shortly; the result is not kept")
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, help="all by default")
-    parser.add_argument("--r-nacos", type=Path, metavar="PROGRAM", help="by default built by Cargo, and kept")
+    parser.add_argument("--r-nacos", type=Path, metavar="PROGRAM", help="by default installed by Cargo")
     parser.add_argument(
-        "--nacos", type=Path, metavar="DIRECTORY", help="with nacos-server.jar and its settings"
-    )
-    parser.add_argument(
-        "--nacos-source",
-        default=peer_servers.NACOS_SOURCE,
-        metavar="REPOSITORY",
-        help="what Nacos is built from by Maven if there is no --nacos (%(default)s)",
+        "--nacos",
+        type=Path,
+        metavar="DIRECTORY",
+        help=f"the unpacked release {peer_servers.NACOS_VERSION}; without it, Nacos is left out",
     )
     parser.add_argument("--network-is-private", action="store_true", help=argparse.SUPPRESS)
-    return parser.parse_args()
+    given = parser.parse_args()
+    if given.nacos is not None and not (given.nacos / peer_servers.NACOS_JAR).is_file():
+        parser.error(f"--nacos {given.nacos} has no {peer_servers.NACOS_JAR}")
+    return given
 
 
 def main() -> None:
     given = _parse()
     if not given.network_is_private:
-        r_nacos = given.r_nacos or peer_servers.build_r_nacos()
-        nacos = given.nacos or peer_servers.build_nacos(given.nacos_source)
-        _enter_private_network("--r-nacos", str(r_nacos), "--nacos", str(nacos))
+        _enter_private_network("--r-nacos", str(given.r_nacos or peer_servers.install_r_nacos()))
     # A requested end leaves the ``with`` blocks, which stop the servers.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     machine.pin_load()
@@ -303,18 +342,15 @@ def main() -> None:
             lambda: peer_servers.RNacos(given.r_nacos),
             nacos_requests,
         ),
-        Peer(
-            f"Nacos {peer_servers.NACOS_VERSION}",
-            lambda: peer_servers.Nacos(given.nacos),
-            nacos_requests,
-            compiles=True,
-        ),
     ]
+    if given.nacos is not None:
+        name, home = f"Nacos {peer_servers.NACOS_VERSION}", given.nacos.resolve()
+        peers.append(Peer(name, lambda: peer_servers.Nacos(home), nacos_requests, compiles=True))
     watch, began = machine.Watch(), time.monotonic()
     figures = uvloop.run(compare_peers(peers, given.parts, QUICK if given.quick else Scale()))
     others = watch.others()
     print(f"took {time.monotonic() - began:.0f} s; others used {others or 0:.2f} cores meanwhile")
-    if not given.quick and given.parts == PARTS:
+    if not given.quick and set(given.parts) == set(PARTS):
         _save([peer.name for peer in peers], figures, others)
 
 

@@ -192,7 +192,7 @@ class Registry(Process):
 
     Args:
         environment: settings other than the defaults.
-        command: what runs it; by default as in its image (:mod:`benchmarks.lean`).
+        command: what runs it; by default ``rollbook-registry``.
         session_port: for sessions and other replicas; 0: a free one.
         name: for errors and profiles.
     """
@@ -209,7 +209,7 @@ class Registry(Process):
         self.session_port = session_port or free_port()
         port = free_port()
         super().__init__(
-            *(command or (sys.executable, "-m", "benchmarks.lean", "rollbook_registry.cli")),
+            *(command or (machine.script("rollbook-registry"),)),
             name=name,
             port=port,
             ready="/readyz",
