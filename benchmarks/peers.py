@@ -176,10 +176,10 @@ class _RequestRows:
     async def _measure_in_turns(self, row: str, measure: Callable[[str, int], Awaitable[Round]]) -> None:
         """``measure`` gets a server's name and the round's number; round 0 doesn't count."""
         found: dict[str, list[Round]] = {name: [] for name in self._peers}
-        for number in range(self._scale.rounds + 1):
+        for count in range(self._scale.rounds + 1):
             for name, rounds in found.items():
                 async with _others_paused(self._peers, name):
-                    rounds.append(await measure(name, number))
+                    rounds.append(await measure(name, count))
         for name, (_, *rounds) in found.items():
             rates = [each.rate for each in rounds]
             if not all(rates):

@@ -1,8 +1,7 @@
 """The registry: the catalog with its clock, expiry and subscriptions.
 
-All changes go through :meth:`Registry.apply`, or :meth:`Registry.register_http_instance`, which pass a
-command's events on before anything else runs: to subscriptions, expiry, snapshots, other replicas, logs and
-metrics.
+All changes go through :meth:`Registry.apply`, or its shortcuts for plain HTTP clients, which pass a command's
+events on before anything else runs: to subscriptions, expiry, snapshots, other replicas, logs and metrics.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ from rollbook_registry.naming.timer_wheel import TimerWheel
 from rollbook_registry.subscriptions.subscriptions import Subscriptions
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
+    from collections.abc import Awaitable, Callable, Collection, Iterator
     from typing import Protocol
 
     from rollbook._shared.identifiers import LeaseId, ServiceKey
@@ -185,6 +184,22 @@ class Registry:
         finally:
             self._dispatch_events()
 
+    def deregister_http_instance(self, lease: LeaseId, ref: EntryRef, reply: T) -> Awaitable[T] | None:
+        """As :meth:`.Catalog.deregister_single_entry`; ``None`` if nothing was removed.
+
+        The result returns ``reply`` when the removal is in the journal. All removals of one iteration of the
+        event loop are written together.
+        """
+        if not self.catalog.deregister_single_entry(lease, ref, self.now()):
+            return None
+        self._dispatch_events(commit=False)
+        return self._commit_and_return(reply)
+
+    async def _commit_and_return(self, reply: T) -> T:
+        for flush in self.commit_listeners:
+            flush()
+        return reply
+
     def count_drift(self) -> dict[diagnostics.DriftKind, int]:
         return diagnostics.count_drifting_pods(
             self.catalog, self.now(), stuck_after=self.settings.stuck_after
@@ -298,7 +313,7 @@ class Registry:
                     log.info("heartbeat_not_registered", code=problem.code, detail=problem.detail)
                 await asyncio.sleep(0)
 
-    def _dispatch_events(self) -> None:
+    def _dispatch_events(self, *, commit: bool = True) -> None:
         events = self.catalog.take_combined_events()
         if not events:
             return  # true for most heartbeats
@@ -306,8 +321,9 @@ class Registry:
         for event in events:
             for listener in listeners[type(event)]:
                 listener(event)
-        for flush in self.commit_listeners:
-            flush()
+        if commit:
+            for flush in self.commit_listeners:
+                flush()
 
     def _notify_service_listeners(self, event: InstanceRegistered) -> None:
         for listener in self.listeners[ServiceChanged]:

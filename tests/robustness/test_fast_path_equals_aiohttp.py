@@ -75,19 +75,21 @@ class Side:
         self.answered = 0
 
     def connect(self):
-        self.wire = Wire()
+        self.wire, self.unread = Wire(), []
         self.connection = self.registry.server._ports.connections[HttpPortKind.HTTP]()
         if not self.directly:
             self.connection._try_handle_request = lambda _: None
         self.connection.connection_made(self.wire)
 
-    def receive(self, piece):
-        if self.wire.closed or not self.wire.reading:
-            return
-        before = len(self.wire.sent)
-        self.connection.data_received(piece.replace(b"@BOOT@", self.registry.core.boot.encode()))
-        # aiohttp responds from a task of its own, so an immediate response is the fast path's.
-        self.answered += len(self.wire.sent) > before
+    def receive(self, *pieces):
+        """Pieces wait while the connection doesn't read, as in a socket."""
+        self.unread += pieces
+        while self.unread and self.wire.reading and not self.wire.closed:
+            before = len(self.wire.sent)
+            piece = self.unread.pop(0)
+            self.connection.data_received(piece.replace(b"@BOOT@", self.registry.core.boot.encode()))
+            # aiohttp responds from a task of its own, so an immediate response is the fast path's.
+            self.answered += len(self.wire.sent) > before
 
     def responses(self):
         text = bytes(self.wire.sent).replace(self.registry.core.boot.encode(), b"@BOOT@")
@@ -97,7 +99,7 @@ class Side:
         return re.sub(rb'"timestamp":"[^"]+"', b'"timestamp":"@"', text)
 
     def udp_subscribers(self):
-        return [w for door in self.registry.server.nacos_context.subscription_sources for w in door()]
+        return [w for source in self.registry.server.nacos_context.subscription_sources for w in source()]
 
     def counts(self):
         metrics = self.registry.core.metrics
@@ -113,6 +115,8 @@ async def quiet(*sides):
     still, before = 0, None
     while still < 12:
         await asyncio.sleep(0)
+        for side in sides:
+            side.receive()
         now = [(len(s.wire.sent), s.wire.closed) for s in sides]
         still = still + 1 if now == before else 0
         before = now
@@ -485,6 +489,9 @@ def frequent_requests():
             lambda n: a_request(b"PUT /services/orders/instances/10.0.0.%d:80/beat HTTP/1.1" % n, b"Host: x")
         ),
         number.map(lambda n: a_request(POST.split(b"\r\n")[0], b"Host: x", body=BODY % n)),
+        number.map(
+            lambda n: a_request(b"DELETE /services/orders/instances/10.0.0.%d:80 HTTP/1.1" % n, b"Host: x")
+        ),
         frequent_nacos_requests(),
     )
 
@@ -495,7 +502,7 @@ def frequent_nacos_requests():
         lambda n: b"serviceName=DEFAULT_GROUP%%40%%40orders&ip=10.0.0.%d&port=80" % n
     )
     agent = b"User-Agent: Nacos-Java-Client:v1.4.8"
-    asks = st.sampled_from([(b"PUT", b"/beat"), (b"GET", b"/list"), (b"POST", b"")])
+    asks = st.sampled_from([(b"PUT", b"/beat"), (b"GET", b"/list"), (b"POST", b""), (b"DELETE", b"")])
     queried = st.builds(
         lambda ask, w, n: a_request(
             b"%b %b%b?%b&udpPort=50000 HTTP/1.1" % (ask[0], NACOS, ask[1], w),
@@ -542,7 +549,7 @@ def streams(draw):
 @example(stream=([HIDDEN[:30], HIDDEN[30:] + b" " * 10, GET], frozenset()))
 # The second half of a pipelined request arrives after the response to the first.
 @example(stream=([GET + HIDDEN + b" " * 10, GET, GET], frozenset()))
-# A simple request udp_subscribers one that aiohttp has not answered yet.
+# A simple request follows one that aiohttp has not answered yet.
 @example(stream=([b"OPTIONS /services/orders HTTP/1.1\r\n" + HOST + b"\r\n", GET], frozenset({1})))
 # The rest of a body arrives together with the beginning of the next request.
 @example(stream=([HIDDEN + b" " * 10, GET + b"GET /nothing HTTP/1.1\r\nX-A: ", GET, GET], frozenset()))

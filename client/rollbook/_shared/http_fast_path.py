@@ -35,8 +35,7 @@ _KNOWN_HEADERS: Final = frozenset(
     b"requestid spas-signature timestamp traceparent tracestate user-agent".split()
 )
 
-# What follows a CONNECT is no body, even if its headers declare one (RFC 9110, section 9.3.6).
-_REQUEST_LINE = re.compile(rb"(?!CONNECT )[A-Z]+ [!-~]+ HTTP/1\.1")
+_PRINTABLE_ONLY: Final = bytes(byte if byte in range(0x20, 0x7F) else ord("?") for byte in range(256))
 _HEADER_LINE = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+): ?([!-~](?:[ -~]*[!-~])?)")
 _CONTENT_LENGTH = re.compile(rb"0|[1-9][0-9]{0,8}")
 _HEAD_END: Final = b"\r\n\r\n"
@@ -142,7 +141,7 @@ class FastPathParser:
                 return None
         else:
             head = self._cached_parse_head(block)
-        if head is None or _REQUEST_LINE.fullmatch(line) is None:
+        if head is None or not _is_simple_request_line(line):
             return None
         missing = end + 4 + head.content_length - len(data)
         if missing < 0:  # a second request follows
@@ -188,6 +187,21 @@ class FastPathParser:
             should_close=connection == b"close",
             extra_header=text(self._extra_header),
         )
+
+
+def _is_simple_request_line(line: bytes) -> bool:
+    # A regular expression takes twice as long for the long queries of Nacos' clients.
+    method, _, rest = line.partition(b" ")
+    target, _, version = rest.partition(b" ")
+    return (
+        version == b"HTTP/1.1"
+        and target != b""
+        and method.isalpha()
+        and method.isupper()
+        # What follows a CONNECT is no body, even if its headers declare one (RFC 9110, section 9.3.6).
+        and method != b"CONNECT"
+        and line.translate(_PRINTABLE_ONLY) == line
+    )
 
 
 # --- responses -------------------------------------------------------------------------------------------

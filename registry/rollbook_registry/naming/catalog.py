@@ -2,7 +2,8 @@
 
 Every command checks everything before it changes anything. It takes a time in which the process's own stalls
 do not count, and leaves events for :meth:`take_events`. The commands for silent leases are in ``expiry.py``,
-those for quotas in ``quotas.py``, those for other replicas in ``replicated_writes.py``.
+those for quotas in ``quotas.py``, those for other replicas in ``replicated_writes.py``, and fast paths in
+``single_entries.py``.
 """
 
 from __future__ import annotations
@@ -169,10 +170,7 @@ class Catalog(QuotaCommands, ExpiryCommands, ReplicationCommands):
             entry = self._interner.intern_entry(entry)
         ref = entry.ref
         if id_ not in self._leases and group_key(ref) not in self.groups:
-            lease = self._create_lease(id_, LeaseKind.HTTP, 0, now)
-            lease.term = max(lease.term, term) + 1
-            self._register_single_entry(lease, entry, ref, now)
-            return lease.term
+            return self._register_single_entry(id_, entry, ref, term, now)
         lease = self._acquire_lease(id_, kind=LeaseKind.HTTP, term=term, epoch=0, now=now)
         lease_entry = self._register_entry(lease, entry, now)
         lease_entry.term = lease.term

@@ -105,7 +105,8 @@ def merge_entries(entries: Collection[LeaseEntry]) -> MergeResult:
         if lease_entry.kind.is_publisher:
             # True for most instances, and no rule applies.
             silent = lease_entry.silent and lease_entry.entry.ready is True
-            return MergeResult(merge_single_entry(lease_entry), silent)
+            instance = make_instance(lease_entry, alive=lease_entry.alive)
+            return MergeResult((ListedInstance(lease_entry.entry.service_key, instance),), silent)
     listed = []
     silent = False
     for decision in apply_merge_rules(entries):
@@ -113,12 +114,6 @@ def merge_entries(entries: Collection[LeaseEntry]) -> MergeResult:
             listed.append(ListedInstance(decision.listing_key[0], decision.listed_instance))
         silent = silent or (decision.rule in _SILENT_RULES and decision.lease_entry.entry.ready is True)
     return MergeResult(tuple(listed), silent)
-
-
-def merge_single_entry(lease_entry: LeaseEntry) -> ListedInstances:
-    return (
-        ListedInstance(lease_entry.entry.service_key, _make_instance(lease_entry, alive=lease_entry.alive)),
-    )
 
 
 def apply_merge_rules(entries: Collection[LeaseEntry]) -> Iterator[MergeDecision]:
@@ -275,13 +270,11 @@ def separate_instance_key(key: InstanceKey, lease: LeaseId) -> InstanceKey:
 def _list_entry(
     lease_entry: LeaseEntry, rule: MergeRule, *, alive: bool, ready: bool = True
 ) -> MergeDecision:
-    instance = _make_instance(
-        lease_entry, alive=alive, ready=ready, unconfirmed=rule is MergeRule.UNCONFIRMED
-    )
+    instance = make_instance(lease_entry, alive=alive, ready=ready, unconfirmed=rule is MergeRule.UNCONFIRMED)
     return MergeDecision(lease_entry, rule, (lease_entry.entry.service_key, instance.key), instance)
 
 
-def _make_instance(
+def make_instance(
     lease_entry: LeaseEntry, *, alive: bool, ready: bool = True, unconfirmed: bool = False
 ) -> Instance:
     entry = lease_entry.entry
@@ -388,12 +381,18 @@ class EntryGroups:
         if old is None:
             self._index_address(lease_entry.ref.ip, key)
 
-    def add_merged_entry(self, lease_entry: LeaseEntry, listed: ListedInstances) -> None:
-        """Add the first entry of a group, already merged."""
+    def add_merged_entry(self, lease_entry: LeaseEntry, instance: Instance) -> None:
+        """Add the first entry of a group, with what is listed for it."""
         key = group_key(lease_entry.ref)
-        lease_entry.listed_alone = listed[0].instance
+        lease_entry.listed_alone = instance
         self._groups[key] = lease_entry
         self._index_address(lease_entry.ref.ip, key)
+
+    def remove_merged_entry(self, lease_entry: LeaseEntry) -> None:
+        """Remove the only entry at an endpoint without a pod; the caller removes what is listed for it."""
+        ref = lease_entry.ref
+        del self._groups[ref]
+        self._unindex_address(ref.ip, ref)
 
     def clear_listed(self, key: GroupKey) -> None:
         group = self.get(key)

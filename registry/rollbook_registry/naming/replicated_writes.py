@@ -15,7 +15,9 @@ import msgspec
 
 from rollbook_registry.naming.events import EventReason, LeaseChanged, LeaseWritten
 from rollbook_registry.naming.leases import YIELDED, Lease, LeaseEntry, LeaseKind, make_lease_write
-from rollbook_registry.naming.state import CatalogState, EndedLease
+from rollbook_registry.naming.merge import ListedInstance
+from rollbook_registry.naming.single_entries import SingleEntryCommands
+from rollbook_registry.naming.state import EndedLease
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -35,7 +37,7 @@ class ReplicationResult(StrEnum):
     """The write is a difference to a record that this replica does not have."""
 
 
-class ReplicationCommands(CatalogState):
+class ReplicationCommands(SingleEntryCommands):
     def apply_lease_writes(
         self, writes: Iterable[LeaseWrite], *, origin: int, now: float
     ) -> list[ReplicationResult]:
@@ -201,7 +203,8 @@ class ReplicationCommands(CatalogState):
     ) -> None:
         self._order = max(self._order, record.order)
         lease_entry = self._entry_from_record(lease, record, None, now)
-        self._new_groups[ref] = self._store_single_entry(lease, lease_entry)
+        key = ref.service_key
+        self._new_groups[ref] = (ListedInstance(key, self._store_single_entry(lease, lease_entry, key)),)
         self._emit_entry_event(lease_entry, new_reason)
 
     def _accept_lease_write(self, lease: Lease | None, write: LeaseWrite, origin: int, now: float) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from array import array
 from collections import Counter
 from itertools import islice
-from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import xxhash
@@ -19,11 +18,9 @@ if TYPE_CHECKING:
     from rollbook._shared.identifiers import ServiceKey
     from rollbook._shared.record_models import ServiceSettings
     from rollbook.model import Instance
-    from rollbook_registry.naming.events import ServiceChanged
 
 MAX_LOGGED_CHANGES: Final = 128
 """A subscriber that is further behind gets the whole list."""
-_get_key: Callable[[Instance], InstanceKey] = attrgetter("key")
 
 METADATA_PAIR_BYTES: Final = 128
 """Memory of a pair beside its text."""
@@ -48,13 +45,23 @@ class ServiceTotals:
     """Counts over all services; ``ownerless``: instances without a pod, ``podless_services``: without any
     pod."""
 
-    __slots__ = ("metadata", "ownerless", "ownerless_metadata", "podless_services")
+    __slots__ = (
+        "last_metadata",
+        "last_metadata_size",
+        "metadata",
+        "ownerless",
+        "ownerless_metadata",
+        "podless_services",
+    )
 
     def __init__(self) -> None:
         self.metadata = 0
         self.ownerless = 0
         self.ownerless_metadata = 0
         self.podless_services = 0
+        # Instances that come together mostly share one dictionary.
+        self.last_metadata: dict[str, str] = {}
+        self.last_metadata_size = 0
 
 
 class Service:
@@ -128,7 +135,10 @@ class Service:
             self._clusters[instance.cluster] += sign
             if not self._clusters[instance.cluster]:
                 del self._clusters[instance.cluster]
-        totals, size = self._totals, sign * metadata_size(instance.metadata)
+        totals, metadata = self._totals, instance.metadata
+        if metadata is not totals.last_metadata:
+            totals.last_metadata, totals.last_metadata_size = metadata, metadata_size(metadata)
+        size = sign * totals.last_metadata_size
         totals.metadata += size
         if instance.owner:
             had_pods = self.pod_instances > 0
@@ -142,15 +152,14 @@ class Service:
             self.persistent += sign
             self.persistent_healthy += sign * instance.healthy
 
-    def log_change(self, change: ServiceChanged, now: float) -> None:
-        self.version = change.version
-        # Only keys, as whole changes would keep replaced instances in memory.
-        keys = (*map(_get_key, change.put), *change.drop)
+    def log_change(self, version: int, keys: InstanceKey | tuple[InstanceKey, ...], now: float) -> None:
+        """Only keys are kept, as whole changes would keep replaced instances in memory."""
         changed_keys = self._changed_keys
         if isinstance(changed_keys, str):
             changed_keys = self._read_changed_keys()
-        self._changed_versions.append(change.base_version)
-        changed_keys.append(keys[0] if len(keys) == 1 else keys)
+        self._changed_versions.append(self.version)
+        self.version = version
+        changed_keys.append(keys)
         if len(changed_keys) > MAX_LOGGED_CHANGES:
             del self._changed_versions[0], changed_keys[0]
         if self.instances:

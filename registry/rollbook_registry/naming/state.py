@@ -3,10 +3,6 @@
 The maps of leases, groups and services agree after each command, and each change leaves the events that
 subscribers, other replicas and snapshots need. The commands decide which changes are allowed: ``catalog.py``,
 ``expiry.py`` and ``replicated_writes.py``.
-
-An entry is registered by ``_register_entry`` and ``_store_entry``, or on a fast path with the same result:
-``_register_single_entry`` and ``_store_single_entry``. The fast path is for an entry that is the only one of
-its lease and of its endpoint, as nearly all are. There is nothing to compare it with or to merge it into.
 """
 
 from __future__ import annotations
@@ -15,6 +11,7 @@ import dataclasses
 import math
 from functools import lru_cache
 from itertools import islice
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
@@ -42,7 +39,7 @@ from rollbook_registry.naming.leases import (
     make_entry_record,
     make_lease_write,
 )
-from rollbook_registry.naming.merge import EntryGroups, group_key, is_pod_group, merge_single_entry
+from rollbook_registry.naming.merge import EntryGroups, group_key, is_pod_group
 from rollbook_registry.naming.services import Service, ServiceIndex
 from rollbook_registry.records.durable_records import DurableRecords
 
@@ -61,6 +58,8 @@ MAX_ENDED_LEASES: Final = 100_000
 ENDED_AT_STEP: Final = 0.25
 
 K = TypeVar("K")
+
+_get_key: Callable[[Instance], InstanceKey] = attrgetter("key")
 
 MIN_HTTP_TIMEOUT: Final = 2.0
 """Seconds. Each heartbeat of a plain HTTP client is a request, and some clients ask for a timeout of
@@ -271,52 +270,6 @@ class CatalogState:
             self._record_entry_event(lease_entry, EventReason.RECOVERED)
         return lease_entry
 
-    def _register_single_entry(self, lease: Lease, entry: Entry, ref: EntryRef, now: float) -> None:
-        """Register the only entry of a new HTTP lease, if no other publisher has the endpoint.
-
-        The entry is interned.
-
-        Has the result of ``_register_entry``, ``_remove_superseded_entries``, ``_schedule_expiry`` and
-        ``_commit_command`` in three quarters of the time. A test compares the results.
-        """
-        lease_entry = self._make_lease_entry(lease, entry, ref, None, now)
-        (new,) = self._store_single_entry(lease, lease_entry)
-        service = self.services.get(new.service) or self.services.add_service(new.service, now)
-        service.put_instance(new.instance)
-        self.services.mark_service_changed(service, 1)
-        self._last_version += 1
-        event = InstanceRegistered(
-            new.service,
-            service.version,
-            self._last_version,
-            (new.instance,),
-            (),
-            ref,
-            lease.id,
-            now + lease_entry.silence_limit,
-        )
-        service.log_change(event, now)
-        self._events.append(event)
-        lease.n += 1
-        if self.has_replicas:
-            self._events.append(
-                LeaseWritten(make_lease_write(lease, put=[make_entry_record(lease_entry)], whole=True))
-            )
-
-    def _store_single_entry(self, lease: Lease, lease_entry: LeaseEntry) -> ListedInstances:
-        """Like ``_store_entry``, for an entry that is the only one of its lease and of its group."""
-        ref = lease_entry.ref
-        lease.put_entry(lease_entry)
-        if lease_entry.silent:
-            lease.silent_count = 1
-        if lease_entry.down:
-            lease.down = frozenset((ref,))
-        if self._removed_instances:
-            self._removed_instances.pop(lease.id, None)
-        listed = self.durable_records.apply_overrides(merge_single_entry(lease_entry))
-        self.groups.add_merged_entry(lease_entry, listed)
-        return listed
-
     def _make_lease_entry(
         self, lease: Lease, entry: Entry, ref: EntryRef, old: LeaseEntry | None, now: float
     ) -> LeaseEntry:
@@ -351,9 +304,9 @@ class CatalogState:
             minimum = FENCE_TTL if NOT_LISTED_KEY in metadata else 0.0
             return timings.unhealthy_after, max(minimum, timings.operator_remove_after)
         unhealthy, remove = metadata.get(UNHEALTHY_AFTER_KEY), metadata.get(REMOVE_AFTER_KEY)
-        if (unhealthy is None and remove is None) or lease.kind is LeaseKind.CONNECTION:
+        if (unhealthy is None and remove is None) or lease.kind.is_connection:
             return timings.unhealthy_after, timings.remove_after
-        minimum = MIN_HTTP_TIMEOUT if lease.kind is LeaseKind.HTTP else 0.0
+        minimum = MIN_HTTP_TIMEOUT if lease.kind.is_http else 0.0
         return (
             timings.unhealthy_after if unhealthy is None else _parse_timeout(unhealthy, minimum),
             timings.remove_after if remove is None else _parse_timeout(remove, minimum),
@@ -444,7 +397,7 @@ class CatalogState:
         lease.remove_entry(ref)
         if self._awaiting_successor:
             self._awaiting_successor.pop((lease.id, ref), None)
-        if lease.kind is LeaseKind.HTTP and reason not in _NOT_ENDED_REASONS:
+        if lease.kind.is_http and reason not in _NOT_ENDED_REASONS:
             self._removed_instances[lease.id] = RemovedInstance(now, reason)
             if len(self._removed_instances) > MAX_ENDED_LEASES:
                 _remove_oldest(self._removed_instances)
@@ -526,7 +479,7 @@ class CatalogState:
             self._schedule_expiry(lease)
 
     def _silence_factor_of(self, lease: Lease) -> float:
-        return self._http_silence_factor if lease.kind is LeaseKind.HTTP else 1.0
+        return self._http_silence_factor if lease.kind.is_http else 1.0
 
     def _mark_entry_recovered(self, lease: Lease, lease_entry: LeaseEntry) -> None:
         lease_entry.silent = False
@@ -639,7 +592,8 @@ class CatalogState:
         services.mark_service_changed(service, len(service.instances) - old_count)
         self._last_version += 1
         change = ServiceChanged(service_key, service.version, self._last_version, tuple(put), tuple(drop))
-        service.log_change(change, now)
+        keys = (*map(_get_key, put), *drop)
+        service.log_change(self._last_version, keys[0] if len(keys) == 1 else keys, now)
         if not service.instances:
             self._empty_services[service_key] = None
         self._events.append(change)

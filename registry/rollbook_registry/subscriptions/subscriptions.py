@@ -488,8 +488,9 @@ class Subscriptions(ListFrames):
 
     def queue_service_change(self, change: ServiceChanged) -> None:
         key = change.service
-        for on_change in self._watchers.pop(key, {}).values():
-            on_change()
+        if key in self._watchers:
+            for on_change in self._watchers.pop(key).values():
+                on_change()
         topic = self._topics.get(key)
         if topic is not None:
             topic.changed_at = self._wall()

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from registrykit import ORDERS, TICK, SimulatedCatalog, a_ref, an_entry, key_of
 from rollbook.errors import Problem
 from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook_registry.naming.catalog import Catalog
-from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 from rollbook_registry.naming.state import ExpiryTimings
 from rollbook_registry.records.kinds import Override, OverrideChange
 
@@ -268,12 +270,13 @@ def test_a_complete_sync_keeps_entries_of_pods(state):
 class _LongWay(Catalog):
     """Enters what is first in its lease and its group as it enters everything else."""
 
-    def _register_single_entry(self, lease, entry, ref, now):
-        self._pending_write_of(lease).whole = True
+    def _register_single_entry(self, id_, entry, ref, term, now):
+        lease = self._acquire_lease(id_, kind=LeaseKind.HTTP, term=term, epoch=0, now=now)
         held = self._register_entry(lease, entry, now)
         self._remove_superseded_entries(lease, (held,), now)
         self._schedule_expiry(lease, (held,))
         self._commit_command(now)
+        return lease.term
 
 
 @pytest.mark.parametrize(
@@ -312,3 +315,60 @@ def test_a_plain_clients_first_registration_has_the_result_of_any_other(entry):
             catalog.take_events()
     assert results[:2] == results[2:]
     assert results[0][2] != 0
+
+
+STEPS = st.lists(
+    st.tuples(
+        st.sampled_from(
+            ["register", "deregister", "register", "deregister", "session", "release", "override"]
+        ),
+        st.builds(
+            an_entry,
+            st.sampled_from([80, 81]),
+            cluster=st.sampled_from(["DEFAULT", "z"]),
+            owner=st.sampled_from(["", "", "u"]),
+            alive=st.booleans(),
+            metadata=st.sampled_from([{}, {"a": "1"}]),
+        ),
+    ),
+    max_size=12,
+)
+
+
+@given(steps=STEPS, has_replicas=st.booleans())
+def test_a_plain_clients_deregistration_has_the_result_of_any_other(steps, has_replicas):
+    def play(catalog, *, fast):
+        catalog.attach_lease("s", kind=LeaseKind.SESSION, term=0, holder="s", now=0.0)
+        for number, (step, entry) in enumerate(steps):
+            now, lease, ref = float(number), http_lease_id(entry), entry.ref
+            if step == "register":
+                catalog.register_http_instance(lease, entry, term=0, now=now)
+            elif step == "session":
+                catalog.register_entries("s", [entry], now)
+            elif step == "release":
+                catalog.deregister_entries("s", [ref], now)
+            elif step == "override":
+                catalog.apply_durable_records([OverrideChange(ref, Override(metadata={"b": "2"}))], now)
+            elif not (fast and catalog.deregister_single_entry(lease, ref, now)):
+                catalog.deregister_entries(lease, [ref], now)
+            totals = catalog.services.totals
+            yield (
+                catalog.take_events(),
+                (catalog.catalog_digest, catalog.lease_count, catalog.services.instance_count),
+                (totals.metadata, totals.ownerless, totals.ownerless_metadata),
+                (catalog.ended_term(lease), catalog.was_deregistered(lease, since=now)),
+                (set(catalog.groups.groups_at_address(entry.ip)), ref in catalog.groups),
+            )
+
+    fast, general = (Catalog(ExpiryTimings(), has_replicas=has_replicas) for _ in range(2))
+    assert list(play(fast, fast=True)) == list(play(general, fast=False))
+
+
+def test_only_an_instance_without_other_publishers_is_deregistered_on_the_fast_path(state):
+    alone, shared = an_entry(80), an_entry(81)
+    state.enter("a", shared)
+    for entry, is_fast in ((alone, True), (shared, False)):
+        state.register_http(entry)
+        assert state.catalog.deregister_single_entry(http_lease_id(entry), entry.ref, state.now) is is_fast
+    state.drain()
+    assert state.only().port == 81

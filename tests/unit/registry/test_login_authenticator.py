@@ -75,6 +75,20 @@ async def test_user_registers_with_password_and_token(registry):
     assert instance["ip"] == "10.0.0.1"
 
 
+async def test_heartbeats_and_deregistrations_need_a_login(registry):
+    nacos, named = Nacos(registry), {"serviceName": "orders", **HERE}
+    login = await nacos.ok("POST", "/auth/users/login", form={"username": "ann", "password": PASSWORD})
+    token = login["accessToken"]
+    await nacos.ok("POST", "/ns/instance", accessToken=token, **named)
+    for wrong in ({}, {"accessToken": "garbage"}):
+        assert (await nacos.ask("PUT", "/ns/instance/beat", **named, **wrong)).status == 403
+        assert (await nacos.ask("DELETE", "/ns/instance", **named, **wrong)).status == 403
+    assert (await registry.request("DELETE", f"{INSTANCES}/10.0.0.1:8080"))[0] == 401
+    assert (await nacos.ok("PUT", "/ns/instance/beat", accessToken=token, **named))["code"] == 10200
+    await nacos.ok("DELETE", "/ns/instance", accessToken=token, **named)
+    assert registry.catalog.lease_count == 0
+
+
 async def test_only_administrators_write_service_settings(registry):
     path = "/services/orders/settings"
     for name, status in (("ann", 403), ("root", 200)):

@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 from rollbook.errors import Problem
 from rollbook_registry.api.nacos.http.codecs import ENVELOPE, V1
 from rollbook_registry.api.nacos.http.errors import NacosError
+from rollbook_registry.api.nacos.http.instance_query import read_instance_entry, read_instance_query
 from rollbook_registry.api.nacos.http.parameters import (
     Parameters,
     is_form_content,
     parse_nacos_metadata,
 )
-from rollbook_registry.api.nacos.http.registrations import read_instance_entry, read_registration_query
 
 TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
 NAMES = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=8)
@@ -177,7 +177,7 @@ def test_registration_query_describes_the_same_instance_as_its_parameters(parame
         expected = None
     for _ in range(2):
         try:
-            read = read_registration_query(query, codec)
+            read = read_instance_query(query, codec)
         except Problem:
             read = None
         assert read is None or read[0] == expected
@@ -185,8 +185,7 @@ def test_registration_query_describes_the_same_instance_as_its_parameters(parame
 
 def test_usual_registration_query_is_read_at_once():
     (first, common), (second, common_too) = (
-        read_registration_query(f"weight=2&ip=10.0.0.{n}&serviceName=g%40%40s{n}&port=8{n}", V1)
-        for n in (1, 2)
+        read_instance_query(f"weight=2&ip=10.0.0.{n}&serviceName=g%40%40s{n}&port=8{n}", V1) for n in (1, 2)
     )
     assert (first.ip, first.port, first.service_key) == (
         "10.0.0.1",

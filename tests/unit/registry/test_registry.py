@@ -189,6 +189,21 @@ def test_all_events_of_a_command_are_passed_on_before_its_response(make):
     assert events == ["PodsEnded", "LeaseWritten", "flush"]
 
 
+async def test_deregistrations_of_one_iteration_are_flushed_before_any_is_answered(make):
+    registry = make()
+    entries = [an_entry(port) for port in (1, 2)]
+    for entry in entries:
+        registry.register_http_instance(http_lease_id(entry), entry)
+    events = []
+    registry.listeners[LeaseWritten].append(lambda event: events.append(event.write.ended))
+    registry.commit_listeners.append(lambda: events.append("flush"))
+    first, second = (registry.deregister_http_instance(http_lease_id(e), e.ref, "ok") for e in entries)
+    assert events == [True, True]
+    assert (await first, events) == ("ok", [True, True, "flush"])
+    assert await second == "ok"
+    assert registry.deregister_http_instance(http_lease_id(entries[0]), entries[0].ref, "ok") is None
+
+
 def scraped(registry, reason):
     return registry.metrics.registry.get_sample_value("rollbook_entry_events_total", {"reason": reason})
 

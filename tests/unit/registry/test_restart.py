@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,6 +12,9 @@ from rollbook import timeouts
 from rollbook._session.protocol import GonePod
 from rollbook.errors import Problem
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded
+from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.snapshots.journal_format import decode_journal
+from rollbook_registry.transport.connection_limits import HttpPortKind
 from serverkit import until
 
 BRISK = {"unhealthy_after": 1.0, "remove_after": 1.5, "heartbeat_interval": 0.2, "expiry_tick": 0.05}
@@ -92,6 +96,41 @@ async def test_removed_instance_does_not_return(start):
             lambda c, now: c.register_http_instance("http/x", an_entry(owner="q"), term=0, now=now)
         )
     assert refused.value.code == "pod_gone"
+
+
+async def test_each_of_many_deregistrations_is_in_the_journal_when_it_is_answered(start, tmp_path):
+    registry = await start()
+    for port in range(1, 41):
+        await registry.request("POST", "/services/orders/instances", json={"ip": "10.0.0.1", "port": port})
+    registry.server.snapshots._is_catalog_complete = lambda: False  # no snapshot replaces the journal
+
+    async def deregister(port):
+        if port % 2:
+            target = f"/nacos/v1/ns/instance?serviceName=orders&ip=10.0.0.1&port={port}"
+        else:
+            target = f"/services/orders/instances/10.0.0.1:{port}"
+        connection = registry.server.connections[HttpPortKind.HTTP]()
+        answered = asyncio.get_running_loop().create_future()
+        connection.transport = Mock(
+            write=lambda data: answered.set_result((data, read_removed_leases(tmp_path)))
+        )
+        connection.data_received(f"DELETE {target} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+        response, removed = await answered
+        assert connection.aiohttp_protocol is None
+        assert response.split()[1] == (b"200" if port % 2 else b"204")
+        assert http_lease_id(a_ref(port)) in removed
+
+    await asyncio.gather(*map(deregister, range(1, 41)))
+    assert ports(registry) == []
+    assert len(read_journal_entries(tmp_path)) == 1
+
+
+def read_journal_entries(directory):
+    return [e for path in directory.glob("journal-*") for e in decode_journal(path.read_bytes()).entries]
+
+
+def read_removed_leases(directory):
+    return {removal.id for entry in read_journal_entries(directory) for removal in entry.leases}
 
 
 async def test_damaged_snapshot_is_set_aside_and_the_registry_serves(start, tmp_path):

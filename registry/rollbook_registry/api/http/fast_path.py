@@ -53,11 +53,11 @@ class CustomFastPath(Protocol):
     """An API with its own parsing of paths and queries.
 
     Attributes:
-        uncached_prefix: of request lines that differ, so that their handlers aren't worth caching.
+        uncached_prefixes: of request lines that differ, so that their handlers aren't worth caching.
     """
 
     prefix: bytes
-    uncached_prefix: bytes
+    uncached_prefixes: tuple[bytes, ...]
 
     def handle_uncached_request(self, request: FastPathRequest) -> FastPathReply: ...
 
@@ -87,7 +87,7 @@ class FastPath:
         self._custom = custom
         self._count_refusal = count_refusal
         self._availability = availability
-        self._uncached_prefix = custom.uncached_prefix if custom is not None else b""
+        self._uncached_prefixes = custom.uncached_prefixes if custom is not None else ()
         # aiohttp's own header, so that a response doesn't depend on who writes it.
         self._encoder = ResponseEncoder(f"Server: {SERVER_SOFTWARE}\r\n")
         # Their headers have the time in seconds.
@@ -104,7 +104,7 @@ class FastPath:
         if self._availability.unavailable_reason:
             return None
         try:
-            if self._custom is not None and line.startswith(self._uncached_prefix):
+            if self._custom is not None and line.startswith(self._uncached_prefixes):
                 reply = self._custom.handle_uncached_request(request)
             else:
                 handler = self._cached_find_handler(line)

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from rollbook.model import EntryRef
     from rollbook_registry.api.http.long_polls import LongPolls
     from rollbook_registry.api.http.records import RecordsApi
-    from rollbook_registry.api.http.routes import ImmediateHandler, ParameterValues
+    from rollbook_registry.api.http.routes import FastPathReply, ImmediateHandler, ParameterValues
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.registry import Registry
@@ -269,6 +269,7 @@ class InstancesApi:
                 instances + "/{key}",
                 operation_id="deregister",
                 handler=self.deregister_instance,
+                make_fast_path_handler=self.make_deregister_handler,
                 parameters=(parameters.INSTANCE_KEY, *parameters.SERVICE_PARAMETERS, FORCE),
                 responses=(ResponseSpec(204, "It is removed."),),
                 extra_error_codes=("unknown_instance", "store_unavailable", "not_supported"),
@@ -499,6 +500,17 @@ class InstancesApi:
             raise Problem("unknown_instance", f"{ref.service} has no such instance")
         return web.Response(status=204)
 
+    def make_deregister_handler(self, values: ParameterValues) -> ImmediateHandler:
+        ref, force = parameters.build_instance_ref(values), values[FORCE]
+
+        def handle(_: FastPathRequest, identity: ClientIdentity) -> FastPathReply:
+            if force:
+                return None
+            permissions.check_can_act_for_owner(identity, ref.owner)
+            return self._registry.deregister_http_instance(http_lease_id(ref), ref, _DEREGISTERED_REPLY)
+
+        return handle
+
 
 def _register_unknown_instance(catalog: Catalog, lease: LeaseId, entry: Entry, now: float) -> None:
     known = catalog.get_lease(lease)
@@ -511,6 +523,7 @@ def _format_entry_ref(ref: EntryRef) -> str:
 
 
 _HEARTBEAT_REPLY: Final = HttpReply(202)
+_DEREGISTERED_REPLY: Final = HttpReply(204)
 _PERSISTENT_INSTANCE_RULES: Final = {
     "if": {"properties": {"ephemeral": {"const": False}}, "required": ["ephemeral"]},
     "then": {

@@ -12,6 +12,7 @@ from rollbook_registry.auth.identity import ClientIdentity
 
 if TYPE_CHECKING:
     from rollbook.model import Entry
+    from rollbook_registry.api.http.routes import FastPathReply
     from rollbook_registry.api.nacos.http.clients import ClientHandlers
     from rollbook_registry.api.nacos.http.instances import InstanceHandlers
     from rollbook_registry.api.nacos.http.namespaces import NamespaceHandlers
@@ -40,7 +41,8 @@ class NacosCall:
 
     Attributes:
         prepare: reads the parameters once for all requests that repeat them, on the fast path.
-        register_entry: registers an instance that `read_registration_query` has read; ``None`` leaves the
+        prepare_entry: does the same for an instance that `read_instance_query` has read, which is faster.
+        handle_entry: answers about such an instance, for requests that are not repeated; ``None`` leaves the
             request to the handler.
         handle_form: does what the handler does without Nacos' own headers, on the fast path.
         is_public: needs no login, as in Nacos.
@@ -53,7 +55,8 @@ class NacosCall:
 
     handler: Handler | None = None
     prepare: Callable[[Parameters, V1Codec], PreparedCall] | None = None
-    register_entry: Callable[[Entry, V1Codec], HttpReply | None] | None = None
+    prepare_entry: Callable[[Entry], PreparedCall] | None = None
+    handle_entry: Callable[[Entry, V1Codec], FastPathReply] | None = None
     handle_form: FormHandler | None = None
     is_public: bool = False
     admin_only: bool = False
@@ -63,7 +66,7 @@ class NacosCall:
 
     @property
     def has_fast_path(self) -> bool:
-        return any((self.prepare, self.register_entry, self.handle_form))
+        return any((self.prepare, self.handle_entry, self.handle_form))
 
 
 def _public(handler: Handler) -> NacosCall:
@@ -86,19 +89,21 @@ def make_call_table(
 ) -> dict[str, NacosCall]:
     """Return the calls by method and path; ``{name}`` in a path is a parameter of that name."""
     register = NacosCall(
-        instances.register_persistent_instance, instances.prepare_registration, instances.register_entry
+        instances.register_persistent_instance,
+        instances.prepare_registration,
+        handle_entry=instances.register_entry,
     )
     register_v3 = NacosCall(instances.register_persistent_instance, instances.prepare_v3_registration)
+    deregister = NacosCall(instances.deregister_instance, handle_entry=instances.deregister_entry)
     list_instances = NacosCall(prepare=instances.prepare_instance_list)
-    heartbeat = NacosCall(prepare=instances.prepare_heartbeat)
     table: dict[str, NacosCall | Handler] = {
         # Instances
         "POST /v1/ns/instance": register,
         "POST /v2/ns/instance": register,
         "POST /v3/client/ns/instance": register_v3,
-        "DELETE /v1/ns/instance": instances.deregister_instance,
-        "DELETE /v2/ns/instance": instances.deregister_instance,
-        "DELETE /v3/client/ns/instance": instances.deregister_instance,
+        "DELETE /v1/ns/instance": deregister,
+        "DELETE /v2/ns/instance": deregister,
+        "DELETE /v3/client/ns/instance": deregister,
         "PUT /v1/ns/instance": instances.update_instance,
         "PUT /v2/ns/instance": instances.update_instance,
         "PATCH /v1/ns/instance": instances.patch_instance,
@@ -108,8 +113,10 @@ def make_call_table(
         "GET /v1/ns/instance/list": list_instances,
         "GET /v2/ns/instance/list": list_instances,
         "GET /v3/client/ns/instance/list": instances.list_hosts,
-        "PUT /v1/ns/instance/beat": heartbeat,
-        "PUT /v2/ns/instance/beat": heartbeat,
+        "PUT /v1/ns/instance/beat": NacosCall(
+            prepare=instances.prepare_heartbeat, prepare_entry=instances.prepare_light_heartbeat
+        ),
+        "PUT /v2/ns/instance/beat": NacosCall(prepare=instances.prepare_heartbeat),
         "PUT /v1/ns/instance/metadata/batch": instances.put_metadata,
         "PUT /v2/ns/instance/metadata/batch": instances.put_metadata,
         "DELETE /v1/ns/instance/metadata/batch": instances.delete_metadata,

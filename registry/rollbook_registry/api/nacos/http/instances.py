@@ -25,8 +25,8 @@ from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.common import InstanceInput, clamp_weight
 from rollbook_registry.api.nacos.http.codecs import V1
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.instance_query import read_instance_entry
 from rollbook_registry.api.nacos.http.parameters import parse_nacos_metadata
-from rollbook_registry.api.nacos.http.registrations import read_instance_entry
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.api.nacos.service_names import (
     GROUP_SEPARATOR,
@@ -38,7 +38,7 @@ from rollbook_registry.api.nacos.service_names import (
 from rollbook_registry.naming.leases import http_lease_id
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from rollbook._shared.identifiers import LeaseId
     from rollbook.model import Entry, Instance
@@ -145,6 +145,12 @@ class InstanceHandlers:
         with self._service_persistence.persistent_registration(entry.service_key):
             await self._record_writer.write_persistent_instance(PersistentInstance(entry=entry, check=check))
 
+    def deregister_entry(self, entry: Entry, codec: V1Codec) -> Awaitable[HttpReply] | None:
+        """Remove an ephemeral instance that only its client has registered; the handler removes others."""
+        if not entry.ephemeral:
+            return None
+        return self._registry.deregister_http_instance(http_lease_id(entry), entry.ref, codec.ok)
+
     async def deregister_instance(self, request: RequestContext) -> None:
         """Remove an instance in any cluster. It is no error if there is none."""
         ref = self._read_instance_ref(request)
@@ -169,8 +175,13 @@ class InstanceHandlers:
                 "Param 'serviceName' is illegal, it should be format as 'groupName@@serviceName'",
                 code=NacosErrorCode.INVALID,
             )
-        heartbeat = self._read_heartbeat(parameters)
+        return self._prepare_heartbeat_answer(self._read_heartbeat(parameters))
 
+    def prepare_light_heartbeat(self, entry: Entry) -> PreparedCall:
+        """Prepare a heartbeat without the parameter ``beat``, which only names its instance."""
+        return self._prepare_heartbeat_answer(NacosHeartbeat(entry.ref, http_lease_id(entry)))
+
+    def _prepare_heartbeat_answer(self, heartbeat: NacosHeartbeat) -> PreparedCall:
         def answer(_: str, __: str, ___: ClientIdentity) -> HttpReply:
             known = self._record_heartbeat(heartbeat)
             return self._heartbeat_reply(self._heartbeat_interval_ms(heartbeat), known=known)

@@ -27,10 +27,10 @@ from rollbook_registry.api.nacos.http.codecs import RequestContext, encode_json,
 from rollbook_registry.api.nacos.http.config_calls import make_config_calls
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, problem_to_nacos_error
 from rollbook_registry.api.nacos.http.instance_overrides import InstanceOverrides
+from rollbook_registry.api.nacos.http.instance_query import read_instance_query
 from rollbook_registry.api.nacos.http.instances import InstanceHandlers
 from rollbook_registry.api.nacos.http.namespaces import NamespaceHandlers
 from rollbook_registry.api.nacos.http.parameters import Parameters, is_form_content
-from rollbook_registry.api.nacos.http.registrations import read_registration_query
 from rollbook_registry.api.nacos.http.roles import RoleHandlers
 from rollbook_registry.api.nacos.http.server_state import NacosSwitches, ServerStateHandlers
 from rollbook_registry.api.nacos.http.services import ServiceHandlers
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.long_polls import LongPolls
     from rollbook_registry.api.http.routes import FastPathReply
     from rollbook_registry.api.nacos.common import NacosContext
-    from rollbook_registry.api.nacos.http.call_table import FormHandler, NacosCall
+    from rollbook_registry.api.nacos.http.call_table import FormHandler, NacosCall, PreparedCall
     from rollbook_registry.api.nacos.http.codecs import V1Codec
     from rollbook_registry.api.nacos.udp import NacosUdpSubscribers
     from rollbook_registry.auth.identity import ClientIdentity
@@ -81,7 +81,7 @@ class NacosHttpApi:
     """
 
     prefix = NACOS_PREFIX.encode() + b"/"
-    uncached_prefix = b"POST " + prefix
+    uncached_prefixes: tuple[bytes, ...] = (b"POST " + prefix, b"DELETE " + prefix)
 
     def __init__(
         self,
@@ -282,13 +282,13 @@ class NacosHttpApi:
         if found is None:
             return None
         call, codec = found
-        if call.register_entry is not None and not request.head.content_length:
-            registration = read_registration_query(query, codec)
-            if registration is not None:
-                entry, common = registration
-                if not (self._is_open or self._may_register(call, entry.service_key, common, request.head)):
+        if call.handle_entry is not None and not request.head.content_length:
+            instance = read_instance_query(query, codec)
+            if instance is not None:
+                entry, common = instance
+                if not (self._is_open or self._may_change(call, entry.service_key, common, request.head)):
                     return None
-                return call.register_entry(entry, codec)
+                return call.handle_entry(entry, codec)
         if call.handle_form is not None:
             return self._handle_form(call, call.handle_form, codec, request, query)
         handler = self.find_fast_path_handler(method_and_path, query)
@@ -311,12 +311,13 @@ class NacosHttpApi:
         except (NacosError, AccessDenied):
             return None
 
-    def _may_register(
+    def _may_change(
         self, call: NacosCall, service: ServiceKey, common: Parameters, head: FastPathHead
     ) -> bool:
-        parameters = common.with_parameters({"serviceName": grouped_service_name(service)})
         try:
-            self._authenticate_with_token(call, "POST", parameters, head.get_credential_headers())
+            self._authenticate_with_token(
+                call, "POST", _with_service(common, service), head.get_credential_headers()
+            )
         except AccessDenied:
             return False
         return True
@@ -335,8 +336,7 @@ class NacosHttpApi:
         is_open = self._is_open
         takes_forms = method in _METHODS_WITH_BODY
         try:
-            parsed = codec.normalize(Parameters(query))
-            prepared = prepare(parsed, codec)
+            parsed, prepared = _prepare_query(call, prepare, query, codec)
         except NacosError:
             # The body may have the missing parameters.
             parsed, prepared = None, None
@@ -361,6 +361,24 @@ class NacosHttpApi:
                 return None
 
         return answer
+
+
+def _prepare_query(
+    call: NacosCall, prepare: Callable[[Parameters, V1Codec], PreparedCall], query: str, codec: V1Codec
+) -> tuple[Parameters, PreparedCall]:
+    """Return the parameters that decide about permissions, and the call."""
+    # A large fleet has more heartbeats than are cached.
+    if call.prepare_entry is not None and "beat=" not in query:
+        instance = read_instance_query(query, codec)
+        if instance is not None and "beat" not in instance[1]:
+            entry, common = instance
+            return _with_service(common, entry.service_key), call.prepare_entry(entry)
+    parameters = codec.normalize(Parameters(query))
+    return parameters, prepare(parameters, codec)
+
+
+def _with_service(common: Parameters, service: ServiceKey) -> Parameters:
+    return common.with_parameters({"serviceName": grouped_service_name(service)})
 
 
 def _check_admin_only(call: NacosCall, identity: ClientIdentity) -> ClientIdentity:

@@ -1,4 +1,4 @@
-"""Reads the instance of a registration, from its parameters or on the fast path from its query."""
+"""Reads the instance of a request, from its parameters or on the fast path from its query."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.codecs import V1Codec
 
 _INSTANCE_PARAMETERS: Final = ("ip", "port", "serviceName")
-"""The parameters in which registrations of one application differ."""
+"""The parameters in which requests about one application's instances differ."""
 
 _PLACEHOLDER_SERVICE: Final = ServiceKey(DEFAULT_NAMESPACE, DEFAULT_GROUP, "some")
 
@@ -38,7 +38,7 @@ def read_instance_entry(parameters: Parameters) -> Entry:
     )
 
 
-def read_registration_query(query: str, codec: V1Codec) -> tuple[Entry, Parameters] | None:
+def read_instance_query(query: str, codec: V1Codec) -> tuple[Entry, Parameters] | None:
     """Return the instance, and the parameters that instances of one application share.
 
     Those are parsed and checked only once. ``None`` if the parameters have to be read one by one, since they
