@@ -77,19 +77,22 @@ class Side:
     def connect(self):
         self.wire, self.unread = Wire(), []
         self.connection = self.registry.server._ports.connections[HttpPortKind.HTTP]()
-        if not self.directly:
-            self.connection._try_handle_request = lambda _: None
+        try_handle_request = self.connection._try_handle_request
+
+        def handle_request(request):
+            response = try_handle_request(request) if self.directly else None
+            self.answered += response is not None
+            return response
+
+        self.connection._try_handle_request = handle_request
         self.connection.connection_made(self.wire)
 
     def receive(self, *pieces):
         """Pieces wait while the connection doesn't read, as in a socket."""
         self.unread += pieces
         while self.unread and self.wire.reading and not self.wire.closed:
-            before = len(self.wire.sent)
             piece = self.unread.pop(0)
             self.connection.data_received(piece.replace(b"@BOOT@", self.registry.core.boot.encode()))
-            # aiohttp responds from a task of its own, so an immediate response is the fast path's.
-            self.answered += len(self.wire.sent) > before
 
     def responses(self):
         text = bytes(self.wire.sent).replace(self.registry.core.boot.encode(), b"@BOOT@")

@@ -184,6 +184,10 @@ async def test_instances_that_are_silent_after_a_stall_expire(launch):
 
 async def test_a_stall_is_counted_and_logged(launch):
     registry = await launch("--slow-step=100ms")
+    async with asyncio.timeout(30):
+        # It begins to watch its event loop after it has opened its ports.
+        while not await registry.metric("rollbook_loop_lateness_seconds_count"):
+            await asyncio.sleep(0.01)
     registry.stop()
     await asyncio.sleep(1.0)
     registry.go_on()

@@ -315,6 +315,10 @@ class FastPathConnection(asyncio.Protocol):
     def create_aiohttp_protocol(self) -> AiohttpProtocol | Awaitable[AiohttpProtocol]:
         raise NotImplementedError
 
+    def write_response(self, transport: asyncio.Transport, response: bytes) -> None:
+        """Send what :meth:`handle_request` has returned at once."""
+        transport.write(response)
+
     # --- asyncio's callbacks -----------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -343,7 +347,7 @@ class FastPathConnection(asyncio.Protocol):
         elif not isinstance(response, bytes):
             self._pending_task = asyncio.create_task(self._respond_later(response, request), name="response")
         elif response:
-            transport.write(response)
+            self.write_response(transport, response)
             if request.head.should_close:
                 transport.close()
         else:

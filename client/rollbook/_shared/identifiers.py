@@ -49,7 +49,7 @@ OWNER_REGEX: Final = r"[0-9A-Za-z._-]+"
 
 _IPV4_BYTE_REGEX: Final = r"(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
 
-_IPV4 = re.compile(rf"{_IPV4_BYTE_REGEX}(?:\.{_IPV4_BYTE_REGEX}){{3}}")
+_IPV4 = re.compile(r"\.".join([_IPV4_BYTE_REGEX] * 4))  # a repeated group would be slower
 _NAMESPACE = re.compile(NAMESPACE_REGEX)
 _GROUP = re.compile(GROUP_REGEX)
 _CLUSTER = re.compile(CLUSTER_REGEX)

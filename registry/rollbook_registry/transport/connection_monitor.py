@@ -114,6 +114,7 @@ class ConnectionMonitor:
             FastPathParser(max_body=MAX_BODY_BYTES, accepts_headers=accepts_headers),
             try_handle_request or (lambda _: None),
             create_aiohttp_protocol,
+            batch=[],
             monitor=self,
             port_kind=port_kind,
             # Only sessions may stay at the session port.

@@ -28,9 +28,18 @@ log = structlog.get_logger("rollbook.connections")
 PROBE_PATHS: Final = frozenset({"/healthz", "/readyz", "/metrics"})
 """A full registry still answers these: Kubernetes must not restart it for being full."""
 
+MAX_BATCHED_RESPONSE: Final = 16 * 1024
+"""Bytes. Larger ones are sent at once, so that they don't pile up."""
+
 
 class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
     """A client's connection.
+
+    The fast path's responses are sent after all requests of one iteration of the event loop are handled.
+    A system call after each request would empty the processor's caches, and cost 15 % more time.
+
+    Args:
+        batch: shared by a port's connections: those that got a request in this iteration.
 
     Attributes:
         on_lost: called when the connection has ended.
@@ -38,6 +47,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
     """
 
     __slots__ = (
+        "_batch",
         "_cancel_handshake",
         "_create_aiohttp_protocol",
         "_head_expected",
@@ -52,6 +62,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         "_paths_despite_refusal",
         "_port_kind",
         "_try_handle_request",
+        "_unsent_response",
         "monitor",
         "on_lost",
         "refusal_error",
@@ -67,6 +78,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         try_handle_request: Callable[[FastPathRequest], bytes | Awaitable[bytes] | None],
         create_aiohttp_protocol: Callable[[RegistryHttpConnection], RegistryAiohttpConnection],
         *,
+        batch: list[RegistryHttpConnection],
         monitor: ConnectionMonitor,
         port_kind: HttpPortKind,
         idle_timeout: float,
@@ -75,6 +87,8 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         self.monitor_connection(monitor, port_kind)
         self._try_handle_request = try_handle_request
         self._create_aiohttp_protocol = create_aiohttp_protocol
+        self._batch = batch
+        self._unsent_response = b""
         self._loop = asyncio.get_running_loop()
         self._idle_timeout = idle_timeout
         self._idle_timer: asyncio.TimerHandle | None = None
@@ -92,6 +106,10 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
     def handle_request(self, request: FastPathRequest) -> bytes | Awaitable[bytes] | None:
         if request.missing_bytes or self.refusal_error is not None:
             return None
+        if not self._batch:
+            # Before the request's pushes are scheduled, so that a publisher doesn't wait for subscribers.
+            self._loop.call_soon(_send_responses, self._batch)
+        self._batch.append(self)
         response = self._try_handle_request(request)
         if response is not None:
             self._last_response_at = self._loop.time()
@@ -99,6 +117,18 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
                 self._head_expected = False
                 self.monitor.limiter.note_request_received(self)
         return response
+
+    def write_response(self, transport: asyncio.Transport, response: bytes) -> None:
+        if len(response) <= MAX_BATCHED_RESPONSE:
+            self._unsent_response = response
+        else:
+            transport.write(response)
+
+    def send_unsent_response(self) -> None:
+        """Also needed before anything else happens to the connection."""
+        response, self._unsent_response = self._unsent_response, b""
+        if response and self.transport is not None:
+            self.transport.write(response)
 
     def create_aiohttp_protocol(self) -> RegistryAiohttpConnection:
         return self._create_aiohttp_protocol(self)
@@ -160,6 +190,14 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         self._last_response_at = self._loop.time()
         self._idle_timer = self._loop.call_later(self._idle_timeout, self._close_if_idle)
 
+    def data_received(self, data: bytes) -> None:
+        if self._unsent_response:
+            self.send_unsent_response()
+        FastPathConnection.data_received(self, data)  # super() is slow in Python 3.11
+
+    def eof_received(self) -> None:
+        self.send_unsent_response()
+
     def pause_writing(self) -> None:
         super().pause_writing()
         self.monitor.limiter.note_writing_blocked(self, self.monitor.now)
@@ -183,7 +221,12 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         super().refuse_requests(error)
         self._paths_despite_refusal = frozenset()
 
+    async def finish_and_close(self) -> None:
+        self.send_unsent_response()
+        await super().finish_and_close()
+
     def close_with_error(self, transport: asyncio.Transport, error: Problem | None) -> None:
+        self.send_unsent_response()
         if error is None or transport.is_closing():
             # close() would wait until the client has read everything.
             transport.abort()
@@ -205,6 +248,13 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
             self._idle_timer = self._loop.call_later(remaining, self._close_if_idle)
         elif self.transport is not None:
             self.transport.close()
+
+
+def _send_responses(batch: list[RegistryHttpConnection]) -> None:
+    connections = batch.copy()
+    batch.clear()
+    for connection in connections:
+        connection.send_unsent_response()
 
 
 class RegistryAiohttpConnection(AiohttpConnection):

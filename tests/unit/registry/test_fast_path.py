@@ -7,8 +7,10 @@ import asyncio
 import msgspec
 import pytest
 
-from rawkit import GET, counted, fill
+from rawkit import GET, HEALTH, counted, fill
 from rollbook._shared.http_fast_path import HEAD_CACHE_SIZE, MAX_HEAD_BYTES, FastPathHead, FastPathParser
+from rollbook.errors import Problem
+from rollbook_registry.naming.events import ServiceChanged
 
 pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows what a signal raises
 TLS_TOO = True
@@ -55,6 +57,12 @@ def test_simple_request_is_parsed():
         b"get /x HTTP/1.1\r\nHost: a\r\n\r\n",
         b"GET /x HTTP/1.0\r\nHost: a\r\n\r\n",
         b"GET /x\ny HTTP/1.1\r\nHost: a\r\n\r\n",
+        b"GET /x\x7f HTTP/1.1\r\nHost: a\r\n\r\n",
+        b"GET /\xc3\xa9 HTTP/1.1\r\nHost: a\r\n\r\n",
+        b"GET  HTTP/1.1\r\nHost: a\r\n\r\n",
+        b"GET\t/x HTTP/1.1\r\nHost: a\r\n\r\n",
+        b"GET1 /x HTTP/1.1\r\nHost: a\r\n\r\n",
+        b" /x HTTP/1.1\r\nHost: a\r\n\r\n",
         b"GET /x y HTTP/1.1\r\nHost: a\r\n\r\n",
         b"\r\n" + LINE + b"\r\nHost: a\r\n\r\n",
         b"",
@@ -148,6 +156,63 @@ async def test_refused_connection_gets_the_reason(start, connect):
     second = await connect(registry.server.http_port)
     await second.say(GET)
     assert (await second.problem())[0]["code"] == "registry_full"
+
+
+def register(port):
+    return (
+        b"POST /nacos/v1/ns/instance?serviceName=orders&ip=10.0.0.1&port=%d HTTP/1.1\r\nHost: x\r\n\r\n"
+        % port
+    )
+
+
+async def open_connections(registry, connect, count):
+    """Return clients and the registry's side of their connections, in the same order."""
+    clients = []
+    for _ in range(count):
+        clients.append(await connect(registry.server.http_port))
+        await clients[-1].say(GET)
+        await clients[-1].answer()
+    return clients, list(registry.server.connection_monitor.limiter)
+
+
+async def test_responses_follow_all_requests_of_an_iteration_and_precede_their_pushes(registry, connect):
+    clients, connections = await open_connections(registry, connect, 3)
+    unsent_at_push = []
+    registry.core.listeners[ServiceChanged].append(
+        lambda _: asyncio.get_running_loop().call_soon(
+            lambda: unsent_at_push.extend(c._unsent_response for c in connections)
+        )
+    )
+    for port, connection in enumerate(connections, 1):
+        connection.data_received(register(port))
+    assert all(connection._unsent_response for connection in connections)
+    assert [(await raw.answer())[:2] for raw in clients] == [(200, b"ok")] * 3
+    assert unsent_at_push == [b""] * 9
+
+
+async def test_responses_keep_their_order_if_requests_come_in_one_iteration(registry, connect):
+    (raw,), (connection,) = await open_connections(registry, connect, 1)
+    fill(registry, 20)  # its list is too large to wait
+    for request in (register(1), GET, register(2), HEALTH):
+        connection.data_received(request)
+    bodies = [(await raw.answer())[1] for _ in range(4)]
+    assert (bodies[0], bodies[2]) == (b"ok", b"ok")
+    assert len(msgspec.json.decode(bodies[1])["instances"]) == 21
+    assert b"instances" not in bodies[3]
+
+
+@pytest.mark.parametrize("end", ["by the client", "by the registry", "at the registry's end"])
+async def test_response_is_sent_before_its_connection_ends(registry, connect, end):
+    (raw,), (connection,) = await open_connections(registry, connect, 1)
+    connection.data_received(register(1))
+    if end == "by the client":
+        connection.eof_received()
+        connection.transport.close()
+    elif end == "by the registry":
+        connection.close_with_error(connection.transport, Problem("registry_full", "no room"))
+    else:
+        await connection.finish_and_close()
+    assert (await raw.answer())[:2] == (200, b"ok")
 
 
 async def test_refusals_are_counted_once(registry, connect):
