@@ -1,4 +1,4 @@
-"""Keeps libraries from loading what the registry never uses, which would take 4 to 7 MiB."""
+"""Keeps libraries from loading what the registry never uses, which would take 5 to 8 MiB."""
 
 from __future__ import annotations
 
@@ -6,13 +6,17 @@ import contextlib
 import mimetypes
 import os
 import sys
-from typing import TYPE_CHECKING, Final
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-UNUSED_MODULES: Final = ("bz2", "greenlet", "lzma", "rich")
+OPTIONAL_MODULES: Final = ("bz2", "greenlet", "lzma", "rich")
 """shutil and structlog load them if they are installed."""
+
+REPLACED_MODULES: Final = ("argparse", "http.server", "socketserver", "wsgiref.simple_server")
+"""aiohttp and prometheus_client import classes from them, for a command line and a server of their own."""
 
 LIBRARY_VARIABLES: Final = {
     # aiohttp would keep the system's certificates twice. Each TLS connection of the registry has a context
@@ -23,12 +27,23 @@ LIBRARY_VARIABLES: Final = {
 }
 
 
+class _EmptyClasses(ModuleType):
+    """A module that has an empty class by any name."""
+
+    def __getattr__(self, name: str) -> type:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return type(name, (), {})
+
+
 @contextlib.contextmanager
 def lean_imports() -> Iterator[None]:
     """Applies to the imports within the block. Later ones, and the environment, are as usual."""
-    hidden = [name for name in UNUSED_MODULES if name not in sys.modules]
+    # None: it cannot be imported.
+    substitutes = dict.fromkeys(OPTIONAL_MODULES) | {name: _EmptyClasses(name) for name in REPLACED_MODULES}
+    hidden: dict[str, Any] = {name: one for name, one in substitutes.items() if name not in sys.modules}
     former = {name: os.environ[name] for name in LIBRARY_VARIABLES if name in os.environ}
-    sys.modules.update(dict.fromkeys(hidden))  # type: ignore[arg-type]  # None: not importable
+    sys.modules.update(hidden)
     os.environ.update(LIBRARY_VARIABLES)
     # aiohttp would read the system's table of content types, to serve files.
     type_files, mimetypes.knownfiles = mimetypes.knownfiles, []
