@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import os
 import signal
 import sys
 from typing import TYPE_CHECKING, Final
@@ -73,9 +72,7 @@ async def run_registry(settings: RegistrySettings) -> None:
     log.info("stopped")
 
 
-def _make_compaction(registry: Registry, settings: RegistrySettings) -> MemoryCompaction | None:
-    if os.environ.get("PYTHONMALLOC") != "malloc":
-        return None  # Python's own allocator would return next to nothing
+def _make_compaction(registry: Registry, settings: RegistrySettings) -> MemoryCompaction:
     return MemoryCompaction(
         registry.remembered_past(),
         lambda: registry.catalog.services.instance_count,

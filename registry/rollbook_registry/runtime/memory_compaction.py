@@ -4,8 +4,9 @@ An allocator keeps each piece of memory in which anything is left. The few objec
 instances, such as their events, are spread over nearly all pieces. So, while the process is idle, these are
 packed into one text, released, and built again side by side.
 
-Python's own allocator has pieces of 1 MiB, of which hardly any is ever empty. The C library's are pages of
-4 KiB, so the image sets ``PYTHONMALLOC=malloc``. Registrations take 4 % more time with it.
+Python's own allocator has pieces of 1 MiB, and returns about a third of what is free. The C library's are
+pages of 4 KiB, and nearly all are returned. So the image sets ``PYTHONMALLOC=malloc``, although requests take
+up to a tenth more time with it.
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ class MemoryCompaction:
         self._containers = containers
         self._delay = delay
         self._count_instances = count_instances
+        # Not from gc.get_objects(), whose list would leave 0.5 MiB behind.
         self._cached_functions = [o for o in gc.get_referrers(_CachedFunction) if type(o) is _CachedFunction]
         self._most_instances = 0
         self._steady_count = 0
