@@ -147,9 +147,7 @@ class RegistryFlags:
         danger="Without --nacos-auth every client may register instances without a pod, except in services "
         "that --kubernetes-namespaces closes.",
     )
-    nacos_grpc: bool = setting(
-        default=True, help="Whether to open --grpc-port. With false, gRPC is not loaded into memory."
-    )
+    nacos_grpc: bool = setting(default=True, help="Whether to open --grpc-port.")
     nacos_detect_after: float = setting(
         10.0,
         "Silence after which the registry pings a Nacos gRPC client.",

@@ -316,7 +316,7 @@ class FastPathConnection(asyncio.Protocol):
         raise NotImplementedError
 
     def write_response(self, transport: asyncio.Transport, response: bytes) -> None:
-        """Send what :meth:`handle_request` has returned at once."""
+        """Send a response that :meth:`handle_request` had ready."""
         transport.write(response)
 
     # --- asyncio's callbacks -----------------------------------------------------------------------------

@@ -1,7 +1,7 @@
 """Fast paths for an entry that is the only one of its lease and of its endpoint, as nearly all are.
 
 There is nothing to compare such an entry with, or to merge it into. The results are those of the general
-steps in ``state.py``, in half of the time; a test compares them.
+steps in ``state.py``; tests compare them.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class SingleEntryCommands(CatalogState):
             self._removed_instances.pop(lease.id, None)
         instance = make_instance(lease_entry, alive=lease_entry.alive)
         if self.durable_records.overrides:
-            instance = self.durable_records.apply_override(key, instance)
+            instance = self.durable_records.override_instance(key, instance)
         self.groups.add_merged_entry(lease_entry, instance)
         return instance
 
@@ -73,6 +73,8 @@ class SingleEntryCommands(CatalogState):
             return False
         key = ref.service_key
         lease.remove_entry(ref)
+        if self._awaiting_successor:
+            self._awaiting_successor.pop((id_, ref), None)
         self.groups.remove_merged_entry(lease_entry)
         self._removed_instances[id_] = RemovedInstance(now, _DEREGISTERED)
         self._events.append(EntryEvent(key, lease_entry.ref, id_, _DEREGISTERED))

@@ -304,7 +304,7 @@ class CatalogState:
             minimum = FENCE_TTL if NOT_LISTED_KEY in metadata else 0.0
             return timings.unhealthy_after, max(minimum, timings.operator_remove_after)
         unhealthy, remove = metadata.get(UNHEALTHY_AFTER_KEY), metadata.get(REMOVE_AFTER_KEY)
-        if (unhealthy is None and remove is None) or lease.kind.is_connection:
+        if (unhealthy is None and remove is None) or lease.kind is LeaseKind.CONNECTION:
             return timings.unhealthy_after, timings.remove_after
         minimum = MIN_HTTP_TIMEOUT if lease.kind.is_http else 0.0
         return (

@@ -73,10 +73,10 @@ class DurableRecords:
         if not self.overrides:
             return listed
         return tuple(
-            ListedInstance(one.service, self.apply_override(one.service, one.instance)) for one in listed
+            ListedInstance(one.service, self.override_instance(one.service, one.instance)) for one in listed
         )
 
-    def apply_override(self, service: ServiceKey, instance: Instance) -> Instance:
+    def override_instance(self, service: ServiceKey, instance: Instance) -> Instance:
         override = self.overrides.get(instance_ref(service, instance))
         if override is None:
             return instance

@@ -370,9 +370,10 @@ def _prepare_query(
     # A large fleet has more heartbeats than are cached.
     if call.prepare_entry is not None and "beat=" not in query:
         instance = read_instance_query(query, codec)
-        if instance is not None and "beat" not in instance[1]:
+        if instance is not None:
             entry, common = instance
-            return _with_service(common, entry.service_key), call.prepare_entry(entry)
+            if "beat" not in common:  # its name may be encoded
+                return _with_service(common, entry.service_key), call.prepare_entry(entry)
     parameters = codec.normalize(Parameters(query))
     return parameters, prepare(parameters, codec)
 
