@@ -43,7 +43,7 @@ async def open_authenticator(
             )
         yield None
         return
-    # Loads 9 MiB of cryptography.
+    # Loads 12 MiB of cryptography.
     from rollbook_registry.auth.service_account_tokens import ServiceAccountAuthenticator  # noqa: PLC0415
 
     async with kube_api or ApiServerClient.in_cluster() as api:

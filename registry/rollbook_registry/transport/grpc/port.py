@@ -1,6 +1,6 @@
 """Opens a gRPC port, and closes its connections when the server stops.
 
-The libraries for its protocols take 4 MiB, and many registries have no gRPC client. So they are loaded when
+The libraries for its protocols take 5 MiB, and many registries have no gRPC client. So they are loaded when
 the first one connects, which waits for that in the system's queue.
 """
 
