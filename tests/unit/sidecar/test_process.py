@@ -93,11 +93,12 @@ async def test_serves_without_a_registry_and_sigterm_ends_with_status_0(
 
 async def test_sigterm_ends_it_without_a_name_server(start, free_port):
     code = """
-import socket, threading
+import os, socket, threading
 from rollbook_sidecar.cli import main
 
 def hang(*_, **__):
-    print("asked", flush=True)
+    # Two threads come here at once, and print() writes the end of its line separately.
+    os.write(1, b"asked\\n")
     threading.Event().wait()
 
 socket.getaddrinfo = hang
