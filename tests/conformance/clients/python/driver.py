@@ -52,6 +52,20 @@ async def on_config(_, group, data_id, content):
     emit(event="config", data_id=data_id, group=group, content=content)
 
 
+def keep_listening(proxy):
+    """Start the SDK's task for listeners again when the SDK has cancelled it (``docs/nacos.md``).
+
+    gRPC cancels a caller only if the client itself closes the channel, so this hides no answer of a server.
+    """
+
+    def restart(task):
+        if task.cancelled():
+            proxy.listen_task = asyncio.create_task(proxy._execute_config_listen_task())
+            keep_listening(proxy)
+
+    proxy.listen_task.add_done_callback(restart)
+
+
 class Driver:
     def __init__(self, config, naming):
         self._config = config
@@ -161,6 +175,7 @@ class Driver:
         async with self._config_lock:
             if self._config_service is None:
                 self._config_service = await NacosConfigService.create_config_service(self._config)
+                keep_listening(self._config_service.grpc_client_proxy)
         return self._config_service
 
     async def get_config(self, command):
