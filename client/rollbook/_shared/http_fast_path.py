@@ -283,6 +283,7 @@ class FastPathConnection(asyncio.Protocol):
         "aiohttp_protocol",
         "peer",
         "transport",
+        "unsent_response",
     )
 
     finishes_requests: ClassVar[bool] = False
@@ -293,6 +294,7 @@ class FastPathConnection(asyncio.Protocol):
         self.peer = ""
         self.transport: asyncio.Transport | None = None
         self.aiohttp_protocol: AiohttpProtocol | None = None
+        self.unsent_response = b""
         self._aiohttp_bytes: float | None = None
         """``None`` while requests are tried here. Otherwise aiohttp has the connection, and this many
         bytes of its request's body are still to come; infinite if it keeps the connection."""
@@ -316,8 +318,14 @@ class FastPathConnection(asyncio.Protocol):
         raise NotImplementedError
 
     def write_response(self, transport: asyncio.Transport, response: bytes) -> None:
-        """Send a response that :meth:`handle_request` had ready."""
+        """Send a response that :meth:`handle_request` had ready, or leave it in ``unsent_response``."""
         transport.write(response)
+
+    def send_unsent_response(self) -> None:
+        """Also needed before anything else happens to the connection."""
+        response, self.unsent_response = self.unsent_response, b""
+        if response and self.transport is not None:
+            self.transport.write(response)
 
     # --- asyncio's callbacks -----------------------------------------------------------------------------
 
@@ -331,27 +339,16 @@ class FastPathConnection(asyncio.Protocol):
         transport = self.transport
         if transport is None:
             return
+        if self.unsent_response:
+            self.send_unsent_response()
         if self._pending_task is not None or self._writing_paused:
             self._buffered_data += data
             transport.pause_reading()
-            return
-        if self._partial_request:
-            data, self._partial_request = self._partial_request + data, b""
-        request = self._parser.parse_request(data, self.peer)
-        if request is None:
-            self._hand_over(data, math.inf)
-            return
-        response = self.handle_request(request)
-        if response is None:
-            self._hand_over(data, request.missing_bytes)
-        elif not isinstance(response, bytes):
-            self._pending_task = asyncio.create_task(self._respond_later(response, request), name="response")
-        elif response:
-            self.write_response(transport, response)
-            if request.head.should_close:
-                transport.close()
         else:
-            self._partial_request = data
+            self._read_request(transport, data)
+
+    def eof_received(self) -> None:
+        self.send_unsent_response()
 
     def pause_writing(self) -> None:
         self._writing_paused = True
@@ -381,6 +378,7 @@ class FastPathConnection(asyncio.Protocol):
         """Close the connection after a pending response. aiohttp closes those that it has."""
         if self._pending_task is not None:
             await asyncio.wait([self._pending_task])
+        self.send_unsent_response()
         if self.transport is not None and self._aiohttp_bytes is None:
             self.transport.close()
 
@@ -392,6 +390,26 @@ class FastPathConnection(asyncio.Protocol):
         return self._aiohttp_bytes is not None and not self._is_aiohttp_idle()
 
     # --- inside ------------------------------------------------------------------------------------------
+
+    def _read_request(self, transport: asyncio.Transport, data: bytes) -> None:
+        if self._partial_request:
+            data, self._partial_request = self._partial_request + data, b""
+        request = self._parser.parse_request(data, self.peer)
+        if request is None:
+            self._hand_over(data, math.inf)
+            return
+        response = self.handle_request(request)
+        if response is None:
+            self._hand_over(data, request.missing_bytes)
+        elif not isinstance(response, bytes):
+            self._pending_task = asyncio.create_task(self._respond_later(response, request), name="response")
+        elif not response:
+            self._partial_request = data
+        elif request.head.should_close:
+            transport.write(response)
+            transport.close()
+        else:
+            self.write_response(transport, response)
 
     def _forward_to_aiohttp(self, body_bytes: float, data: bytes) -> bool:
         """Return whether aiohttp still had the connection."""

@@ -62,7 +62,6 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         "_paths_despite_refusal",
         "_port_kind",
         "_try_handle_request",
-        "_unsent_response",
         "monitor",
         "on_lost",
         "refusal_error",
@@ -88,7 +87,6 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         self._try_handle_request = try_handle_request
         self._create_aiohttp_protocol = create_aiohttp_protocol
         self._batch = batch
-        self._unsent_response = b""
         self._loop = asyncio.get_running_loop()
         self._idle_timeout = idle_timeout
         self._idle_timer: asyncio.TimerHandle | None = None
@@ -120,15 +118,9 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
 
     def write_response(self, transport: asyncio.Transport, response: bytes) -> None:
         if len(response) <= MAX_BATCHED_RESPONSE:
-            self._unsent_response = response
+            self.unsent_response = response
         else:
             transport.write(response)
-
-    def send_unsent_response(self) -> None:
-        """Also needed before anything else happens to the connection."""
-        response, self._unsent_response = self._unsent_response, b""
-        if response and self.transport is not None:
-            self.transport.write(response)
 
     def create_aiohttp_protocol(self) -> RegistryAiohttpConnection:
         return self._create_aiohttp_protocol(self)
@@ -190,14 +182,6 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         self._last_response_at = self._loop.time()
         self._idle_timer = self._loop.call_later(self._idle_timeout, self._close_if_idle)
 
-    def data_received(self, data: bytes) -> None:
-        if self._unsent_response:
-            self.send_unsent_response()
-        FastPathConnection.data_received(self, data)  # super() is slow in Python 3.11
-
-    def eof_received(self) -> None:
-        self.send_unsent_response()
-
     def pause_writing(self) -> None:
         super().pause_writing()
         self.monitor.limiter.note_writing_blocked(self, self.monitor.now)
@@ -220,10 +204,6 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
     def refuse_requests(self, error: Problem) -> None:
         super().refuse_requests(error)
         self._paths_despite_refusal = frozenset()
-
-    async def finish_and_close(self) -> None:
-        self.send_unsent_response()
-        await super().finish_and_close()
 
     def close_with_error(self, transport: asyncio.Transport, error: Problem | None) -> None:
         self.send_unsent_response()

@@ -180,12 +180,12 @@ async def test_responses_follow_all_requests_of_an_iteration_and_precede_their_p
     unsent_at_push = []
     registry.core.listeners[ServiceChanged].append(
         lambda _: asyncio.get_running_loop().call_soon(
-            lambda: unsent_at_push.extend(c._unsent_response for c in connections)
+            lambda: unsent_at_push.extend(c.unsent_response for c in connections)
         )
     )
     for port, connection in enumerate(connections, 1):
         connection.data_received(register(port))
-    assert all(connection._unsent_response for connection in connections)
+    assert all(connection.unsent_response for connection in connections)
     assert [(await raw.answer())[:2] for raw in clients] == [(200, b"ok")] * 3
     assert unsent_at_push == [b""] * 9
 
