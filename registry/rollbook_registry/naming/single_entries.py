@@ -36,7 +36,7 @@ class SingleEntryCommands(CatalogState):
         service.put_instance(instance)
         services.mark_service_changed(service, 1)
         self._last_version += 1
-        deadline = now + min(lease_entry.unhealthy_after, lease_entry.remove_after)
+        deadline = now + lease_entry.silence_limit
         self._events.append(
             InstanceRegistered(key, service.version, self._last_version, (instance,), (), ref, id_, deadline)
         )

@@ -58,9 +58,7 @@ class FullCollectionSchedule:
 class GarbageCollector:
     """Controls Python's garbage collector within its ``with`` block."""
 
-    def __init__(
-        self, metrics: RuntimeMetrics, *, interval: float, compaction: MemoryCompaction | None = None
-    ) -> None:
+    def __init__(self, metrics: RuntimeMetrics, *, interval: float, compaction: MemoryCompaction) -> None:
         self._metrics = metrics
         self._compaction = compaction
         self._schedule = FullCollectionSchedule(time.monotonic(), time.process_time(), interval=interval)
@@ -84,7 +82,7 @@ class GarbageCollector:
         """Collect young objects, or everything if it is time; to be called several times a second."""
         now = time.monotonic()
         everything = self._schedule.is_full_collection_due(now, time.process_time())
-        if self._compaction is not None and self._compaction.is_due(now) and self._schedule.idle:
+        if self._compaction.is_due(now) and self._schedule.idle:
             self._compaction.compact_memory()
             return
         young = 1 if gc.get_count()[1] >= self._thresholds[1] else 0

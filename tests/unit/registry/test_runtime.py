@@ -23,6 +23,7 @@ from rollbook_registry.runtime.garbage_collection import (
     GarbageCollector,
 )
 from rollbook_registry.runtime.loop_monitor import EventLoopMonitor
+from rollbook_registry.runtime.memory_compaction import MemoryCompaction
 from serverkit import until
 
 
@@ -70,6 +71,10 @@ def meter(metrics):
     return RuntimeMetrics(metrics)
 
 
+def make_collector(meter, *, interval):
+    return GarbageCollector(meter, interval=interval, compaction=MemoryCompaction([], lambda: 0, delay=0.0))
+
+
 class Ring:
     """A cycle."""
 
@@ -79,7 +84,7 @@ class Ring:
 
 def test_pythons_own_full_collections_are_disabled_and_restored(meter):
     before, frozen = gc.get_threshold(), gc.get_freeze_count()
-    with GarbageCollector(meter, interval=0.0):
+    with make_collector(meter, interval=0.0):
         assert gc.isenabled()
         assert 0 < gc.get_threshold()[0] < 100_000
         assert gc.get_threshold()[2] > 10**9
@@ -90,7 +95,7 @@ def test_pythons_own_full_collections_are_disabled_and_restored(meter):
 
 
 def test_growth_triggers_no_full_collection(meter, metrics):
-    with GarbageCollector(meter, interval=0.0) as collector:
+    with make_collector(meter, interval=0.0) as collector:
         kept = [[] for _ in range(200_000)]
     looks = [
         metrics.get_sample_value("rollbook_collector_pause_seconds_count", {"generation": str(n)})
@@ -103,7 +108,7 @@ def test_growth_triggers_no_full_collection(meter, metrics):
 
 
 def test_young_cycles_are_collected_and_counted(meter, metrics):
-    with GarbageCollector(meter, interval=0.0):
+    with make_collector(meter, interval=0.0):
         for _ in range(50_000):
             Ring()
     assert metrics.get_sample_value("rollbook_collector_found_total") > 10_000
@@ -111,7 +116,7 @@ def test_young_cycles_are_collected_and_counted(meter, metrics):
 
 def test_old_cycles_are_collected_by_full_collections(meter):
     gone = []
-    with GarbageCollector(meter, interval=1e-9) as collector:
+    with make_collector(meter, interval=1e-9) as collector:
         rings = [Ring() for _ in range(10)]
         for ring in rings:
             ring.finalizer = type("Finalizer", (), {"__del__": lambda self: gone.append(1)})()
@@ -208,7 +213,7 @@ def test_replaced_young_objects_are_collected_early(meter, metrics):
     def looks():
         return metrics.get_sample_value("rollbook_collector_pause_seconds_count", {"generation": "0"})
 
-    with GarbageCollector(meter, interval=0.0) as collector:
+    with make_collector(meter, interval=0.0) as collector:
         collector.collect_garbage()
         before = looks()
         for n in range(50_000):
