@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import socket
 
@@ -9,6 +10,15 @@ import pytest
 import structlog
 
 import loopback
+
+
+@pytest.fixture(autouse=True)
+def _full_collections_between_tests():
+    """With thousands of tests in the process one takes up to 2 s, longer than many timeouts within a test."""
+    young, middle, old = gc.get_threshold()
+    gc.set_threshold(young, middle, 1_000_000)
+    yield
+    gc.set_threshold(young, middle, old)
 
 
 @pytest.fixture(autouse=True)
