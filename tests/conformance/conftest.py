@@ -119,8 +119,12 @@ class ClientPool:
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
 async def registry(tmp_path_factory):
-    """A registry with short timeouts. Tests share it and must not restart it."""
-    async with Registry(tmp_path_factory.mktemp("registry"), "--check-interval", "1s") as registry:
+    """A registry with short timeouts. Tests share it and must not restart it.
+
+    It has no self-preservation: the instances that one test leaves would delay removals in the next.
+    """
+    flags = ("--check-interval", "1s", "--self-preservation-share", "1")
+    async with Registry(tmp_path_factory.mktemp("registry"), *flags) as registry:
         yield registry
     assert registry.complaints() == []
 
