@@ -211,6 +211,10 @@ class Driver:
     async def do(self, command):
         try:
             emit(id=command["id"], value=await getattr(self, command["do"])(command))
+        except asyncio.CancelledError:
+            if asyncio.current_task().cancelling():
+                raise
+            await self.do(command)  # the SDK has cancelled it, as in keep_listening
         except Exception as error:  # noqa: BLE001  # the response reports any exception of the SDK
             emit(id=command["id"], error=f"{type(error).__name__}: {error}")
 
