@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
 import signal
 import sys
 from typing import TYPE_CHECKING, Final
@@ -22,6 +23,7 @@ with lean_imports():
     from rollbook._shared.program import logs
     from rollbook._shared.program.settings import OptionGroup, settings_command
     from rollbook.errors import Problem
+    from rollbook_registry.essential_tasks import TaskSupervisor
     from rollbook_registry.runtime.garbage_collection import GarbageCollector
     from rollbook_registry.runtime.loop_monitor import EventLoopMonitor
     from rollbook_registry.runtime.memory_compaction import MemoryCompaction
@@ -37,8 +39,12 @@ EXIT_USAGE: Final = 2
 SERVICE_CLEANUP: Final = 20.0
 """Seconds to allow for empty services to be removed after ``--empty-service-after`` has elapsed."""
 
+FAILED_SHUTDOWN_TIMEOUT: Final = 20.0
+"""Seconds to allow for shutdown after a task has failed, because shutdown may be waiting for that task."""
 
-async def run_registry(settings: RegistrySettings) -> None:
+
+async def run_registry(settings: RegistrySettings) -> int:
+    """Serve until a signal arrives or an essential task fails, and return the exit status."""
     stop = asyncio.Event()
     starting = asyncio.current_task()
 
@@ -48,6 +54,11 @@ async def run_registry(settings: RegistrySettings) -> None:
             starting.cancel()
         stop.set()
 
+    def stop_after_failure() -> None:
+        request_stop()
+        loop.call_later(FAILED_SHUTDOWN_TIMEOUT, lambda: os._exit(_report_end(supervisor)))
+
+    supervisor = TaskSupervisor(stop_after_failure)
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, request_stop)
@@ -55,10 +66,11 @@ async def run_registry(settings: RegistrySettings) -> None:
     # GarbageCollector enables them again once the server is running.
     gc.disable()
     try:
-        async with RegistryServer(settings) as server:
+        async with RegistryServer(settings, supervisor=supervisor) as server:
             starting = None
             metrics = server.registry.metrics.runtime
             with (
+                supervisor.supervise(),
                 GarbageCollector(
                     metrics,
                     interval=settings.collect_interval,
@@ -75,7 +87,15 @@ async def run_registry(settings: RegistrySettings) -> None:
     except asyncio.CancelledError:
         if not stop.is_set():
             raise
-    log.info("stopped")
+    return _report_end(supervisor)
+
+
+def _report_end(supervisor: TaskSupervisor) -> int:
+    if supervisor.failure is None:
+        log.info("stopped")
+        return 0
+    log.error("registry_stopped", task=supervisor.failure.task, error=supervisor.failure.error)
+    return 1
 
 
 def _make_compaction(registry: Registry, settings: RegistrySettings) -> MemoryCompaction:
@@ -151,14 +171,16 @@ def main(settings: RegistrySettings) -> None:
     logs.configure_logging(settings.log_level, settings.log_format)
     try:
         if sys.platform == "win32":
-            asyncio.run(run_registry(settings))
+            status = asyncio.run(run_registry(settings))
         else:
             import uvloop  # noqa: PLC0415  # uvloop is not available on Windows
 
-            uvloop.run(run_registry(settings))
+            status = uvloop.run(run_registry(settings))
     except Problem as problem:
         log.error("cannot_start", error=problem.detail)  # noqa: TRY400  # a traceback would not help
         sys.exit(EXIT_USAGE)
     except (OSError, LookupError) as error:
         log.error("cannot_start", error=str(error))  # noqa: TRY400  # a traceback would not help
         sys.exit(1)
+    if status:
+        sys.exit(status)

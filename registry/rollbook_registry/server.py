@@ -6,7 +6,6 @@ onto an exit stack, so shutdown runs in reverse order and a failed startup relea
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import random
 import secrets
@@ -47,6 +46,7 @@ from rollbook_registry.checks.checker import ActiveHealthChecker, UnverifiedInst
 from rollbook_registry.checks.probes import Prober
 from rollbook_registry.configs.center import ConfigCenter
 from rollbook_registry.console.entrance import CONSOLE_PATH_SEGMENTS, ConsoleContext, ConsoleEntrance
+from rollbook_registry.essential_tasks import TaskSupervisor, start_essential_task, stop_task
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded, ServiceChanged, ServiceRemoved
 from rollbook_registry.records.authorship import warn_of_unowned_records
 from rollbook_registry.records.instance_checks import InstanceChecks
@@ -86,8 +86,15 @@ log = structlog.get_logger("rollbook.registry")
 class RegistryServer:
     """An asynchronous context manager that starts a registry on entry and stops it on exit."""
 
-    def __init__(self, settings: RegistrySettings, kube_api: ApiServerClient | None = None) -> None:
+    def __init__(
+        self,
+        settings: RegistrySettings,
+        kube_api: ApiServerClient | None = None,
+        *,
+        supervisor: TaskSupervisor | None = None,
+    ) -> None:
         self.settings = settings
+        self.supervisor = supervisor or TaskSupervisor()
         self.registry = Registry(settings, clock=time.monotonic, wall=time.time)
         metrics = self.registry.metrics
         # Export every outcome as 0 up front, so that Prometheus sees the first failure as an increase.
@@ -137,8 +144,6 @@ class RegistryServer:
         self._stack = contextlib.AsyncExitStack()
         self._ports = HttpPorts(settings, self.connection_monitor, self.certificates, self._stack)
         self.connections = self._ports.connections
-        self._core_task: asyncio.Task[None] | None = None
-        self._replication_tasks: tuple[asyncio.Task[None], ...] = ()
         self.application: web.Application
         self.http_port = 0
         self.session_port = 0
@@ -188,7 +193,8 @@ class RegistryServer:
 
     async def __aenter__(self) -> Self:
         try:
-            await self._start()
+            with self.supervisor.supervise():
+                await self._start()
         except BaseException:
             await self._stack.aclose()
             raise
@@ -206,8 +212,10 @@ class RegistryServer:
         await self._restore_snapshot()
         await self._load_durable_records()
         self._create_health_checkers()
-        self._core_task = asyncio.create_task(self._run_core_tasks(), name="registry")
-        self._stack.push_async_callback(_cancel_task, self._core_task)
+        self._start_task(self.snapshots.save_snapshots_periodically(), "snapshots")
+        self._start_task(self.registry.run_background_tasks(), "expiry")
+        self._start_task(self._checker.run_checks(), "checks")
+        self._start_task(self._unverified_checks.run_unverified_checks(), "unverified")
         self._start_task(self.connection_monitor.run_timeouts(), "connection timeouts")
         self._start_task(self.sessions.run_session_checks(), "session checks")
         self._start_task(self.configs.writer.run_cleanup(), "configuration clean-up")
@@ -258,9 +266,8 @@ class RegistryServer:
         name: str,
         stack: contextlib.AsyncExitStack | None = None,
     ) -> None:
-        """Run a background task until ``stack`` is closed or, by default, until the registry stops."""
-        task = asyncio.create_task(_log_failure(coroutine, name), name=name)
-        (stack or self._stack).push_async_callback(_cancel_task, task)
+        """Run an essential task until ``stack`` is closed or, by default, until the registry stops."""
+        (stack or self._stack).push_async_callback(stop_task, start_essential_task(coroutine, name))
 
     def routes(self) -> list[Route]:
         records = RecordsApi(self.registry, self.record_service, self.record_writer)
@@ -369,21 +376,6 @@ class RegistryServer:
             rng=random.random,
         )
 
-    async def _run_core_tasks(self) -> None:
-        """Run the tasks that the registry cannot work without.
-
-        If one task fails, all of them stop. ``/healthz`` then fails, which causes the registry to be
-        restarted.
-        """
-        try:
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self.registry.run_background_tasks(), name="expiry")
-                tasks.create_task(self._checker.run_checks(), name="checks")
-                tasks.create_task(self._unverified_checks.run_unverified_checks(), name="unverified")
-                tasks.create_task(self.snapshots.save_snapshots_periodically(), name="snapshots")
-        except Exception:
-            log.exception("registry_stopped")
-
     # --- HTTP and sessions -----------------------------------------------------------------------------
 
     async def _create_http_application(
@@ -459,24 +451,23 @@ class RegistryServer:
     async def _start_replication(self, replication: Replication) -> None:
         stack = contextlib.AsyncExitStack()
         replicating, peers, ready = (
-            asyncio.create_task(_log_failure(coroutine, name), name=name)
+            start_essential_task(coroutine, name)
             for name, coroutine in (
                 ("replication", replication.run_replication()),
                 ("peers", self._peers.maintain_peer_connections()),
                 ("ready", self._serve_when_ready(replication, stack)),
             )
         )
-        self._replication_tasks = (replicating, peers)
         replication.on_isolated = self._redirect_clients
         replication.on_serving_replicas_changed = self._distribute_checks
 
         async def leave_cluster() -> None:
-            await _cancel_task(ready)
+            await stop_task(ready)
             await stack.aclose()
             await replication.leave_cluster()
             await self._peers.flush_peer_connections(SHUTDOWN_TIMEOUT)
-            await _cancel_task(replicating)
-            await _cancel_task(peers)
+            await stop_task(replicating)
+            await stop_task(peers)
 
         self._stack.push_async_callback(leave_cluster)
 
@@ -587,18 +578,4 @@ class RegistryServer:
         return {kind.value: count for kind, count in self.connection_monitor.plaintext_counts.items()}
 
     def is_healthy(self) -> bool:
-        is_running = self._core_task is not None and not self._core_task.done()
-        return is_running and not any(task.done() for task in self._replication_tasks)
-
-
-async def _log_failure(coroutine: Coroutine[None, None, None], name: str) -> None:
-    try:
-        await coroutine
-    except Exception:
-        log.exception("stopped", what=name)
-
-
-async def _cancel_task(task: asyncio.Task[None]) -> None:
-    task.cancel()
-    with contextlib.suppress(asyncio.CancelledError):
-        await task
+        return self.supervisor.failure is None

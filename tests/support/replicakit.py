@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 
 import aiohttp
@@ -39,6 +40,15 @@ class Replica(Registry):
 
     async def stop(self):
         await self.life.aclose()
+
+    def fall_silent(self):
+        """Stop replicating without telling the peers, as if the process had died."""
+        for task in asyncio.all_tasks():
+            frame = task.get_coro().cr_frame
+            if frame is not None and task.get_name() in {"replication", "peers"}:
+                owner = frame.f_locals.get("self")
+                if owner is self.server.replication or owner is self.server._peers:
+                    task.cancel()
 
     async def view(self):
         return (await self.request("GET", "/cluster"))[1]

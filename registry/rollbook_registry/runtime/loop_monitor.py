@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Final, Self
 
 import structlog
 
+from rollbook_registry.essential_tasks import start_essential_task
+
 if TYPE_CHECKING:
     from collections.abc import Callable
     from types import FrameType
@@ -62,7 +64,7 @@ class EventLoopMonitor:
             self._previous_handler = signal.signal(signal.SIGALRM, self._on_alarm)
             # Avoid interrupting system calls in other threads, such as disk writes.
             signal.siginterrupt(signal.SIGALRM, False)  # noqa: FBT003
-        self._task = asyncio.get_running_loop().create_task(self._monitor_event_loop(), name="watch")
+        self._task = start_essential_task(self._monitor_event_loop(), "event loop monitor")
         return self
 
     def __exit__(self, *exc: object) -> None:

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from rollbook_registry.essential_tasks import start_essential_task
+
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
@@ -39,7 +41,7 @@ class StoreHealth:
             log.error("store_unavailable", reason=failure.value, detail=text)
         self.failure = failure
         if self._probe_task is None and not self._is_closed:
-            self._probe_task = asyncio.create_task(self._probe_until_healthy(), name="store probe")
+            self._probe_task = start_essential_task(self._probe_until_healthy(), "store probe")
 
     async def close(self) -> None:
         self._is_closed = True

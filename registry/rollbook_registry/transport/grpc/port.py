@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from rollbook_registry.essential_tasks import start_essential_task, stop_task
 from rollbook_registry.transport.grpc.incomplete_messages import IncompleteMessages
 from rollbook_registry.transport.http_ports import LISTEN_BACKLOG, serve_listeners
 from rollbook_registry.transport.sockets import ACCEPT_RETRY_DELAY, open_listeners, wait_until_readable
@@ -77,7 +78,7 @@ class GrpcPort:
         listeners = await open_listeners(host, port, LISTEN_BACKLOG)
         for listener in listeners:
             self._stack.callback(listener.close)
-        self._starting = asyncio.create_task(self._serve_on_demand(listeners, certificates), name="gRPC port")
+        self._starting = start_essential_task(self._serve_on_demand(listeners, certificates), "gRPC port")
         self._monitor.checks.append(self.check_connections)
         return int(listeners[0].getsockname()[1])
 
@@ -107,8 +108,7 @@ class GrpcPort:
 
     async def close(self) -> None:
         if self._starting is not None:
-            self._starting.cancel()
-            await asyncio.wait((self._starting,))
+            await stop_task(self._starting)
         await self._stack.aclose()
         if self.check_connections in self._monitor.checks:
             self._monitor.checks.remove(self.check_connections)

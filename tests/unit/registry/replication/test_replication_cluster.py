@@ -277,8 +277,7 @@ async def test_instances_of_a_dead_replica_stay_until_their_time_is_up(tmp_path)
         await speaker.attach("a")
         await speaker.register(an_entry(8080))
         await until(lambda: all(r.ports() == [8080] for r in three))
-        for part in three[0].server._replication_tasks:
-            part.cancel()  # it sends nothing more, as if it had died
+        three[0].fall_silent()
         await until(
             lambda: all(r.replication.describe_cluster().streams[0].orphaned is not None for r in three[1:])
         )
@@ -439,8 +438,7 @@ async def test_a_barrier_waits_for_subscribers_of_all_replicas(three):
 async def test_a_barrier_does_not_wait_for_a_lost_replica(three):
     provider = await three[0].speaker()
     await provider.attach("a")
-    for part in three[2].server._replication_tasks:
-        part.cancel()
+    three[2].fall_silent()
     await provider.say(protocol.Barrier(id=1, services=[ORDERS], timeout=20.0))
     done = await provider.hear(protocol.Done)
     assert (done.id, done.complete) == (1, True)

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import structlog
 
 from rollbook.errors import Problem
+from rollbook_registry.essential_tasks import start_essential_task, stop_task
 from rollbook_registry.records.stores.etcd import json_codec
 from rollbook_registry.records.stores.etcd.access import EtcdEndpoints
 from rollbook_registry.records.stores.etcd.client import EtcdClient, EtcdError, WriteProgress
@@ -153,7 +154,7 @@ class EtcdStore(RecordStore):
             (self._etcd_committer.send_waiting_writes(), "commits"),
             (self._read_confirmer.serve_waiting_reads(), "confirmations"),
         ):
-            self._stack.push_async_callback(_cancel_and_wait, asyncio.create_task(work, name=name))
+            self._stack.push_async_callback(stop_task, start_essential_task(work, name))
         try:
             await self._wait_until_loaded()
             if (
@@ -340,8 +341,3 @@ class EtcdStore(RecordStore):
     def _on_etcd_changes(self, changes: Sequence[KeyChange]) -> None:
         self._copy.queue_changes(changes)
         self._pass_to_sink(changes)
-
-
-async def _cancel_and_wait(task: asyncio.Task[None]) -> None:
-    task.cancel()
-    await asyncio.gather(task, return_exceptions=True)

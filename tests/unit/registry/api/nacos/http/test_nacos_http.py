@@ -15,6 +15,7 @@ from rollbook._session import protocol
 from rollbook._shared.net.http_fast_path import FastPathHead, FastPathRequest
 from rollbook_registry.api.nacos.http import instance_overrides, namespaces
 from rollbook_registry.api.nacos.http import instances as instance_handlers
+from rollbook_registry.essential_tasks import TaskFailure
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 from rollbook_registry.records.kinds import Override
 from serverkit import until
@@ -1039,8 +1040,7 @@ async def test_server_state_and_metrics(registry, nacos):
     shown = await nacos.ok("GET", "/console/namespaces")
     assert shown["code"] == 200
     assert [n["namespace"] for n in shown["data"]] == ["", "dev"]
-    registry.server._core_task.cancel()
-    await until(registry.server._core_task.done)
+    registry.server.supervisor.report_failure(TaskFailure("expiry", "a defect"))
     for health in ("liveness", "readiness"):
         assert (await nacos.ask("GET", f"/console/health/{health}")).status == 500
 
