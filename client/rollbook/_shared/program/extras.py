@@ -25,7 +25,7 @@ REQUIRED_MODULES: Final = {
 
 # Supported versions of the packages whose private APIs are used. The upper bound is exclusive.
 SUPPORTED_VERSIONS: Final[dict[str, dict[str, tuple[tuple[int, ...], tuple[int, ...]]]]] = {
-    "registry": {"aiohttp": ((3, 14, 4), (3, 15)), "h2": ((4, 4), (5,))},
+    "registry": {"aiohttp": ((3, 14, 4), (3, 15)), "h2": ((4, 4), (4, 5))},
     "sidecar": {"aiohttp": ((3, 14, 4), (3, 15))},
     "operator": {"kopf": ((1, 45, 2), (1, 46))},
 }

@@ -1,7 +1,7 @@
 """Connects the gRPC framing to an asyncio transport, and dispatches calls to their handlers.
 
 Each unary call runs in its own task, while streaming calls are handled synchronously as messages arrive.
-Output is flushed once per event loop iteration.
+Output is flushed once per event loop iteration. Calls with large messages take turns (see `backpressure`).
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, cast
 import structlog
 
 from rollbook_registry.transport.connection_limits import HttpPortKind
+from rollbook_registry.transport.grpc.backpressure import ResponseQueue, UploadQueue
 from rollbook_registry.transport.grpc.framing import (
     CallCancelled,
     CallStarted,
@@ -22,6 +23,7 @@ from rollbook_registry.transport.grpc.framing import (
     MessageReceived,
     RequestEnded,
 )
+from rollbook_registry.transport.grpc.http2 import DEFAULT_WINDOW
 from rollbook_registry.transport.grpc.methods import GrpcStatus
 from rollbook_registry.transport.monitored_connection import LINGER_TIMEOUT, MonitoredConnection
 
@@ -42,9 +44,6 @@ IDLE_TIMEOUT: Final = 30.0
 MAX_BYTES_AT_ONCE: Final = 32 * 1024
 """Input is processed in slices of this size, so that a flood of tiny frames is detected early."""
 
-MAX_UNSENT_BYTES: Final = 64 * 1024 * 1024
-"""Limit on queued output for a client that is not reading. Beyond it, calls fail instead of responding."""
-
 PING_AFTER: Final = 120.0
 PING_TIMEOUT: Final = 60.0
 
@@ -54,7 +53,7 @@ class _UnaryCall:
 
     def __init__(self, respond: Callable[[GrpcServerConnection, bytes], Awaitable[bytes]]) -> None:
         self.respond = respond
-        self.message = b""
+        self.message: bytes | None = None
         self.task: asyncio.Task[None] | None = None
 
 
@@ -82,6 +81,8 @@ class GrpcServerConnection(MonitoredConnection):
         "_pinged",
         "_port",
         "_port_kind",
+        "_responses",
+        "_uploads",
         "_was_blocked",
         "idle_since",
         "last_received_at",
@@ -103,6 +104,8 @@ class GrpcServerConnection(MonitoredConnection):
         self._incomplete_messages = port.incomplete_messages
         self._loop = asyncio.get_running_loop()
         self._framing = GrpcFraming(self._schedule_flush)
+        self._uploads = UploadQueue()
+        self._responses = ResponseQueue(self._framing.count_unsent_responses)
         self._flush_handle: asyncio.Handle | None = None
         self._linger_timer: asyncio.TimerHandle | None = None
         self._was_blocked = False
@@ -173,7 +176,7 @@ class GrpcServerConnection(MonitoredConnection):
                     self._start_call(call)
                 case MessageIncomplete():
                     if not call.is_finished:
-                        self._limit_message(call)
+                        self._receive_fragment(call)
                 case CallUnblocked():
                     if isinstance(call.handler, _UnaryCall) or call.handler is None:
                         continue
@@ -199,53 +202,88 @@ class GrpcServerConnection(MonitoredConnection):
         if not self._has_request:
             self._has_request = True
             self.monitor.limiter.note_request_received(self)
-        if isinstance(handler, _UnaryCall):
+        if not isinstance(handler, _UnaryCall):
+            self._incomplete_messages.remove_message(call)
+            handler.handle_message(data)
+        elif handler.message is None:
             handler.message = data
             self._limit_message(call)
         else:
-            self._incomplete_messages.remove_message(call)
-            handler.handle_message(data)
+            self._fail_call(call, GrpcStatus.INTERNAL, "a unary call must have one message, but has several")
+
+    def _receive_fragment(self, call: GrpcCall) -> None:
+        self._limit_message(call)
+        size = call.expected_size
+        # A message that fits into the initial window arrives whether or not the registry is ready for it.
+        if (
+            isinstance(call.handler, _UnaryCall)
+            and size > DEFAULT_WINDOW
+            and not self._uploads.admit(call, size)
+        ):
+            call.pause_receiving()
+            self._incomplete_messages.stop_timeout(call)
+
+    def _release_upload(self, call: GrpcCall) -> None:
+        for admitted in self._uploads.release(call):
+            if not admitted.is_finished and not admitted.client_ended:
+                admitted.resume_receiving()
+                self._incomplete_messages.add_message(admitted, self, self.monitor.now)
 
     def _limit_message(self, call: GrpcCall) -> None:
         size = len(call.partial_message)
         if isinstance(call.handler, _UnaryCall):
-            size += len(call.handler.message)  # buffered until the client ends its request
+            size += len(call.handler.message or b"")  # buffered until the call's turn has come
         self._incomplete_messages.add_message(call, self, self.monitor.now)
         if not self._incomplete_messages.update_size(call, size):
             self.refuse_message(call, "the memory limit for incomplete messages has been reached")
 
     def refuse_message(self, call: GrpcCall, text: str) -> None:
-        call.finish_call(GrpcStatus.RESOURCE_EXHAUSTED, text, drop_unsent=True)
+        self._fail_call(call, GrpcStatus.RESOURCE_EXHAUSTED, text)
+
+    def _fail_call(self, call: GrpcCall, status: GrpcStatus, text: str) -> None:
+        call.finish_call(status, text, drop_unsent=True)
         self._end_call(call, text)
 
     def _end_request(self, call: GrpcCall) -> None:
         handler = call.handler
-        self._incomplete_messages.remove_message(call)
         if handler is None or call.is_finished:
-            return
-        if isinstance(handler, _UnaryCall):
-            handler.task = self._loop.create_task(self._respond(call, handler))
-        else:
+            self._incomplete_messages.remove_message(call)
+        elif not isinstance(handler, _UnaryCall):
             self._end_call(call, "")
             call.finish_call(GrpcStatus.OK)
+        elif handler.message is None:
+            self._fail_call(call, GrpcStatus.INTERNAL, "a unary call must have one message, but has none")
+        else:
+            self._incomplete_messages.stop_timeout(call)
+            handler.task = self._loop.create_task(self._respond(call, handler, handler.message))
 
-    async def _respond(self, call: GrpcCall, handler: _UnaryCall) -> None:
+    async def wait_until_writable(self) -> None:
+        """Wait until the client has read enough of the earlier responses for another one to be built.
+
+        This is done before every unary handler. A handler that suspends and then builds a large response must
+        call it again, because any number of such calls can resume at the same time.
+        """
+        await self._responses.wait_for_turn(self._schedule_flush)
+
+    async def _respond(self, call: GrpcCall, handler: _UnaryCall, message: bytes) -> None:
+        await self.wait_until_writable()
+        self._incomplete_messages.remove_message(call)
+        handler.message = b""  # the call object can outlive this task if the response is not read
         try:
-            response = await handler.respond(self, handler.message)
+            response = await handler.respond(self, message)
         except Exception:
             log.exception("call_failed", method=call.method)
             call.finish_call(GrpcStatus.INTERNAL, "internal error; see the registry log for details")
         else:
-            if self._framing.unsent_bytes > MAX_UNSENT_BYTES:
-                call.finish_call(GrpcStatus.RESOURCE_EXHAUSTED, "the client has too many unread responses")
-                return
             call.send_message(response)
             call.finish_call(GrpcStatus.OK)
+        self._release_upload(call)
 
     def _end_call(self, call: GrpcCall, reason: str) -> None:
         self._incomplete_messages.remove_message(call)
         handler, call.handler = call.handler, None
         if isinstance(handler, _UnaryCall):
+            self._release_upload(call)
             if handler.task is not None:
                 handler.task.cancel()
         elif handler is not None:
@@ -265,6 +303,7 @@ class GrpcServerConnection(MonitoredConnection):
         output = self._framing.take_output()
         if output and self.transport is not None:
             self.transport.write(output)
+        self._responses.admit_next()
         self._note_progress()
 
     def _note_progress(self) -> None:

@@ -44,7 +44,7 @@ MAX_CALLS: Final = 1000
 """Maximum number of concurrent calls per connection."""
 
 MAX_CONTROL_FRAMES: Final = 5000
-"""Maximum number of consecutive frames that do not complete a message.
+"""Maximum number of consecutive frames that do not complete a message in either direction.
 
 A legitimate client sends up to 2,600 such frames while it receives a 10 MiB message.
 """
@@ -78,6 +78,7 @@ class GrpcCall:
         partial_message: The bytes received so far of an incomplete message.
         consumed_bytes: Bytes received on the fast path that have not been returned to the client's flow
             control window.
+        withheld_bytes: Bytes received since `pause_receiving` was called, or ``None`` if it is not in effect.
         unsent: Messages that are queued because the client is not reading.
         message_cut: Whether the first queued message has been partially sent.
         trailers: The status to send after the queued messages.
@@ -97,6 +98,7 @@ class GrpcCall:
         "stream_id",
         "trailers",
         "unsent",
+        "withheld_bytes",
     )
 
     def __init__(self, framing: GrpcFraming, stream_id: int, method: str) -> None:
@@ -106,6 +108,7 @@ class GrpcCall:
         self.partial_message = bytearray()
         self.client_ended = False
         self.consumed_bytes = 0
+        self.withheld_bytes: int | None = None
         self.is_finished = False
         self.handler: Any = None
         self.headers_sent = False
@@ -121,6 +124,21 @@ class GrpcCall:
     @property
     def unsent_messages(self) -> int:
         return len(self.unsent)
+
+    @property
+    def expected_size(self) -> int:
+        """The declared size of the incomplete message, or 0 if it is not known yet."""
+        partial = self.partial_message
+        return int(_PREFIX.unpack_from(partial)[1]) if len(partial) >= _PREFIX.size else 0
+
+    def pause_receiving(self) -> None:
+        """Stop replenishing this call's flow control window, which makes the client wait."""
+        self.withheld_bytes = self.withheld_bytes or 0
+
+    def resume_receiving(self) -> None:
+        withheld, self.withheld_bytes = self.withheld_bytes, None
+        if withheld and not self.client_ended and not self.is_finished:
+            self._framing.reopen_window(self, withheld)
 
     def send_message(self, data: bytes) -> None:
         """Send or queue a message. This does nothing if the call has ended."""
@@ -188,6 +206,7 @@ class GrpcFraming:
         self._blocked: dict[int, GrpcCall] = {}
         self._consumed_bytes = 0
         self._output: list[bytes] = []
+        self._output_bytes = 0
         self._refused_calls: list[tuple[GrpcCall, GrpcStatus, str]] = []
         self._windows_changed = False
         self._control_frames = 0
@@ -202,9 +221,16 @@ class GrpcFraming:
         """Whether sending is blocked until the client reads more."""
         return self.paused or bool(self._blocked)
 
-    @property
-    def unsent_bytes(self) -> int:
-        return sum(len(message) for call in self._blocked.values() for message in call.unsent)
+    def count_unsent_responses(self) -> int:
+        """Return the size of the output and of the queued responses.
+
+        Messages that are queued on an open stream are excluded. A client may leave them unread until a unary
+        call has returned, so they must not delay that call.
+        """
+        if not self._blocked:
+            return self._output_bytes
+        finished = (call for call in self._blocked.values() if call.trailers is not None)
+        return self._output_bytes + sum(len(message) for call in finished for message in call.unsent)
 
     def abandon_calls(self) -> list[GrpcCall]:
         """End all calls after the connection is lost, and return them."""
@@ -278,6 +304,11 @@ class GrpcFraming:
     def _enlarge_window(self, stream_id: int, size: int) -> None:
         self._write_frame(encode_window_update(stream_id, size))
 
+    def reopen_window(self, call: GrpcCall, size: int) -> None:
+        if not self.is_closed:
+            self._http2.increment_flow_control_window(size, call.stream_id)
+            self._on_output()
+
     def _start_call(self, event: RequestReceived, events: list[GrpcEvent]) -> None:
         headers = dict(event.headers)
         call = GrpcCall(self, event.stream_id, headers.get(b":path", b"").decode("latin-1"))
@@ -289,8 +320,13 @@ class GrpcFraming:
             self._refused_calls.append((call, GrpcStatus.INTERNAL, text))
 
     def _receive_data(self, event: DataReceived, events: list[GrpcEvent]) -> None:
-        self._http2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
-        call = self.calls.get(event.stream_id)
+        call, length = self.calls.get(event.stream_id), event.flow_controlled_length
+        if call is None or call.withheld_bytes is None:
+            self._http2.acknowledge_received_data(length, event.stream_id)
+        elif length:
+            # Only this call is paused, so the connection's window is replenished as usual.
+            call.withheld_bytes += length
+            self._http2.increment_flow_control_window(length)
         if call is None:
             return
         data, partial = event.data, call.partial_message
@@ -330,8 +366,13 @@ class GrpcFraming:
 
     def _end_request(self, event: StreamEnded, events: list[GrpcEvent]) -> None:
         call = self.calls.get(event.stream_id)
-        if call is not None:
-            call.client_ended = True
+        if call is None:
+            return
+        call.client_ended = True
+        if call.partial_message:
+            text = "the request ended in the middle of a message"
+            self._refused_calls.append((call, GrpcStatus.INTERNAL, text))
+        elif all(refused is not call for refused, _, _ in self._refused_calls):
             events.append(RequestEnded(call))
 
     def _cancel_call(self, event: StreamReset, events: list[GrpcEvent]) -> None:
@@ -352,12 +393,13 @@ class GrpcFraming:
     def take_output(self) -> bytes:
         if self._on_output is _ignore_output:
             return b""
-        output, self._output = self._output, []
+        output, self._output, self._output_bytes = self._output, [], 0
         output.append(self._http2.data_to_send())
         return b"".join(output)
 
     def _write_frame(self, frame: bytes) -> None:
         self._output += (self._http2.data_to_send(), frame)
+        self._output_bytes += len(frame)
 
     def send_message(self, call: GrpcCall, data: bytes) -> None:
         if self.is_closed:
@@ -389,6 +431,8 @@ class GrpcFraming:
                 unsent[0] = message[room:]
             else:
                 unsent.popleft()
+                # The client's window updates were needed to deliver this message, so they are no flood.
+                self._control_frames = 0
         return True
 
     def send_queued_messages(self) -> list[GrpcEvent]:

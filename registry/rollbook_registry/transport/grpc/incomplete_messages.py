@@ -25,14 +25,14 @@ MAX_BYTES_PER_ADDRESS: Final = 80 * 1024 * 1024
 
 class _Message(NamedTuple):
     sender: Sender
-    since: float
     size: int
 
 
 class IncompleteMessages:
     def __init__(self, timeout: float) -> None:
         self._timeout = timeout
-        self._messages: dict[GrpcCall, _Message] = {}  # oldest first
+        self._messages: dict[GrpcCall, _Message] = {}
+        self._awaited_since: dict[GrpcCall, float] = {}  # oldest first
         self._address_bytes: Counter[str] = Counter()
         self._bytes = 0
 
@@ -41,7 +41,12 @@ class IncompleteMessages:
 
     def add_message(self, call: GrpcCall, sender: Sender, now: float) -> None:
         """Start the timeout for a call's message, unless it is already running."""
-        self._messages.setdefault(call, _Message(sender, now, 0))
+        self._messages.setdefault(call, _Message(sender, 0))
+        self._awaited_since.setdefault(call, now)
+
+    def stop_timeout(self, call: GrpcCall) -> None:
+        """Keep counting a message's memory but not its time, because the registry is making it wait."""
+        self._awaited_since.pop(call, None)
 
     def update_size(self, call: GrpcCall, size: int) -> bool:
         """Record how much of a message has arrived, and return whether the memory limits are still met."""
@@ -52,6 +57,7 @@ class IncompleteMessages:
         return self._bytes <= MAX_BYTES and self._address_bytes[address] <= MAX_BYTES_PER_ADDRESS
 
     def remove_message(self, call: GrpcCall) -> None:
+        self._awaited_since.pop(call, None)
         message = self._messages.pop(call, None)
         if message is not None and message.size:
             self._count_bytes(message.sender.peer, -message.size)
@@ -65,10 +71,11 @@ class IncompleteMessages:
     def refuse_slow_messages(self, now: float) -> int:
         """Reject the messages that have timed out, and return how many were rejected."""
         count = 0
-        while self._messages:
-            call, message = next(iter(self._messages.items()))
-            if now - message.since < self._timeout:
+        while self._awaited_since:
+            call, since = next(iter(self._awaited_since.items()))
+            if now - since < self._timeout:
                 break
+            message = self._messages[call]
             self.remove_message(call)
             if not call.is_finished:
                 count += 1

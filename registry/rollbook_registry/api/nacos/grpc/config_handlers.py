@@ -57,6 +57,7 @@ class ConfigRequestHandlers:
         if request.tag and request.tag.strip():
             client = config_parameters.make_config_client(client.ip, requested_tag=request.tag)
         config = await self._center.read_config(key, client, identity=identity)
+        await connection.stream.wait_until_writable()
         if config is None:
             return messages.ConfigQueryResponse(
                 result_code=messages.RESULT_FAILED,

@@ -111,6 +111,9 @@ class NacosStream:
     def is_writing(self) -> bool:
         return self._call.is_blocked
 
+    async def wait_until_writable(self) -> None:
+        await self.transport.wait_until_writable()
+
     def send_payload(self, data: bytes) -> None:
         for stream in (self, *self.secondary_streams):
             stream.queue_payload(data)

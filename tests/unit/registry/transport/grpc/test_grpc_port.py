@@ -11,11 +11,13 @@ from h2.connection import H2Connection
 from h2.events import ResponseReceived
 from h2.settings import SettingCodes
 
-from grpckit import TIMEOUT, an_instance, connected, wire
+from grpckit import TIMEOUT, an_instance, connected, unwire, wire
 from rawkit import counted
-from rollbook_registry.transport.grpc import connection, incomplete_messages
+from rollbook_registry.transport.grpc import backpressure, connection, incomplete_messages
 from rollbook_registry.transport.grpc.incomplete_messages import IncompleteMessages
 from serverkit import until
+
+MIB = 1024 * 1024
 
 
 class Sender:
@@ -38,7 +40,7 @@ def make_client(**settings):
     return client
 
 
-def send_call(client, stream_id, path, data, *, end=False):
+def start_call(client, stream_id, path):
     headers = {
         ":method": "POST",
         ":scheme": "http",
@@ -47,6 +49,10 @@ def send_call(client, stream_id, path, data, *, end=False):
         "content-type": "application/grpc",
     }
     client.send_headers(stream_id, headers.items())
+
+
+def send_call(client, stream_id, path, data, *, end=False):
+    start_call(client, stream_id, path)
     client.send_data(stream_id, b"\0" + len(data).to_bytes(4) + data, end_stream=end)
 
 
@@ -100,14 +106,88 @@ async def test_whole_messages_of_requests_without_an_end_are_limited(start, conn
     )
 
 
-async def test_unread_responses_are_limited(start, connect, monkeypatch):
-    monkeypatch.setattr(connection, "MAX_UNSENT_BYTES", 0)
+def large_config(n):
+    return {"dataId": f"large-{n}", "group": "DEFAULT_GROUP", "content": f"{n:08}" * (MIB // 8)}
+
+
+async def test_parallel_large_reads_and_writes_all_succeed(start):
     registry = await start(nacos_grpc=True, grpc_port=0)
+    async with connected(registry.server.grpc_port) as raw:
+        request = raw.channel.unary_unary("/Request/request")
+        writes = [request(wire("ConfigPublishRequest", **large_config(n))) for n in range(100)]
+        assert {unwire(await write)[1]["resultCode"] for write in writes} == {200}
+        query = {"group": "DEFAULT_GROUP"}
+        reads = [request(wire("ConfigQueryRequest", dataId=f"large-{n}", **query)) for n in range(100)]
+        for n, read in enumerate(reads):
+            assert unwire(await read)[1]["content"] == large_config(n)["content"]
+
+
+@pytest.mark.parametrize("is_store_slow", [False, True])
+async def test_responses_are_not_built_until_the_client_reads(start, connect, monkeypatch, is_store_slow):
+    registry = await start(nacos_grpc=True, grpc_port=0)
+    await registry.exchange("PUT", "/configs/large-0", data=large_config(0)["content"])
+    center, calls = registry.server.configs, 200
+    if is_store_slow:
+        # All handlers start while there is room, and then resume in the same event loop iteration.
+        all_started, read_config = asyncio.Barrier(calls), center.read_config
+
+        async def read_slowly(*arguments, **options):
+            await all_started.wait()
+            return await read_config(*arguments, **options)
+
+        monkeypatch.setattr(center, "read_config", read_slowly)
     raw = await connect(registry.server.grpc_port)
     client = make_client(INITIAL_WINDOW_SIZE=0)
-    for stream_id in (1, 3):
-        send_call(client, stream_id, "/Request/request", wire("ServerCheckRequest"), end=True)
-    assert await receive_error(raw, client) == ("8", "the client has too many unread responses")
+    send_call(client, 1, "/BiRequestStream/requestBiStream", wire("ConnectionSetupRequest"))
+    query = wire("ConfigQueryRequest", dataId="large-0", group="DEFAULT_GROUP")
+    for n in range(calls):
+        send_call(client, 3 + 2 * n, "/Request/request", query, end=True)
+    await raw.say(client.data_to_send())
+    (server,) = await until(lambda: registry.server.nacos_grpc._port.connections)
+    await until(lambda: len(server._responses._turns) + len(server._framing._blocked) >= calls)
+    assert server._framing.count_unsent_responses() <= backpressure.MAX_UNSENT_BYTES + 2 * MIB
+
+    # Canceling the calls whose responses are queued makes room for the next ones.
+    waiting = len(server._responses._turns)
+    for stream_id in list(server._framing._blocked):
+        if stream_id != 1:
+            client.reset_stream(stream_id)
+    await raw.say(client.data_to_send())
+    await until(lambda: len(server._responses._turns) < waiting)
+
+
+def test_large_requests_are_admitted_in_order():
+    queue, limit = backpressure.UploadQueue(), backpressure.MAX_UPLOAD_BYTES
+    first, second, third, fourth = (Call() for _ in range(4))
+    assert queue.admit(first, limit + 1)
+    assert not any(queue.admit(call, limit // 2) for call in (second, third, fourth))
+    assert queue.release(second) == []
+    assert queue.release(first) == [third, fourth]
+    assert queue.admit(fourth, limit // 2)
+
+
+MESSAGE = b"\0" + len(wire("ServerCheckRequest")).to_bytes(4) + wire("ServerCheckRequest")
+
+
+@pytest.mark.parametrize(
+    ("path", "data", "error"),
+    [
+        ("/Request/request", b"", "a unary call must have one message, but has none"),
+        ("/Request/request", MESSAGE * 2, "a unary call must have one message, but has several"),
+        ("/Request/request", MESSAGE[:3], "the request ended in the middle of a message"),
+        ("/Request/request", MESSAGE[:-1], "the request ended in the middle of a message"),
+        ("/Request/request", MESSAGE + MESSAGE[:-1], "the request ended in the middle of a message"),
+        ("/BiRequestStream/requestBiStream", MESSAGE[:-1], "the request ended in the middle of a message"),
+    ],
+)
+async def test_malformed_request_fails(start, connect, path, data, error):
+    registry = await start(nacos_grpc=True, grpc_port=0)
+    raw = await connect(registry.server.grpc_port)
+    client = make_client()
+    start_call(client, 1, path)
+    client.send_data(1, data, end_stream=True)
+    assert await receive_error(raw, client) == ("13", error)
+    assert len(registry.server.nacos_grpc._port.incomplete_messages) == 0
 
 
 async def test_request_that_never_arrives_is_refused(start):
