@@ -30,11 +30,13 @@ class Author(NamedTuple):
     Attributes:
         name: A user, service account, or pod.
         source: The object that manages the configuration, if any, such as ``configmap shop/orders``.
+        is_write_only: Whether the author lacks read access, so that responses must not describe content.
     """
 
     name: str = ""
     ip: str = ""
     source: str = ""
+    is_write_only: bool = False
 
     @classmethod
     def from_identity(cls, identity: ClientIdentity, ip: str, source: str = "") -> Author:
@@ -93,12 +95,24 @@ class ConfigWrite(NamedTuple):
         return f"ConfigWrite({self.key})"  # content may be secret
 
 
-def require_md5(expected: str) -> Condition:
+def make_blind_conflict(field: str) -> Problem:
+    """Report a failed precondition without the current hash, from which short content could be guessed."""
+    return Problem(
+        "precondition_failed",
+        "the configuration's current content does not have the expected MD5 hash",
+        field=field,
+        accepted="the MD5 hash of the current content",
+    )
+
+
+def require_md5(expected: str, *, is_write_only: bool = False) -> Condition:
     """Return a condition that requires the content to have this MD5 hash, or to be absent if it is empty."""
 
     def check(current: StoredConfig | None) -> None:
         found = current.record.md5 if current is not None else ""
         if found != expected:
+            if found and is_write_only:
+                raise make_blind_conflict("md5")
             raise Problem(
                 "precondition_failed",
                 "the configuration has changed since it was read: "

@@ -121,12 +121,12 @@ class ConfigWriteBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     def __repr__(self) -> str:
         return f"ConfigWriteBody({self.data_id})"  # the content may contain secrets
 
-    def make_write(self) -> ConfigWrite:
+    def make_write(self, key: ConfigKey, author: Author) -> ConfigWrite:
         return ConfigWrite(
-            make_config_key(self.data_id, namespace=self.namespace, group=self.group),
+            key,
             None if self.text is None else self.text.encode(),
             ConfigDetails(**{name: getattr(self, name) for name in ConfigDetails.__struct_fields__}),
-            None if self.md5 is None else require_md5(self.md5),
+            None if self.md5 is None else require_md5(self.md5, is_write_only=author.is_write_only),
         )
 
 
@@ -446,7 +446,7 @@ class ConfigsApi:
         """
         key = build_config_key(values)
         author = await authorize_author(self._center, request, key)
-        condition = make_write_condition(request)
+        condition = make_write_condition(request, author)
         details = build_details(values, request.headers.get(ENCRYPTED_DATA_KEY_HEADER))
         content = await read_config_text(request)
         reply = await self._publish(key, content, author, details, condition)
@@ -459,9 +459,11 @@ class ConfigsApi:
         body = decode_json_body(await read_limited_body(request, MAX_WRITES_BYTES), ConfigWritesBody)
         if not body.configs:
             raise bad_value("configs", 0, "a list of at least one configuration")
-        writes = [config.make_write() for config in body.configs]
-        for write in writes:
-            author = await authorize_author(self._center, request, write.key)
+        writes = []
+        for config in body.configs:
+            key = make_config_key(config.data_id, namespace=config.namespace, group=config.group)
+            author = await authorize_author(self._center, request, key)
+            writes.append(config.make_write(key, author))
         written = await self._center.writer.write_all(writes, author=author)
         published = [make_config_info(c.key.config, c.record) for c in written if c is not None]
         return make_json_response(WrittenConfigs(configs=published))
@@ -478,7 +480,7 @@ class ConfigsApi:
             permissions.check_is_administrator(identity, "force-delete a configuration")
             author = author._replace(source=FORCED)
         existed = await self._center.writer.delete(
-            key, author=author, condition=make_write_condition(request)
+            key, author=author, condition=make_write_condition(request, author)
         )
         if not existed:
             raise Problem("not_found", f"configuration {key} does not exist", field="dataId")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 from aiohttp import web
 
 from rollbook._shared.configs.models import (
@@ -32,7 +33,7 @@ from rollbook_registry.api.http.routes import TEXT, HttpReply, RequestBody, Resp
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.config_access import WRITE
 from rollbook_registry.configs.records import FORMAL
-from rollbook_registry.configs.write_request import Author, ConfigDetails
+from rollbook_registry.configs.write_request import Author, ConfigDetails, make_blind_conflict
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -67,6 +68,15 @@ def make_config_info(key: ConfigKey, record: ConfigRecord) -> ConfigInfo:
         changed_by=record.changed_by,
         changed_ip=record.changed_ip,
     )
+
+
+def describe_republished(config: StoredConfig, author: Author) -> ConfigInfo:
+    """Describe a version whose content came from the registry, as in a rollback, to the client that made it.
+
+    A write-only client is not told the content's hash or size.
+    """
+    info = make_config_info(config.key.config, config.record)
+    return msgspec.structs.replace(info, md5="", size=0) if author.is_write_only else info
 
 
 TEXT_HEADERS: Final = {
@@ -183,7 +193,7 @@ def parse_etag(value: str) -> str:
     return value.strip().removeprefix("W/").strip('"').lower()
 
 
-def make_write_condition(request: web.Request) -> Callable[[StoredConfig | None], None]:
+def make_write_condition(request: web.Request, author: Author) -> Callable[[StoredConfig | None], None]:
     """Return a function that enforces the request's ``If-Match`` and ``If-None-Match`` preconditions."""
     match, none_match = request.headers.get("If-Match"), request.headers.get("If-None-Match")
     if none_match is not None and none_match.strip() != "*":
@@ -198,6 +208,8 @@ def make_write_condition(request: web.Request) -> Callable[[StoredConfig | None]
             raise Problem("precondition_failed", "the configuration already exists", field="If-None-Match")
         if expected is None or (found and not expected.isdisjoint({found, "*"})):
             return
+        if found and author.is_write_only:
+            raise make_blind_conflict("If-Match")
         raise Problem(
             "precondition_failed",
             f"the configuration has changed since it was read: its MD5 hash is now {found}"
@@ -242,7 +254,8 @@ async def authorize_author(center: ConfigCenter, request: web.Request, key: Conf
     source = request.headers.get(SOURCE_HEADER, "")
     if source:
         permissions.check_is_operator(identity, f"send {SOURCE_HEADER}")
-    return Author.from_identity(identity, request.remote or "", source)
+    author = Author.from_identity(identity, request.remote or "", source)
+    return author._replace(is_write_only=not center.access.can_read(identity, key))
 
 
 async def read_config_text(request: web.Request) -> bytes:

@@ -27,6 +27,7 @@ from rollbook_registry.api.http.configs.requests import (
     WRITE_ERRORS,
     authorize_author,
     build_config_key,
+    describe_republished,
     make_config_info,
     make_config_reply,
     make_write_condition,
@@ -369,11 +370,10 @@ class ConfigVersionsApi:
             current = self._center.catalog.find_record(VersionKey(key))
             number = self._find_previous_number(key, current.version if current is not None else 0)
         config = await self._center.writer.roll_back(
-            key, number, author=author, condition=make_write_condition(request)
+            key, number, author=author, condition=make_write_condition(request, author)
         )
-        return make_json_response(
-            make_config_info(key, config.record), headers={"ETag": f'"{config.record.md5}"'}
-        )
+        info = describe_republished(config, author)
+        return make_json_response(info, headers={"ETag": f'"{info.md5}"'} if info.md5 else None)
 
     def _find_side(self, key: ConfigKey, text: str, field: str) -> StoredConfig:
         """Look up a version by its number, by the name of a gray release, or as ``formal``."""
@@ -432,7 +432,7 @@ class ConfigVersionsApi:
             key,
             await read_config_text(request),
             author=author,
-            condition=make_write_condition(request),
+            condition=make_write_condition(request, author),
             gray=gray,
             rule=_make_rule(gray, values[IPS]),
         )
@@ -444,7 +444,10 @@ class ConfigVersionsApi:
         author = await authorize_author(self._center, request, key)
         rule = _make_rule(gray, values[IPS])
         config = await self._center.writer.change_rule(key, gray, rule, author=author)
-        return make_json_response(_describe_gray_version(config))
+        described = msgspec.structs.replace(
+            _describe_gray_version(config), version=describe_republished(config, author)
+        )
+        return make_json_response(described)
 
     async def delete_gray_version(self, request: web.Request, values: ParameterValues) -> web.Response:
         """Stop a gray release.
@@ -453,7 +456,7 @@ class ConfigVersionsApi:
         """
         key, gray = build_config_key(values), values[GRAY_IN_PATH]
         author = await authorize_author(self._center, request, key)
-        condition = make_write_condition(request)
+        condition = make_write_condition(request, author)
         if not await self._center.writer.delete(key, author=author, condition=condition, gray=gray):
             raise Problem("not_found", f"configuration {key} has no gray release {gray}", field="gray")
         return web.Response(status=204)
@@ -471,10 +474,12 @@ class ConfigVersionsApi:
             key,
             values[GRAY_IN_PATH],
             author=author,
-            condition=make_write_condition(request),
-            formal_condition=None if replaced is None else require_md5(replaced),
+            condition=make_write_condition(request, author),
+            formal_condition=None
+            if replaced is None
+            else require_md5(replaced, is_write_only=author.is_write_only),
         )
-        return make_json_response(make_config_info(key, config.record))
+        return make_json_response(describe_republished(config, author))
 
 
 def _make_rule(gray: str, ips: tuple[str, ...]) -> GrayRule:
