@@ -59,7 +59,8 @@ class NacosCall:
         handle_entry: Handles an entry from `read_instance_query` directly, for requests that rarely repeat.
             Returns ``None`` to fall back to the regular handler.
         handle_form: A fast-path variant of ``handler`` for requests without Nacos-specific headers.
-        is_public: Whether the endpoint is available without logging in, as it is in Nacos.
+        is_public: Whether the endpoint is available without logging in. Such an endpoint must reveal
+            nothing that users have stored.
         admin_only: Whether the endpoint is restricted to administrators when login is required.
         handles_refused_logins: Whether a request without a valid login still reaches the handler, with the
             identity `REFUSED_NACOS_CLIENT`.
@@ -169,11 +170,11 @@ def make_call_table(
         "GET /v2/ns/client/service/publisher/list": _admin(clients.list_service_publishers),
         "GET /v2/ns/client/service/subscriber/list": _admin(clients.list_service_subscribers),
         # Namespaces
-        "GET /v1/console/namespaces": _public(namespaces.show_namespaces_v1),
+        "GET /v1/console/namespaces": namespaces.show_namespaces_v1,
         "POST /v1/console/namespaces": _admin(namespaces.create_nacos_namespace),
         "PUT /v1/console/namespaces": _admin(namespaces.update_nacos_namespace),
         "DELETE /v1/console/namespaces": _admin(namespaces.delete_nacos_namespace),
-        "GET /v2/console/namespace/list": _public(namespaces.list_nacos_namespaces),
+        "GET /v2/console/namespace/list": namespaces.list_nacos_namespaces,
         "GET /v2/console/namespace": _admin(namespaces.describe_nacos_namespace),
         "POST /v2/console/namespace": _admin(namespaces.create_nacos_namespace),
         "PUT /v2/console/namespace": _admin(namespaces.update_nacos_namespace),

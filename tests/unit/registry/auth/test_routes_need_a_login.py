@@ -1,0 +1,109 @@
+"""With ``--auth users``, every route of every API requires a login, except for those listed here."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from grpckit import an_instance, connected
+from loginkit import start_with_users
+
+PUBLIC_NATIVE = {"GET /healthz", "GET /readyz", "GET /metrics", "GET /cluster"}
+
+PUBLIC_CONSOLE = {
+    "GET /console/login",
+    "POST /console/login",
+    "POST /console/logout",
+    "POST /console/first-administrator",
+    "GET /console/static/{name}",
+}
+
+PUBLIC_NACOS = {
+    # Logins, and the creation of the first user
+    "POST /v1/auth/login",
+    "POST /v1/auth/users/login",
+    "POST /v3/auth/user/login",
+    "POST /v1/auth/users/admin",
+    "POST /v3/auth/user/admin",
+    # Probes
+    "GET /actuator/health",
+    "GET /v1/cs/health",
+    "GET /v1/console/health/liveness",
+    "GET /v1/console/health/readiness",
+    "GET /v2/console/health/liveness",
+    "GET /v2/console/health/readiness",
+    "GET /v3/admin/core/state/liveness",
+    "GET /v3/admin/core/state/readiness",
+    # What clients and tools read before they log in, and totals that /metrics also reports
+    "GET /serverlist",
+    "GET /v1/console/server/state",
+    "GET /v1/ns/operator/metrics",
+    "GET /v2/ns/operator/metrics",
+    "GET /v2/ns/ops/metrics",
+    "GET /v1/ns/operator/switches",
+    "GET /v2/ns/operator/switches",
+    "GET /v2/ns/ops/switches",
+    # Accepted so that the Java client does not retry in a loop, but never answered with data
+    "POST /v1/cs/configs/listener",
+}
+
+
+@pytest.fixture
+async def registry(start):
+    return await start_with_users(lambda **settings: start(nacos_grpc=True, grpc_port=0, **settings))
+
+
+async def find_public(registry, routes, *, rejected, prefix=""):
+    public = set()
+    for route in routes:
+        method, path = route.split(" ")
+        path = re.sub(r"\{[^}]*\}|\(\?P<\w+>[^)]*\)", "1", path)
+        status, _, _ = await registry.exchange(method, prefix + path)
+        if status != rejected:
+            public.add(route)
+    return public
+
+
+async def test_native_routes(registry):
+    registered = {
+        f"{route.method} {route.resource.canonical}"
+        for route in registry.server.application.router.routes()
+        if route.method not in {"*", "HEAD"}
+    }
+    assert len(registered) > 50
+    assert await find_public(registry, registered, rejected=401) == PUBLIC_NATIVE
+
+
+async def test_wildcard_routes_belong_to_the_console_or_to_nacos(registry):
+    routes = registry.server.application.router.routes()
+    assert {route.resource.canonical for route in routes if route.method == "*"} == {
+        "/", "/console", "/console/{rest}", "/nacos", "/nacos/{call}",
+    }  # fmt: skip
+
+
+async def test_console_pages(registry):
+    (route, *_) = (
+        r for r in registry.server.application.router.routes() if r.resource.canonical == "/console"
+    )
+    pages = {f"{page.method} {page.path}" for page in route.handler.__self__._load_console()._pages}
+    assert len(pages) > 50
+    assert await find_public(registry, pages, rejected=401) == PUBLIC_CONSOLE
+
+
+async def test_nacos_http_calls(registry):
+    api = registry.server.nacos_http
+    calls = {*api._calls, *(pattern.pattern for pattern, _ in api._patterns)}
+    assert len(calls) > 100
+    assert await find_public(registry, calls, rejected=403, prefix="/nacos") == PUBLIC_NACOS
+
+
+async def test_nacos_grpc_requests(registry):
+    body = {"serviceName": "a", "groupName": "b", "dataId": "c", "group": "b", "instance": an_instance()}
+    async with connected(registry.server.grpc_port) as raw:
+        codes = {
+            name: (await raw.ask(name, **body))[1]["errorCode"]
+            for name in registry.server.nacos_grpc._request_handlers
+        }
+    assert len(codes) > 10
+    assert set(codes.values()) == {403}, codes
