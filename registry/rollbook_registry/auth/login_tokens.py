@@ -21,14 +21,15 @@ class LoginClaims(NamedTuple):
     username: str
     series: str
     expires: int
+    session: str = ""
+    """The ID of the console session that the token belongs to. Tokens of API clients have none."""
 
 
 def sign_login_token(claims: LoginClaims, secret: bytes) -> str:
-    return jwt.encode(
-        {"iss": _ISSUER, "sub": claims.username, "exp": claims.expires, _SERIES_CLAIM: claims.series},
-        secret,
-        algorithm="HS256",
-    )
+    payload = {"iss": _ISSUER, "sub": claims.username, "exp": claims.expires, _SERIES_CLAIM: claims.series}
+    if claims.session:
+        payload["sid"] = claims.session
+    return jwt.encode(payload, secret, algorithm="HS256")
 
 
 def decode_login_token(token: str, secret: bytes) -> LoginClaims:
@@ -44,6 +45,8 @@ def decode_login_token(token: str, secret: bytes) -> LoginClaims:
             issuer=_ISSUER,
             options={"require": ["exp", "iss", "sub"], "verify_exp": False},
         )
-        return LoginClaims(claims["sub"], str(claims[_SERIES_CLAIM]), int(claims["exp"]))
+        return LoginClaims(
+            claims["sub"], str(claims[_SERIES_CLAIM]), int(claims["exp"]), str(claims.get("sid", ""))
+        )
     except (jwt.InvalidTokenError, LookupError, TypeError, ValueError) as error:
         raise make_invalid_token_error(str(error) or "it was not issued by this registry") from None

@@ -2,7 +2,8 @@
 
 Users and the token signing key are durable records, so every replica can verify every token. A token embeds
 its user's ``series``, which changes with the password. Changing a password or deleting a user therefore
-revokes that user's tokens without the need for a revocation list.
+revokes that user's tokens without the need for a revocation list. Only a logout from the console, which ends
+a single session, is recorded (see `records.logouts`).
 
 Password verification and rate limiting are in `password_check`.
 """
@@ -28,6 +29,13 @@ from rollbook_registry.auth.token_extraction import (
     TOKEN_FIELD,
     make_invalid_token_error,
     make_missing_token_error,
+)
+from rollbook_registry.records.logouts import (
+    LOGOUTS,
+    Logouts,
+    LogoutsChange,
+    make_session_id,
+    make_subject_key,
 )
 from rollbook_registry.records.users import SigningKey, SigningKeyChange, User, UserChange, check_username
 
@@ -71,6 +79,7 @@ class NacosUser(NamedTuple):
     username: str
     global_admin: bool
     identity: ClientIdentity
+    session: str = ""
 
 
 ANONYMOUS_NACOS_USER: Final = NacosUser("", global_admin=False, identity=ANONYMOUS_NACOS_CLIENT)
@@ -199,12 +208,12 @@ class LoginService:
 
     # --- authentication ----------------------------------------------------------------------------------
 
-    async def log_in(self, username: str, password: str, *, peer: str) -> LoginResult:
+    async def log_in(self, username: str, password: str, *, peer: str, session: str = "") -> LoginResult:
         if not self.login_required:
             return LoginResult(PLACEHOLDER_TOKEN, self._ttl, global_admin=False, username=username)
         # Shield the attempt from cancellation, so that a failure counts even if the client disconnects.
         return await self._run_to_completion(
-            self._log_in(username, passwords.normalize_password(password), peer)
+            self._log_in(username, passwords.normalize_password(password), peer, session)
         )
 
     async def authenticate_password(self, username: str, password: str, *, peer: str) -> NacosUser:
@@ -244,7 +253,28 @@ class LoginService:
                 field=TOKEN_FIELD,
                 accepted=ACCEPTED_LOGIN_TOKEN,
             )
+        if known.user.session:
+            self.check_session(known.user.username, known.user.session)
         return known.user
+
+    # --- console sessions --------------------------------------------------------------------------------
+
+    def make_session_id(self) -> str:
+        return make_session_id(self._wall(), self._random(8))
+
+    def check_session(self, subject: str, session: str) -> None:
+        """Raise a 401 `Problem` if the user or service account has logged out of this session."""
+        logouts = self._records.of_kind(LOGOUTS).get(make_subject_key(subject))
+        if logouts is not None and logouts.has_ended(session):
+            raise make_invalid_token_error("you have logged out of this session; log in again")
+
+    async def end_session(self, subject: str, session: str) -> None:
+        """Revoke a session on every replica. Raises `Problem` if the store is unavailable."""
+        key = make_subject_key(subject)
+        await self._record_service.update_record(
+            LogoutsChange(key, None),
+            lambda current: LogoutsChange(key, (current.logouts or Logouts()).with_session(session)),
+        )
 
     # --- users -------------------------------------------------------------------------------------------
 
@@ -343,9 +373,9 @@ class LoginService:
 
     # --- logging in --------------------------------------------------------------------------------------
 
-    async def _log_in(self, username: str, password: bytes, peer: str) -> LoginResult:
+    async def _log_in(self, username: str, password: bytes, peer: str, session: str) -> LoginResult:
         # If the password changes during the check, the token carries the old series and is therefore invalid.
-        return await self._issue_token(*await self._check_password(username, password, peer))
+        return await self._issue_token(*await self._check_password(username, password, peer), session)
 
     async def _check_password(
         self, username: str, password: bytes, peer: str, *, allow_known_login: bool = False
@@ -355,11 +385,11 @@ class LoginService:
             username, password, peer, allow_known_login=allow_known_login
         )
 
-    async def _issue_token(self, name: str, user: User) -> LoginResult:
+    async def _issue_token(self, name: str, user: User, session: str) -> LoginResult:
         from rollbook_registry.auth import login_tokens  # noqa: PLC0415  # loads cryptography
 
         key = await self._get_or_create_signing_key()
-        claims = login_tokens.LoginClaims(name, user.series, int(self._wall()) + self._ttl)
+        claims = login_tokens.LoginClaims(name, user.series, int(self._wall()) + self._ttl, session)
         return LoginResult(login_tokens.sign_login_token(claims, key.secret), self._ttl, user.admin, name)
 
     def _verify_token(self, token: str) -> _VerifiedToken:
@@ -372,7 +402,7 @@ class LoginService:
         if record is None or record.series != claims.series:
             raise make_invalid_token_error("the user was deleted or the password has changed; log in again")
         identity = make_user_identity(claims.username, admin=record.admin, expires=claims.expires)
-        return _VerifiedToken(record, NacosUser(claims.username, record.admin, identity))
+        return _VerifiedToken(record, NacosUser(claims.username, record.admin, identity, claims.session))
 
     async def _get_or_create_signing_key(self) -> SigningKey:
         known = self._records.signing_keys.get(SIGNING_KEY_NAME)

@@ -116,9 +116,7 @@ class LoginPages:
     async def log_out(self, request: PageRequest) -> web.Response:
         form = await read_form(request.http)
         self._sessions.check_form_token(request.http, form.get_text(FORM_TOKEN_FIELD))
-        response = self._sessions.redirect_with_notice(request.http, COOKIE_PATH, "You have been logged out.")
-        self._sessions.log_out(response)
-        return response
+        return await self._sessions.log_out(request.http)
 
     async def show_account(self, request: PageRequest) -> web.Response:
         viewer = request.viewer

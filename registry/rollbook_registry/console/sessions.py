@@ -1,8 +1,12 @@
 """Browser sessions, CSRF protection, and one-time notices, all based on cookies.
 
-The registry keeps no session state. The session cookie holds the same signed token that the API accepts:
-either a user's access token or a service account token. As a result, a session works on every replica, has
-the same permissions as in the API, and is revoked when the user's password changes.
+The session cookie holds the same signed token that the API accepts: either a user's access token or a service
+account token. As a result, a session works on every replica, has the same permissions as in the API, and is
+revoked when the user's password changes.
+
+The only session state that the registry keeps is a durable list of the sessions that were ended by logging
+out. A user's token contains the session ID, so the API rejects it after a logout too. A service account token
+was issued by Kubernetes and stays valid until it expires, so only the cookie that wraps it can be revoked.
 
 Cookies are ``HttpOnly`` and ``SameSite=Strict``. In addition, every POST must include a CSRF token that is
 derived from a cookie.
@@ -26,6 +30,7 @@ from rollbook_registry.api.http.requests import AUTHENTICATOR_KEY
 from rollbook_registry.auth import passwords
 from rollbook_registry.auth.identity import Role
 from rollbook_registry.auth.logins import FIRST_ADMINISTRATOR
+from rollbook_registry.records.logouts import SESSION_ID
 
 if TYPE_CHECKING:
     from rollbook_registry.auth.identity import ClientIdentity
@@ -52,6 +57,7 @@ MAX_TOKEN_LENGTH: Final = 3800
 
 _USER: Final = "user"
 _ACCOUNT: Final = "account"
+_METHOD_DISABLED: Final = "this login method is not enabled on this registry"
 
 _LOCAL_PATH: Final = re.compile(r"/(?:console(?:[/?][!-\[\]-~]*)?)?")
 """Matches paths within the console. Backslashes are excluded because browsers treat them as slashes."""
@@ -74,6 +80,12 @@ class LoginKinds(NamedTuple):
         return self.password or self.token
 
 
+class _Session(NamedTuple):
+    viewer: ClientIdentity
+    subject: str
+    id: str
+
+
 class BrowserSessions:
     def __init__(self, logins: LoginService, settings: RegistrySettings) -> None:
         self._logins = logins
@@ -86,36 +98,54 @@ class BrowserSessions:
 
     async def identify_viewer(self, request: web.Request) -> ClientIdentity | None:
         """Return the identity in the session cookie, or ``None`` if the cookie is missing or invalid."""
-        kind, _, token = request.cookies.get(SESSION_COOKIE, "").partition(":")
-        if not token:
-            return None
         try:
-            return await self._authenticate(request, kind, token)
+            session = await self._find_session(request)
         except Problem as problem:
             request[ENDED_SESSION_KEY] = problem.detail
             return None
+        return session.viewer if session is not None else None
 
-    async def _authenticate(self, request: web.Request, kind: str, token: str) -> ClientIdentity:
+    async def _find_session(self, request: web.Request) -> _Session | None:
+        """Return the cookie's session, or ``None`` without a cookie. Raises `Problem` if it is invalid."""
+        kind, _, value = request.cookies.get(SESSION_COOKIE, "").partition(":")
+        if not value:
+            return None
         if kind == _USER and self.login_kinds.password:
-            return self._logins.authenticate_token(token).identity
+            user = self._logins.authenticate_token(value)
+            session = _Session(user.identity, user.username, user.session)
+        elif kind == _ACCOUNT:
+            token, _, id_ = value.partition(":")
+            viewer = await self._authenticate_account(request, token)
+            session = _Session(viewer, viewer.service_account or viewer.name, id_)
+            self._logins.check_session(session.subject, id_)
+        else:
+            raise Problem("unauthenticated", _METHOD_DISABLED)
+        # Logging out could not revoke a cookie without a session ID.
+        if not SESSION_ID.fullmatch(session.id):
+            raise Problem("unauthenticated", "this session is no longer valid; log in again")
+        return session
+
+    async def _authenticate_account(self, request: web.Request, token: str) -> ClientIdentity:
         authenticator = request.app[AUTHENTICATOR_KEY]
-        if kind != _ACCOUNT or not self.login_kinds.token or authenticator is None:
-            raise Problem("unauthenticated", "this login method is not enabled on this registry")
+        if not self.login_kinds.token or authenticator is None:
+            raise Problem("unauthenticated", _METHOD_DISABLED)
         return await authenticator.authenticate(f"Bearer {token}", request.remote or "")
 
     async def log_in_with_password(
         self, request: web.Request, response: web.Response, username: str, password: str
     ) -> None:
         """Start a user session. Raises `Problem` for invalid credentials or too many failed attempts."""
-        login = await self._logins.log_in(username, password, peer=request.remote or "")
+        session = self._logins.make_session_id()
+        login = await self._logins.log_in(username, password, peer=request.remote or "", session=session)
         self._set_cookie(request, response, SESSION_COOKIE, f"{_USER}:{login.access_token}", login.token_ttl)
 
     async def log_in_with_token(self, request: web.Request, response: web.Response, token: str) -> None:
         if len(token) > MAX_TOKEN_LENGTH or not _TOKEN.fullmatch(token):
             raise bad_value("token", f"{len(token)} characters", "a service account token")
-        identity = await self._authenticate(request, _ACCOUNT, token)
+        identity = await self._authenticate_account(request, token)
         remaining = identity.expires - time.time() if identity.expires else MAX_SESSION_AGE
-        self._set_cookie(request, response, SESSION_COOKIE, f"{_ACCOUNT}:{token}", remaining)
+        cookie = f"{_ACCOUNT}:{token}:{self._logins.make_session_id()}"
+        self._set_cookie(request, response, SESSION_COOKIE, cookie, remaining)
 
     def lacks_users(self) -> bool:
         return self._logins.has_no_users()
@@ -136,8 +166,22 @@ class BrowserSessions:
         await self.log_in_with_password(request, response, FIRST_ADMINISTRATOR, password)
         return response
 
-    def log_out(self, response: web.Response) -> None:
+    async def log_out(self, request: web.Request) -> web.Response:
+        """Revoke the session, delete its cookie, and redirect to the overview."""
+        notice = "You have been logged out."
+        try:
+            if (session := await self._find_session(request)) is not None:
+                await self._logins.end_session(session.subject, session.id)
+        except Problem as problem:
+            # An invalid session needs no revocation. In any other case, the viewer must know that it failed.
+            if problem.status != web.HTTPUnauthorized.status_code:
+                notice = (
+                    "You have been logged out in this browser, but the session could not be revoked, so a "
+                    f"copy of its cookie stays valid until it expires. The error was: {problem.detail}"
+                )
+        response = self.redirect_with_notice(request, COOKIE_PATH, notice)
         response.del_cookie(SESSION_COOKIE, path=COOKIE_PATH)
+        return response
 
     # --- notices ---------------------------------------------------------------------------------------
 

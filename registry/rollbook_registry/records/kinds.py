@@ -1,7 +1,7 @@
 """Defines the service discovery record kinds, and lists all kinds in `RECORD_KINDS`.
 
-The remaining kinds are defined in `users`, `roles`, and `configs.records`. See `record_kind` for how to add a
-kind.
+The remaining kinds are defined in `users`, `logouts`, `roles`, and `configs.records`. See `record_kind` for
+how to add a kind.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from rollbook._shared.model.record_models import Override as Override  # noqa: P
 from rollbook.errors import Problem, bad_value
 from rollbook.model import Entry, EntryRef, check_entry, check_metadata
 from rollbook_registry.configs.records import CONFIG_HISTORY, CONFIG_TEXTS, CONFIGS
+from rollbook_registry.records.logouts import LOGOUTS
 from rollbook_registry.records.record_kind import (
     RecordChange,
     RecordKind,
@@ -226,6 +227,7 @@ RECORD_KINDS: Final[list[RecordKind[Any, Any]]] = [
     NAMESPACES,
     USERS,
     SIGNING_KEYS,
+    LOGOUTS,
     ROLES,
     CONFIGS,
     CONFIG_TEXTS,

@@ -858,7 +858,7 @@ async def test_without_logins_all_clients_are_equal(start, hashes):
     rig = await start(login_required=False)
     for token in ("", "whatever", logins.PLACEHOLDER_TOKEN):
         user = rig.logins.authenticate_token(token)
-        assert user == ("", False, ANONYMOUS_NACOS_CLIENT)
+        assert user[:3] == ("", False, ANONYMOUS_NACOS_CLIENT)
     login = await rig.login("whoever", "whatever")
     assert login == (logins.PLACEHOLDER_TOKEN, 18000, False, "whoever")
     assert hashes == []

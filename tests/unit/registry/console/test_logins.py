@@ -11,10 +11,14 @@ import pytest
 
 from apiserverkit import ApiServer, Key
 from loginkit import CHEAP
+from rollbook.errors import Problem
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_check import PasswordHasher
 from rollbook_registry.console.sessions import get_local_path
+from rollbook_registry.records.logouts import LOGOUTS
+from scriptedetcd import serve_scripted_etcd
+from serverkit import until
 from visitorkit import visitor
 
 PASSWORD = "correct horse"
@@ -119,6 +123,81 @@ async def test_a_login_ends_by_logout_and_by_a_new_password(registry, person):
     assert "the password has changed" in page
 
 
+async def log_out(person):
+    """Log out, and return a copy of the session cookie."""
+    cookie = cookies(person)["rollbook-login"].value
+    await person.open("/console/account")
+    await person.submit("/console/logout")
+    return cookie
+
+
+async def is_logged_in(registry, cookie):
+    async with visitor(registry) as person:
+        await person.open("/console/account", Cookie=f"rollbook-login={cookie}")
+        return person.path == "/console/account"
+
+
+async def test_logout_revokes_only_that_session_and_its_token(registry, person):
+    api_token = (await registry.server.logins.log_in("ann", PASSWORD, peer="")).access_token
+    async with visitor(registry) as other:
+        await other.log_in("ann", PASSWORD)
+        await person.log_in("ann", PASSWORD)
+        assert await is_logged_in(registry, cookies(person)["rollbook-login"].value)
+        cookie = await log_out(person)
+        await person.log_in("ann", PASSWORD)
+        assert not await is_logged_in(registry, cookie)
+        for browser in (person, other):
+            assert await is_logged_in(registry, cookies(browser)["rollbook-login"].value)
+    token = cookie.partition(":")[2]
+    for variant in (token, f"{token}="):
+        assert (await registry.request("GET", "/services", token=variant))[0] == 401
+    assert (await registry.request("GET", "/services", token=api_token))[0] == 200
+    assert not await is_logged_in(registry, f"user:{api_token}")
+
+
+async def test_logout_applies_to_other_replicas_and_survives_a_restart(start, tmp_path):
+    async with serve_scripted_etcd() as (_, url), contextlib.AsyncExitStack() as stack:
+
+        async def start_replica(name):
+            replica = await start(auth="users", etcd_endpoints=(url,), data_dir=tmp_path / name)
+            stack.push_async_callback(replica.server._stack.aclose)
+            return replica
+
+        first, second = await start_replica("first"), await start_replica("second")
+        await add_users(first)
+        person = await stack.enter_async_context(visitor(first))
+        await person.log_in("ann", PASSWORD)
+        await second.server.record_service.confirm_current()
+        assert await is_logged_in(second, cookies(person)["rollbook-login"].value)
+        cookie = await log_out(person)
+        await until(lambda: second.catalog.durable_records.of_kind(LOGOUTS))
+        assert not await is_logged_in(second, cookie)
+        assert not await is_logged_in(await start_replica("third"), cookie)
+
+
+async def test_logout_says_so_if_the_session_cannot_be_revoked(registry, person, monkeypatch):
+    async def fail(*_, **__):
+        raise Problem("store_unavailable", "the disk is full")
+
+    await person.log_in("ann", PASSWORD)
+    monkeypatch.setattr(registry.server._record_store, "write_batch", fail)
+    await log_out(person)
+    assert "the session could not be revoked" in person.text
+    assert "rollbook-login" not in cookies(person)
+
+
+async def test_logout_revokes_the_cookie_of_a_service_account(start):
+    async with in_kubernetes(start) as (registry, key), visitor(registry) as person:
+        token = key.token(account="ops/admin")
+        revoked = []
+        for _ in range(2):
+            await person.open("/console/login")
+            await person.submit("/console/login", token=token)
+            assert await is_logged_in(registry, cookies(person)["rollbook-login"].value)
+            assert not any([await is_logged_in(registry, cookie) for cookie in revoked])
+            revoked.append(await log_out(person))
+
+
 async def test_users_change_their_own_password(registry, person):
     await person.log_in("ann", PASSWORD)
     await person.open("/console/users/ann/password")
@@ -142,10 +221,8 @@ async def test_a_form_needs_the_token_of_this_browser(registry, person):
     async with visitor(registry) as other:
         await other.log_in("root", PASSWORD)
         await other.open("/console/new-namespace")
-        # The same second gives two logins of one user the same signed token.
-        if cookies(other)["rollbook-login"].value != cookies(person)["rollbook-login"].value:
-            await other.submit(namespace="forged", form_token=token)
-            assert other.status == 403
+        await other.submit(namespace="forged", form_token=token)
+        assert other.status == 403
     assert registry.catalog.durable_records.namespaces == {}
 
 
