@@ -64,12 +64,50 @@ def decode_leniently(data: bytes) -> str:
 
 
 def convert_to_utf8(data: bytes) -> bytes:
-    """Convert UTF-16 or UTF-32 data to UTF-8. Any other data is returned unchanged.
+    """Convert configuration content to UTF-8 if `detect_content_encoding` finds another encoding.
+
+    An XML declaration or HTML ``meta`` element is rewritten to match, because parsers trust it. Any other
+    data is returned unchanged.
 
     Raises:
         ValueError: the data is not valid in the detected encoding.
     """
-    return data if detect_encoding(data) == UTF_8 else decode_text(data).encode()
+    encoding = detect_content_encoding(data)
+    if encoding == UTF_8:
+        return data
+    from rollbook._shared.program.declared_encoding import declare_utf8  # noqa: PLC0415  # rarely needed
+
+    if encoding == detect_encoding(data):
+        return declare_utf8(decode_text(data)).encode()
+    try:
+        return declare_utf8(data.decode(encoding)).encode()
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        cause = f"line {line} is not valid in the encoding that the file declares"
+    except LookupError:
+        cause = "the file declares an unknown encoding"
+    raise ValueError(f"{cause}; save it as UTF-8")
+
+
+def detect_content_encoding(data: bytes) -> str:
+    """Detect UTF-16 and UTF-32, as well as an encoding such as GBK that an XML or HTML document declares.
+
+    Valid UTF-8 takes precedence over a declaration. Editors and Nacos save such documents as UTF-8 without
+    updating the declaration, and converting them again would corrupt them.
+    """
+    encoding = detect_encoding(data)
+    if encoding != UTF_8:
+        return encoding
+    try:
+        data.decode()
+    except UnicodeDecodeError:
+        from rollbook._shared.program import declared_encoding  # noqa: PLC0415  # rarely needed
+
+        head = data[: declared_encoding.HEAD_LENGTH].decode("latin-1")
+        for found in declared_encoding.find_declared_encodings(head)[:1]:
+            is_html = declared_encoding.is_html(head)
+            return declared_encoding.find_legacy_codec(found["name"], for_html=is_html) or UTF_8
+    return UTF_8
 
 
 def read_text(path: Path) -> str:

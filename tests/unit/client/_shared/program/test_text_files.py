@@ -6,7 +6,13 @@ import codecs
 
 import pytest
 
-from rollbook._shared.program.text_files import check_pem_encoding, decode_text, read_text, read_token_file
+from rollbook._shared.program.text_files import (
+    check_pem_encoding,
+    convert_to_utf8,
+    decode_text,
+    read_text,
+    read_token_file,
+)
 
 TEXT = "passwörd\r\nzwei\n"
 SAVED = {
@@ -72,3 +78,51 @@ def test_pem_in_utf16_is_refused(tmp_path):
     file.write_text("-----BEGIN CERTIFICATE-----", encoding="utf-16")
     with pytest.raises(OSError, match="encoded as UTF-16-LE; save it as UTF-8"):
         check_pem_encoding(file)
+
+
+XML = '<?xml version="1.0" encoding="{}"?>\r\n<a b="encoding=\'GBK\'">{}</a>'
+HTML = '<!DOCTYPE html><!-- <meta charset="big5"> --><meta name="a" content="charset=b"><META charset={}>{}'
+OLD_HTML = "<html><head><meta http-equiv='Content-Type' content='text/html; charset={}'></head>{}</html>"
+
+
+@pytest.mark.parametrize("template", [XML, HTML, OLD_HTML])
+@pytest.mark.parametrize(
+    ("declared", "codec", "word"),
+    [
+        ("UTF-16", "utf-16", "配置😀"),
+        ("utf-16be", "utf-16-be", "配置"),
+        ("UTF-32", "utf-32", "配置"),
+        ("GBK", "utf-16", "配置"),
+        ("GBK", "gbk", "配置"),
+        ("gb2312", "gbk", "配置镕"),
+        ("Shift_JIS", "shift_jis", "設定"),
+        ("ISO-8859-1", "latin-1", "zwölf"),
+        ("windows-1252", "cp1252", "12 €"),
+    ],
+)
+def test_conversion_rewrites_the_declared_encoding(template, declared, codec, word):
+    converted = convert_to_utf8(template.format(declared, word).encode(codec))
+    assert converted == template.format("UTF-8", word).encode()
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        XML.format("GBK", "配置").encode(),
+        XML.format("UTF-8", "zwölf").encode("latin-1"),
+        XML.format("unicode_escape", "zwölf").encode("latin-1"),
+        "page: <meta charset=gbk>配置".encode("gbk"),
+    ],
+)
+def test_valid_utf8_and_undeclared_encodings_are_not_converted(data):
+    assert convert_to_utf8(data) == data
+
+
+def test_markup_within_another_format_is_not_rewritten():
+    text = f"xml: {XML.format('GBK', '')}\nhtml: <meta charset=gbk>"
+    assert convert_to_utf8(text.encode("utf-16")) == text.encode()
+
+
+def test_content_that_contradicts_its_declaration_is_rejected():
+    with pytest.raises(ValueError, match="line 2 is not valid in the encoding that the file declares"):
+        convert_to_utf8(XML.format("GBK", "\xff").encode("latin-1"))
