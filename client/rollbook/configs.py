@@ -140,6 +140,9 @@ class ConfigSubscription:
         the last valid value, and :attr:`value_problem` contains the error. Do not modify the value, because
         all callers share it.
 
+        YAML with several documents is returned as a list. Custom tags such as ``!SHARDING`` are ignored, and
+        a date that Python cannot represent is returned as a string.
+
         Raises:
             Problem: 400 ``bad_value``, with the line and column, if no version has been parsed successfully
                 yet.

@@ -5,15 +5,18 @@ Only the syntax of a value is checked here. Ranges and other rules are left to t
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal
-from urllib.parse import parse_qsl
+from urllib.parse import unquote_to_bytes
 
 import msgspec
 
+from rollbook._shared.configs.models import MAX_CONFIG_BYTES
+from rollbook._shared.model.limits import MAX_BODY_BYTES
 from rollbook.errors import Problem, bad_value
-from rollbook_registry.api.http.requests import read_request_body
+from rollbook_registry.api.http.configs.requests import read_limited_body
 from rollbook_registry.console.api_calls import PASSWORD_PLACEHOLDER
 
 if TYPE_CHECKING:
@@ -24,6 +27,13 @@ if TYPE_CHECKING:
 FORM_CONTENT_TYPE: Final = "application/x-www-form-urlencoded"
 
 MAX_FIELDS: Final = 200
+
+MAX_DETAIL_BYTES: Final = 128 * 1024
+"""Maximum size of all other fields in a form that carries configuration content."""
+MAX_CONTENT_FORM_BYTES: Final = 6 * MAX_CONFIG_BYTES + MAX_DETAIL_BYTES
+"""Leaves room for the largest configuration, because a browser sends each line feed as ``%0D%0A``."""
+
+_DECODING_STEP: Final = 8192
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -115,24 +125,66 @@ class FormValues:
         return pairs
 
 
-async def read_form(request: web.Request) -> FormValues:
+async def read_form(request: web.Request, *, content_field: str = "") -> FormValues:
+    """Read a form. ``content_field`` names the field that contains a configuration's content, if any."""
     if request.content_type != FORM_CONTENT_TYPE:
         raise bad_value("Content-Type", request.content_type, FORM_CONTENT_TYPE)
+    body = await read_limited_body(request, MAX_CONTENT_FORM_BYTES if content_field else MAX_BODY_BYTES)
+    if not body.isascii():
+        raise _make_invalid_form_error()
+    values = {}
+    start, other_bytes = 0, len(body)
+    for _ in range(MAX_FIELDS):
+        end = _find(body, b"&", start, len(body))
+        equals = _find(body, b"=", start, end)
+        name = await _decode_field(body, start, equals)
+        if content_field and name == content_field and name not in values:
+            other_bytes -= end - equals
+        if end > start:
+            values[name] = await _decode_field(body, equals + 1, end)
+        if end == len(body):
+            break
+        start = end + 1
+    else:
+        raise _make_invalid_form_error()
+    if content_field and other_bytes > MAX_DETAIL_BYTES:
+        detail = f"the fields other than {content_field} exceed the limit of {MAX_DETAIL_BYTES} bytes"
+        raise Problem("too_large", detail, field="body", accepted=f"at most {MAX_DETAIL_BYTES} bytes")
+    return FormValues(values)
+
+
+def _find(body: bytes, separator: bytes, start: int, end: int) -> int:
+    position = body.find(separator, start, end)
+    return end if position < 0 else position
+
+
+async def _decode_field(body: bytes, start: int, end: int) -> str:
+    """Decode part of a form in short steps, because decoding creates two objects for every escaped byte."""
+    decoded = bytearray()
+    while start < end:
+        stop = min(start + _DECODING_STEP, end)
+        if stop < end:
+            stop = _find(body, b"%", stop - 2, stop)  # do not split an escape
+            await asyncio.sleep(0)
+        decoded += unquote_to_bytes(body[start:stop].replace(b"+", b" "))
+        start = stop
+        # Converting CRLF to LF can halve the size, so anything smaller may still be valid content.
+        if len(decoded) > 2 * MAX_CONFIG_BYTES:
+            detail = f"the submitted text exceeds the limit of {MAX_CONFIG_BYTES} bytes"
+            raise Problem("too_large", detail, field="body", accepted=f"at most {MAX_CONFIG_BYTES} bytes")
     try:
-        pairs = parse_qsl(
-            (await read_request_body(request)).decode("ascii"),
-            keep_blank_values=True,
-            errors="strict",
-            max_num_fields=MAX_FIELDS,
-        )
-    except ValueError:
-        raise Problem(
-            "bad_value",
-            "the request body is not a valid form",
-            field="body",
-            accepted=f"a URL-encoded UTF-8 form with at most {MAX_FIELDS} fields",
-        ) from None
-    return FormValues(dict(pairs))
+        return decoded.decode()
+    except UnicodeDecodeError:
+        raise _make_invalid_form_error() from None
+
+
+def _make_invalid_form_error() -> Problem:
+    return Problem(
+        "bad_value",
+        "the request body is not a valid form",
+        field="body",
+        accepted=f"a URL-encoded UTF-8 form with at most {MAX_FIELDS} fields",
+    )
 
 
 def format_pairs(pairs: Mapping[str, str]) -> str:

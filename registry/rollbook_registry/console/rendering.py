@@ -16,6 +16,7 @@ from urllib.parse import quote, urlencode
 
 import jinja2
 from aiohttp import web
+from markupsafe import Markup, escape
 
 from rollbook._shared.model.identifiers import format_url_host, parse_instance_key
 from rollbook._shared.model.store_failures import get_store_advice
@@ -23,7 +24,7 @@ from rollbook._shared.program.wording import format_count
 from rollbook_registry.console.views.code_examples import make_config_examples, make_service_examples
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import AsyncIterator, Mapping
 
     from rollbook._shared.configs.models import ConfigKey
     from rollbook._shared.model.identifiers import ServiceKey
@@ -42,6 +43,10 @@ SECURITY_HEADERS: Final = {
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
 }
+
+_CONTENT_MARK: Final = Markup("<!-- content -->")
+"""Marks the place of a configuration's content in a page. Escaped input can never produce it."""
+_CONTENT_CHUNK: Final = 64 * 1024
 
 _MINUTE: Final = 60
 _HOUR: Final = 3600
@@ -96,6 +101,7 @@ class Renderer:
         )
         environment.globals.update(
             client_url=make_client_url,
+            config_content=_CONTENT_MARK,
             config_examples=make_config_examples,
             config_url=make_config_url,
             instance_url=make_instance_url,
@@ -109,8 +115,20 @@ class Renderer:
         )
 
     def render_page(
-        self, template: str, view: object, *, viewer: ClientIdentity, path: str, status: int = 200
+        self,
+        template: str,
+        view: object,
+        *,
+        viewer: ClientIdentity,
+        path: str,
+        status: int = 200,
+        content: bytes = b"",
     ) -> web.Response:
+        """Render a page, inserting ``content`` where the template has ``{{ config_content }}``.
+
+        Large content is escaped piece by piece while the client reads the response. In a template, 1 MiB of
+        quotes and a single emoji would become a string of 20 MiB, which rendering copies several times.
+        """
         text = self._environment.get_template(template).render(
             view=view,
             viewer=viewer,
@@ -119,15 +137,35 @@ class Renderer:
             notice=PAGE_NOTICE.get(),
             url=REGISTRY_URL.get(),
         )
+        head, mark, tail = text.encode().partition(_CONTENT_MARK.encode())
+        if not mark:
+            body: bytes | AsyncIterator[bytes] = head
+        elif len(content) <= _CONTENT_CHUNK:
+            body = head + _escape_content(content) + tail
+        else:
+            body = _stream_page(head, content, tail)
         return web.Response(
             status=status,
-            text=text,
+            body=body,
             content_type="text/html",
+            charset="utf-8",
             headers=SECURITY_HEADERS | {"Cache-Control": "no-store"},
         )
 
     def _make_static_url(self, name: str) -> str:
         return f"/console/static/{name}?v={self.static_files[name].version}"
+
+
+async def _stream_page(head: bytes, content: bytes, tail: bytes) -> AsyncIterator[bytes]:
+    yield head
+    for start in range(0, len(content), _CONTENT_CHUNK):
+        yield _escape_content(content[start : start + _CONTENT_CHUNK])
+    yield tail
+
+
+def _escape_content(content: bytes) -> bytes:
+    # A chunk can end within a character. Latin-1 preserves every byte, and only ASCII needs escaping.
+    return escape(content.decode("latin-1")).encode("latin-1")
 
 
 def format_duration(seconds: float) -> str:

@@ -1,23 +1,47 @@
 """Syntax checks for XML and HTML configurations.
 
-Errors report a line and column but never quote the content, which may contain passwords. The checks load no
-external resources and expand no entities, so they are safe against entity expansion attacks.
+The checks load no external resources and expand no entities, so they are safe against entity expansion
+attacks.
 """
 
 from __future__ import annotations
 
 import re
+from array import array
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
-from xml.parsers import expat  # only checks syntax; see check_xml_syntax
+from xml.parsers import expat  # only checks syntax; see _XmlCheck
 
-from rollbook.errors import Problem
+from rollbook._shared.configs.findings import (
+    FALSE_SPACE,
+    FALSE_SPACES,
+    MAX_DEPTH,
+    ContentError,
+    describe_false_space,
+    make_depth_error,
+    make_finding,
+    make_limit_error,
+)
+from rollbook._shared.program.declared_encoding import find_declared_encodings, is_utf8
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-_MARKUP_START: Final = re.compile(r"<(?:!--|[!?]|/?[A-Za-z])")
+    from rollbook._shared.configs.findings import Finding
+
+MAX_XML_ATTRIBUTES: Final = 10_000
+"""Per element. expat reads a whole tag in one call, and Java's XML parser has the same default limit."""
+MAX_DECLARED_ATTRIBUTES: Final = 1000
+"""expat compares each attribute in a DTD with the earlier ones, and visits them again for every element."""
+
+_CHUNK_SIZE: Final = 16 * 1024
+_TOO_MANY_ATTRIBUTES: Final = re.compile(
+    rf"""<[^ \t\n<>!?]++(?:[^<>"']++(?:"[^"<]*+"|'[^'<]*+')){{{MAX_XML_ATTRIBUTES + 1}}}+"""
+)
+
+_MARKUP_START: Final = re.compile(r"<(?:!--|[!?]|/?[A-Za-z])?")
 _ENDS: Final = {"<!--": "-->", "<!": ">", "<?": ">"}
-_TAG: Final = re.compile(r"""<(/?)([A-Za-z][^\s/>]*+)(?:[^>"']|"[^"]*"|'[^']*')*+>""")
+_TAG_NAME: Final = re.compile(r"</?([^\s/>]*+)")
+_QUOTE_OR_END: Final = re.compile(r"""["'>]""")
 
 # https://html.spec.whatwg.org/multipage/syntax.html
 _VOID_ELEMENTS: Final = frozenset(
@@ -32,49 +56,120 @@ _TEXT_ELEMENTS: Final = {
 """Maps each element that can contain only text to a pattern that finds its closing tag."""
 
 
-def check_xml_syntax(text: str) -> None:
-    """Check that an XML document is well-formed.
-
-    Raises:
-        Problem: 400 ``bad_value``, with the line and column of the error.
-    """
-
-    def reject_entity(*_: object) -> None:
-        _reject("cannot validate XML that declares an entity", *_get_position(parser))
-
-    # Configurations are always UTF-8, so override the encoding in the XML declaration.
-    parser = expat.ParserCreate("utf-8")
-    parser.EntityDeclHandler = reject_entity
-    try:
-        parser.Parse(text.encode(), True)  # noqa: FBT003  # Parse() takes no keyword arguments
-    except expat.ExpatError as error:
-        _reject(expat.ErrorString(error.code), error.lineno, error.offset + 1)
+def check_xml(text: str) -> Iterator[Finding]:
+    """Check that an XML document is well-formed and does not declare the wrong encoding."""
+    yield from _check_declared_encoding(text)
+    _check_attribute_counts(text)
+    yield from _XmlCheck(text).run()
 
 
-def _get_position(parser: expat.XMLParserType) -> tuple[int, int]:
-    return parser.CurrentLineNumber, parser.CurrentColumnNumber + 1
+def _check_declared_encoding(text: str) -> Iterator[Finding]:
+    for found in find_declared_encodings(text):
+        name = found["name"]
+        # Most encodings agree with UTF-8 on ASCII, in which case the declaration does no harm.
+        is_harmless = text.isascii() and not name.upper().startswith(("UTF", "UCS", "UNICODE", "ISO-10646"))
+        if not (is_utf8(name) or is_harmless):
+            message = (
+                f"the content declares the encoding {name} but is stored as UTF-8; declare UTF-8 instead"
+            )
+            yield make_finding(text, found.start("name"), message)
 
 
-def check_html_syntax(text: str) -> None:
+def _check_attribute_counts(text: str) -> None:
+    # A tag cannot contain "<", and one with too many attributes is longer than a chunk. It is therefore
+    # enough to look at the last tag that starts in each chunk.
+    for chunk in range(0, len(text), _CHUNK_SIZE):
+        offset = text.rfind("<", chunk, chunk + _CHUNK_SIZE)
+        if offset >= 0 and _TOO_MANY_ATTRIBUTES.match(text, offset):
+            excess = f"the element has too many attributes (the limit is {MAX_XML_ATTRIBUTES:,})"
+            raise make_limit_error(text, offset, excess)
+
+
+class _XmlCheck:
+    def __init__(self, text: str) -> None:
+        self._text = text
+        self._data = text.encode()
+        self._depth = self._declared_attributes = 0
+        self._is_in_cdata = False
+        self._false_indent: Finding | None = None
+
+    def run(self) -> Iterator[Finding]:
+        # Configurations are always UTF-8, so override the encoding in the XML declaration.
+        self._parser = parser = expat.ParserCreate("utf-8")
+        parser.specified_attributes = True
+        parser.EntityDeclHandler = self._reject_entity
+        parser.AttlistDeclHandler = self._count_declared_attribute
+        parser.StartElementHandler = self._open_element
+        parser.EndElementHandler = self._close_element
+        if FALSE_SPACE.search(self._text):
+            parser.StartCdataSectionHandler = parser.EndCdataSectionHandler = self._toggle_cdata
+            parser.CharacterDataHandler = self._check_indentation
+        try:
+            for start in range(0, len(self._data), _CHUNK_SIZE):
+                parser.Parse(self._data[start : start + _CHUNK_SIZE])
+            parser.Parse(b"", True)  # noqa: FBT003  # Parse() takes no keyword arguments
+        except expat.ExpatError as error:
+            offset = self._get_offset()
+            space = FALSE_SPACE.match(self._text, offset)
+            reason = describe_false_space(space[0]) if space else expat.ErrorString(error.code)
+            yield make_finding(self._text, offset, f"invalid XML: {reason}")
+        finally:
+            # The handlers form a reference cycle, which the registry's garbage collector rarely looks for.
+            del self._parser
+        if self._false_indent is not None:
+            yield self._false_indent
+
+    def _get_offset(self) -> int:
+        return len(self._data[: max(0, self._parser.CurrentByteIndex)].decode(errors="ignore"))
+
+    def _reject_entity(self, *_: object) -> None:
+        _reject(self._text, self._get_offset(), "cannot validate XML that declares an entity")
+
+    def _count_declared_attribute(self, *_: object) -> None:
+        self._declared_attributes += 1
+        if self._declared_attributes > MAX_DECLARED_ATTRIBUTES:
+            excess = f"the DTD declares too many attributes (the limit is {MAX_DECLARED_ATTRIBUTES:,})"
+            raise make_limit_error(self._text, self._get_offset(), excess)
+
+    def _open_element(self, *_: object) -> None:
+        self._depth += 1
+        if self._depth > MAX_DEPTH:
+            raise make_depth_error(self._text, self._get_offset())
+
+    def _close_element(self, *_: object) -> None:
+        self._depth -= 1
+
+    def _toggle_cdata(self) -> None:
+        self._is_in_cdata = not self._is_in_cdata
+
+    def _check_indentation(self, data: str) -> None:
+        """Note the first tag that is indented with false spaces, which schemas reject as unexpected text."""
+        if self._false_indent or self._is_in_cdata or data.strip(f" \t{FALSE_SPACES}"):
+            return
+        space, start = FALSE_SPACE.search(data), self._parser.CurrentByteIndex
+        if space is not None and self._data.startswith(f"\n{data}<".encode(), start - 1):
+            offset = self._get_offset() + space.start()
+            self._false_indent = make_finding(self._text, offset, describe_false_space(space[0]))
+
+
+def check_html(text: str) -> Iterator[Finding]:
     """Check for unterminated tags, unmatched closing tags, and missing closing tags that HTML requires.
 
     The check stops at the first error, which keeps its running time linear in the size of the input.
-
-    Raises:
-        Problem: 400 ``bad_value``, with the line and column of the error.
     """
-    opened: list[_Tag] = []
+    yield from _check_declared_encoding(text)
+    # Store only offsets, because a page can leave any number of elements such as <li> open.
+    opened = array("I")
     for tag in _iterate_tags(text):
         if not tag.closes:
-            opened.append(tag)
+            opened.append(tag.offset)
             continue
-        while opened and opened[-1].name != tag.name and opened[-1].name in _OPTIONAL_ENDS:
-            opened.pop()
-        if not opened or opened.pop().name != tag.name:
-            _reject_at(text, tag.offset, "closing tag does not match the most recently opened element")
-    for tag in opened:
-        if tag.name not in _OPTIONAL_ENDS:
-            _reject_at(text, tag.offset, "element is never closed")
+        while (name := _read_name(text, opened.pop()) if opened else "") != tag.name:
+            if name not in _OPTIONAL_ENDS:
+                _reject(text, tag.offset, "closing tag does not match the most recently opened element")
+    for offset in opened:
+        if _read_name(text, offset) not in _OPTIONAL_ENDS:
+            _reject(text, offset, "element is never closed")
 
 
 class _Tag(NamedTuple):
@@ -87,27 +182,34 @@ def _iterate_tags(text: str) -> Iterator[_Tag]:
     """Yield the opening and closing tags, skipping void and self-closing elements."""
     position = 0
     while (start := _MARKUP_START.search(text, position)) is not None:
-        offset, end = start.start(), _ENDS.get(start[0])
-        if end is not None:
-            position = text.find(end, start.end())
+        offset, position = start.span()
+        if start[0] in _ENDS:
+            position = text.find(_ENDS[start[0]], position)
             if position < 0:
-                _reject_at(text, offset, "unterminated comment or declaration")
-            continue
-        tag = _TAG.match(text, offset)
-        if tag is None:
-            _reject_at(text, offset, "unterminated tag")
-        position = tag.end()
-        closes, name = bool(tag[1]), tag[2].lower()
-        if closes or not (name in _VOID_ELEMENTS or tag[0].endswith("/>")):
-            yield _Tag(name, offset, closes)
-        if name in _TEXT_ELEMENTS and not closes:
-            text_end = _TEXT_ELEMENTS[name].search(text, position)
-            position = text_end.start() if text_end is not None else len(text)
+                _reject(text, offset, "unterminated comment or declaration")
+        elif start[0] != "<":
+            closes, name = start[0][1] == "/", _read_name(text, offset)
+            position = _find_tag_end(text, offset)
+            if closes or not (name in _VOID_ELEMENTS or text.endswith("/>", offset, position)):
+                yield _Tag(name, offset, closes)
+            if name in _TEXT_ELEMENTS and not closes:
+                text_end = _TEXT_ELEMENTS[name].search(text, position)
+                position = text_end.start() if text_end is not None else len(text)
 
 
-def _reject_at(text: str, offset: int, why: str) -> NoReturn:
-    _reject(why, text.count("\n", 0, offset) + 1, offset - text.rfind("\n", 0, offset))
+def _read_name(text: str, offset: int) -> str:
+    found = _TAG_NAME.match(text, offset)
+    return found[1].lower() if found is not None else ""
 
 
-def _reject(why: str, line: int, column: int) -> NoReturn:
-    raise Problem("bad_value", f"line {line}, column {column}: {why}", field="text")
+def _find_tag_end(text: str, offset: int) -> int:
+    position = offset + 1
+    while position and (found := _QUOTE_OR_END.search(text, position)) is not None:
+        if found[0] == ">":
+            return found.end()
+        position = text.find(found[0], found.end()) + 1
+    raise ContentError(make_finding(text, offset, "unterminated tag"))
+
+
+def _reject(text: str, offset: int, why: str) -> NoReturn:
+    raise ContentError(make_finding(text, offset, why))

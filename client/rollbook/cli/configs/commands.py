@@ -6,6 +6,7 @@ and ``dev``. Content is handled as bytes, so that line endings and byte order ma
 
 from __future__ import annotations
 
+import contextlib
 import signal
 import sys
 from pathlib import Path
@@ -25,9 +26,8 @@ from rollbook._shared.configs.models import (
     make_precondition,
 )
 from rollbook._shared.configs.responses import ConfigClients, ConfigHistory, ConfigInfo
-from rollbook._shared.configs.values import parse_config_value
 from rollbook._shared.net.http_client import config_url_path
-from rollbook._shared.program.text_files import UTF_8, decode_text, detect_encoding
+from rollbook._shared.program.text_files import UTF_8, convert_to_utf8, detect_content_encoding
 from rollbook._shared.program.wording import format_count
 from rollbook.cli import exit_codes
 from rollbook.cli.api_client import RefusedError
@@ -173,22 +173,27 @@ async def change_after_question(
 def read_text_argument(file: str) -> bytes:
     """Read a file or standard input and validate it as configuration content.
 
-    UTF-16 is converted to UTF-8. CRLF line endings and a UTF-8 byte order mark are preserved, because they
-    are part of the content.
+    Other encodings are converted to UTF-8. CRLF line endings and a UTF-8 byte order mark are preserved,
+    because they are part of the content.
     """
     try:
         data = sys.stdin.buffer.read() if file == STANDARD_INPUT else Path(file).read_bytes()
     except OSError as error:
         raise click.UsageError(f"{file}: {error.strerror}") from None
     name = "standard input" if file == STANDARD_INPUT else file
-    encoding = detect_encoding(data)
+    try:
+        return check_text(convert_text(data, name), name)
+    except ValueError as error:
+        raise click.UsageError(f"{name}: {error}") from None
+
+
+def convert_text(data: bytes, name: str) -> bytes:
+    """Convert content to UTF-8 and tell the user. Raises ``ValueError`` if it cannot be decoded."""
+    encoding = detect_content_encoding(data)
     if encoding != UTF_8:
-        try:
-            data = decode_text(data).encode()
-        except ValueError as error:
-            raise click.UsageError(f"{name}: {error}") from None
+        data = convert_to_utf8(data)
         click.echo(f"Converted {name} from {encoding.upper()} to UTF-8", err=True)
-    return check_text(data, name)
+    return data
 
 
 def check_text(text: bytes, name: str) -> bytes:
@@ -199,11 +204,18 @@ def check_text(text: bytes, name: str) -> bytes:
 
 
 def warn_of_syntax_error(data_id: str, text: bytes, config_type: str) -> None:
+    """Print the same findings that the console shows when it reviews this content."""
+    from rollbook._shared.configs.syntax import check_syntax  # noqa: PLC0415  # most commands parse nothing
+
     try:
-        parse_config_value(text.decode(), config_type)
-    except Problem as problem:
-        if problem.code == "bad_value":
-            click.echo(f"Warning: {data_id}: {problem.detail}", err=True)
+        findings = check_syntax(text.decode(), config_type)
+    except Problem:
+        click.echo(
+            f"Note: {data_id} was not checked, because that requires PyYAML (pip install pyyaml)", err=True
+        )
+        return
+    for finding in findings:
+        click.echo(f"Warning: {data_id}: {finding}", err=True)
 
 
 # --- commands --------------------------------------------------------------------------------------------
@@ -325,6 +337,10 @@ async def edit_config(api: ApiClient, data_id: str, *, yes: bool) -> None:
         while answer == "e":
             text = file.edit()
             if text != present.text:
+                # Content that cannot be converted is reported when it is validated.
+                with contextlib.suppress(ValueError):
+                    text = convert_text(text, data_id)
+            if text != present.text:
                 with handle_interrupts(signal.default_int_handler):
                     answer = "y" if yes else _ask_to_publish(data_id, present, text)
             if text == present.text or answer == "n":
@@ -340,6 +356,8 @@ async def edit_config(api: ApiClient, data_id: str, *, yes: bool) -> None:
                 f"{data_id} was changed by someone else while you were editing it, so your edits were not "
                 f"published. To compare the two versions, run `rollbook config diff {data_id} {file.path}`"
             ) from None
+    if yes:
+        warn_of_syntax_error(data_id, text, published.type)
     click.echo(f"{data_id} published (version {published.version})")
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import re
 import sys
 from typing import Final
@@ -16,12 +17,16 @@ _COLORS: Final = {"-": "red", "+": "green", "@": "cyan"}
 
 def format_text_diff(old: bytes, new: bytes, *, old_name: str, new_name: str) -> str:
     """Return a unified diff, or an empty string if the inputs are identical."""
-    return format_diff(make_unified_diff(old, new, old_name=old_name, new_name=new_name))
+    return format_diff(make_unified_diff(old, new, old_name=old_name, new_name=new_name).decode())
 
 
 def format_diff(diff: str) -> str:
     """Add color and reveal invisible characters if standard output is a terminal."""
-    return "".join(map(_format_line, diff.split("\n")[:-1])) if sys.stdout.isatty() else diff
+    if not sys.stdout.isatty():
+        return diff
+    formatted = io.StringIO()
+    formatted.writelines(_format_line(line.removesuffix("\n")) for line in io.StringIO(diff))
+    return formatted.getvalue()
 
 
 def _format_line(line: str) -> str:

@@ -20,7 +20,7 @@ from rollbook._session.registry_address import DEFAULT_HTTP_PORT
 from rollbook._shared.model.identifiers import MAX_PORT, is_loopback_host
 from rollbook.cli import exit_codes
 from rollbook.cli.api_client import ApiClient, open_http, parse_at_option
-from rollbook.cli.configs.commands import check_text, publish_text
+from rollbook.cli.configs.commands import check_text, convert_text, publish_text, warn_of_syntax_error
 from rollbook.cli.configs.transfer import list_config_files
 from rollbook.cli.dev.processes import (
     ChildProcess,
@@ -348,11 +348,14 @@ def _list_files(directory: Path) -> dict[Path, str]:
 async def _publish_file(api: ApiClient, path: Path, name: str) -> None:
     group, _, data_id = name.rpartition("/")
     try:
-        text = check_text(path.read_bytes(), str(path))  # noqa: ASYNC240  # briefly blocking the loop is harmless here
-        await publish_text(api, data_id, text, expected_md5=None, details={"group": group} if group else {})
-    except click.ClickException as error:
-        click.echo(f"Failed to publish {name}: {error.message}", err=True)
+        data = path.read_bytes()  # noqa: ASYNC240  # briefly blocking the loop is harmless here
+        text = check_text(convert_text(data, name), str(path))
+        details = {"group": group} if group else {}
+        published = await publish_text(api, data_id, text, expected_md5=None, details=details)
+    except (click.ClickException, ValueError) as error:
+        click.echo(f"Failed to publish {name}: {error}", err=True)
     else:
+        warn_of_syntax_error(name, text, published.type)
         click.echo(f"{name} published", err=True)
 
 

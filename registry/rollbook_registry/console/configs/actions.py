@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.auth.config_access import READ, WRITE
+from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
+from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.records import FORMAL, HistoryKey, VersionKey, check_gray_name
 from rollbook_registry.console.action_pages import Action
 from rollbook_registry.console.api_calls import make_config_call
@@ -31,6 +32,8 @@ _MAX_VERSION_DIGITS = 15
 class ConfigActions:
     def __init__(self, center: ConfigCenter) -> None:
         self._center = center
+        self._history = HistoryReader(center.catalog)
+        self._diffs = RequestQueue("diffs")
 
     def make_pages(self, actions: ActionPages) -> list[Page]:
         return [
@@ -66,7 +69,7 @@ class ConfigActions:
         key, number = await self._open_config(request), request.path["version"]
         if not (number.isascii() and number.isdigit() and len(number) <= _MAX_VERSION_DIGITS):
             raise bad_value("version", number, "a version number from the configuration's history")
-        old = self._center.catalog.restore_version(HistoryKey(key, FORMAL, int(number)))
+        old = await self._history.restore_version(HistoryKey(key, FORMAL, int(number)))
         if old is None:
             raise Problem("not_found", f"no content found for version {number} of {key}")
         current = self._center.catalog.find_version(VersionKey(key))
@@ -87,7 +90,7 @@ class ConfigActions:
             result=f"Rolled back {key.data_id} to version {number}.",
             back=make_config_url(key),
             version=current.record.md5 if current is not None else "",
-            difference=await _compare(current, old),
+            difference=await self._compare(current, old),
         )
 
     async def open_promotion(self, request: PageRequest) -> Action:
@@ -109,7 +112,7 @@ class ConfigActions:
             result=f"Promoted gray release {name}.",
             back=make_config_url(key),
             version=f"{gray.record.md5} {replaced}".strip(),
-            difference=await _compare(formal, gray),
+            difference=await self._compare(formal, gray),
         )
 
     async def open_end(self, request: PageRequest) -> Action:
@@ -127,13 +130,15 @@ class ConfigActions:
             result=f"Stopped gray release {name}.",
             back=make_config_url(key),
             version=gray.record.md5,
-            difference=await _compare(gray, formal),
+            difference=await self._compare(gray, formal),
         )
 
     async def _open_config(self, request: PageRequest) -> ConfigKey:
         key = get_config_key(request)
         self._center.check_enabled()
         await self._center.authorize(request.viewer, key, READ)
+        if request.http.method == "POST":
+            self._center.access.check_access(request.viewer, key, WRITE)
         return key
 
     def _find_version(self, key: ConfigKey, name: str) -> StoredConfig:
@@ -143,15 +148,14 @@ class ConfigActions:
             raise Problem("not_found", f"{what} {key} not found")
         return config
 
+    async def _compare(self, old: StoredConfig | None, new: StoredConfig | None) -> list[DiffLine]:
+        before, after = (config.content if config is not None else b"" for config in (old, new))
+        async with self._diffs.take_turn():
+            return await run_in_worker(compare_texts, before, after)
+
     def _make_check(self, key: ConfigKey) -> Callable[[ClientIdentity], None]:
         return lambda viewer: self._center.access.check_access(viewer, key, WRITE)
 
 
 def _make_etag(config: StoredConfig) -> str:
     return f'"{config.record.md5}"'
-
-
-async def _compare(old: StoredConfig | None, new: StoredConfig | None) -> list[DiffLine]:
-    # Diffing large configurations would block the event loop.
-    before, after = (config.content if config is not None else b"" for config in (old, new))
-    return await asyncio.to_thread(compare_texts, before, after)

@@ -8,9 +8,8 @@ can go to different replicas.
 
 from __future__ import annotations
 
-import asyncio
+import codecs
 import hashlib
-import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -22,11 +21,13 @@ from rollbook._shared.configs.models import (
     guess_config_type,
     make_config_key,
 )
-from rollbook._shared.configs.values import check_config_syntax
+from rollbook._shared.configs.syntax import check_syntax
 from rollbook._shared.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.api.http.configs.requests import split_names
-from rollbook_registry.auth.config_access import READ
+from rollbook_registry.auth.config_access import READ, WRITE
+from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
+from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.records import (
     BETA,
     FORMAL,
@@ -51,6 +52,7 @@ from rollbook_registry.console.views.config_text import (
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from rollbook._shared.configs.findings import Finding
     from rollbook._shared.configs.models import ConfigKey
     from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
@@ -60,16 +62,14 @@ if TYPE_CHECKING:
     from rollbook_registry.console.sessions import BrowserSessions
     from rollbook_registry.console.views.config_text import DiffLine
 
-MAX_FORM_BYTES: Final = 4 * 1024 * 1024
-"""Larger than the content limit, because URL encoding expands many bytes to three characters."""
+MAX_INLINE_CONTENT_BYTES: Final = 32 * 1024
+"""The command that copies a configuration contains its content, which quoting and escaping can multiply."""
 
 PUBLISH_STEP: Final = "publish"
 TAG: Final = "tag"
 CLIENT_PREFIX: Final = "client."
 """Prefix for the names of client checkboxes. The client's IP address follows it."""
 DETAILS: Final = ("type", "description", "tags", "app")
-
-_SYNTAX_POSITION: Final = re.compile(r"line (\d+), column (\d+): ")
 
 
 class Draft(NamedTuple):
@@ -141,23 +141,18 @@ class Draft(NamedTuple):
 
 
 class Review(NamedTuple):
-    """The preview shown before a draft is published. ``syntax`` holds the syntax error, if any."""
+    """The preview shown before a draft is published."""
 
     lines: list[DiffLine]
     details: dict[str, str]
     digest: str
-    syntax: str
+    findings: list[Finding]
+    has_byte_order_mark: bool
     command: str
     changes_something: bool
 
     def __repr__(self) -> str:
         return f"Review({self.digest})"  # the content may contain secrets
-
-    @property
-    def error_position(self) -> str:
-        """The position of the syntax error as ``LINE:COLUMN``, or an empty string if it has none."""
-        found = _SYNTAX_POSITION.match(self.syntax)
-        return f"{found[1]}:{found[2]}" if found is not None else ""
 
 
 class ClientChoice(NamedTuple):
@@ -195,6 +190,8 @@ class ConfigEditor:
         self._renderer = renderer
         self._sessions = sessions
         self._api = api
+        self._history = HistoryReader(center.catalog)
+        self._reviews = RequestQueue("reviews")
 
     def make_pages(self) -> list[Page]:
         return [
@@ -256,9 +253,15 @@ class ConfigEditor:
 
     async def handle_draft(self, request: PageRequest) -> web.Response:
         """Preview a draft, or publish it if it is identical to the draft that the user reviewed."""
-        values = await read_form(request.http.clone(client_max_size=MAX_FORM_BYTES))
-        self._sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
+        # Authorize before reading the body, because decoding, checking and diffing it is expensive.
         key = await self._authorize(request, get_config_key(request))
+        self._center.access.check_access(request.viewer, key, WRITE)
+        async with self._reviews.take_turn():
+            return await self._review_or_publish(request, key)
+
+    async def _review_or_publish(self, request: PageRequest, key: ConfigKey) -> web.Response:
+        values = await read_form(request.http, content_field="text")
+        self._sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
         try:
             draft = await self._read_draft(request, key, values)
         except Problem as problem:
@@ -304,7 +307,9 @@ class ConfigEditor:
         original = await self._find_original(request, key, values.get_text("original"))
         # Matching up the lines of a large configuration would block the event loop.
         original_text = original.content if original is not None else b""
-        content = await asyncio.to_thread(read_form_text, values.get_raw("text"), original_text)
+        content = await run_in_worker(read_form_text, values.get_raw("text"), original_text)
+        if values.has_flag("remove_bom"):
+            content = content.removeprefix(codecs.BOM_UTF8)
         check_config_content(content, "text")
         catalog = self._center.catalog
         current, formal = catalog.find_version(target), catalog.find_version(VersionKey(key))
@@ -341,7 +346,7 @@ class ConfigEditor:
         source = key._replace(namespace=check_namespace(namespace, "original"))
         await self._authorize(request, source)
         history_key = HistoryKey(source, check_gray_name(gray, "original"), int(number[:15]))
-        return self._center.catalog.restore_version(history_key)
+        return await self._history.restore_version(history_key)
 
     async def _review(self, request: PageRequest, draft: Draft) -> Review:
         before = draft.compared.content if draft.compared is not None else b""
@@ -349,22 +354,24 @@ class ConfigEditor:
         type_ = draft.details.get("type") or (
             formal.record.type if formal is not None else guess_config_type(draft.target.config.data_id)
         )
-        syntax = ""
-        try:
-            await asyncio.to_thread(check_config_syntax, draft.content.decode(), type_)
-        except Problem as problem:
-            syntax = problem.detail
         return Review(
-            lines=await asyncio.to_thread(compare_texts, before, draft.content),
+            lines=await run_in_worker(compare_texts, before, draft.content),
             details=draft.details if draft.target.gray == FORMAL else {"recipients": draft.audience},
             digest=draft.compute_digest(),
-            syntax=syntax,
-            command=self._api.format_curl(
-                draft.make_call(),
-                base_url=f"{get_scheme(request.http)}://{request.http.host}",
-                login=self._sessions.format_curl_login(request.viewer),
-            ),
+            findings=await run_in_worker(check_syntax, draft.content.decode(), type_),
+            has_byte_order_mark=draft.content.startswith(codecs.BOM_UTF8),
+            command=self._format_command(request, draft),
             changes_something=draft.changes_something,
+        )
+
+    def _format_command(self, request: PageRequest, draft: Draft) -> str:
+        """Return the equivalent ``curl`` command, or an empty string if it would be too long to use."""
+        if draft.copied_details and len(draft.content) > MAX_INLINE_CONTENT_BYTES:
+            return ""
+        return self._api.format_curl(
+            draft.make_call(),
+            base_url=f"{get_scheme(request.http)}://{request.http.host}",
+            login=self._sessions.format_curl_login(request.viewer),
         )
 
     async def _find_choices(
@@ -416,6 +423,7 @@ class ConfigEditor:
             viewer=request.viewer,
             path=request.http.path,
             status=problem.status if problem is not None else web.HTTPOk.status_code,
+            content=values.get_raw("text").encode(),
         )
 
 

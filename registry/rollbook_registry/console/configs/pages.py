@@ -14,6 +14,7 @@ from rollbook.patterns import WILDCARD
 from rollbook_registry.api.http.configs.requests import split_names
 from rollbook_registry.api.nacos.http.configs.transfer import pack_configs
 from rollbook_registry.auth.config_access import READ, WRITE
+from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
 from rollbook_registry.configs.records import FORMAL, VersionKey
 from rollbook_registry.configs.search import ConfigFilter, make_name_pattern
 from rollbook_registry.console.api_calls import make_config_call
@@ -24,7 +25,7 @@ from rollbook_registry.console.views.config_text import DiffLine, describe_hidde
 from rollbook_registry.console.views.service_list import PageNumbers, paginate
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from rollbook._shared.configs.models import ConfigKey
     from rollbook_registry.configs.catalog import StoredConfig
@@ -39,6 +40,9 @@ CONFIG_PATH: Final = f"{CONFIGS_PATH}/{{namespace}}/{{group}}/{{data_id}}"
 
 CONFIGS_PER_PAGE: Final = 40
 """Kept below `MAX_WRITES` so that a full page can be deleted in one transaction."""
+
+ROWS_PER_PAGE: Final = 100
+"""The page size of a history or a comparison, either of which can have thousands of rows."""
 
 DELETED: Final = "deleted"
 FILTERS: Final = ("q", "namespace", "group", "type", "tags", "app", "text", "state", "sort")
@@ -71,10 +75,10 @@ class ConfigView(NamedTuple):
 
     key: ConfigKey
     config: StoredConfig | None
-    text: str
     notes: list[str]
     record: ConfigRecord | None
     history: Sequence[ConfigRecord]
+    history_pages: PageNumbers
     gray: list[StoredConfig]
     clients: dict[str, Any]
     refusal: Problem | None
@@ -101,6 +105,19 @@ class NamespaceComparison(NamedTuple):
     only_new: list[ConfigKey]
     different: list[ConfigKey]
     equal: int
+    pages: PageNumbers
+
+    def list_sections(self) -> Iterator[tuple[str, list[ConfigKey]]]:
+        """Yield the title and the rows of each section that appears on the current page."""
+        start, end = self.pages.first - 1, self.pages.last
+        for title, keys in (
+            ("Different", self.different),
+            (f"Only in {self.old}", self.only_old),
+            (f"Only in {self.new}", self.only_new),
+        ):
+            if shown := keys[max(0, start) : max(0, end)]:
+                yield title, shown
+            start, end = start - len(keys), end - len(keys)
 
 
 class ConfigPages:
@@ -108,6 +125,7 @@ class ConfigPages:
         self._center = center
         self._renderer = renderer
         self._api = api
+        self._diffs = RequestQueue("diffs")
         self._export_lock = asyncio.Lock()
         """Bounds memory use by building only one zip file at a time."""
 
@@ -178,18 +196,26 @@ class ConfigPages:
         clients = await self._api.call_api(
             request.http, make_config_call("config_clients", key), request.viewer
         )
+        history = catalog.history(VersionKey(key))
+        pages = paginate(len(history), page=request.get_page_number(), size=ROWS_PER_PAGE)
         view = ConfigView(
             key=key,
             config=config,
-            text=config.content.decode() if config is not None else "",
             notes=describe_hidden_characters(config.content) if config is not None else [],
             record=record,
-            history=catalog.history(VersionKey(key)),
+            history=history[pages.slice()],
+            history_pages=pages,
             gray=gray,
             clients=clients.value,
             refusal=find_write_refusal(self._center, request, key),
         )
-        return self._render(request, "config.html", view)
+        return self._renderer.render_page(
+            "config.html",
+            view,
+            viewer=request.viewer,
+            path=request.http.path,
+            content=config.content if config is not None else b"",
+        )
 
     async def send_text(self, request: PageRequest) -> web.Response:
         """Send the exact bytes of a configuration as a download."""
@@ -205,10 +231,13 @@ class ConfigPages:
         names = ("from", "to", "from_namespace", "from_group", "from_data_id")
         query = {name: text for name in names if (text := request.get_text(name))}
         call = make_config_call("config_diff", key, query=query)
-        diff = (await self._api.call_api(request.http, call, request.viewer)).value or ""
+        await self._authorize_reader(request, key)
+        async with self._diffs.take_turn():
+            diff = ((await self._api.call_api(request.http, call, request.viewer)).value or "").encode()
+            lines = await run_in_worker(split_diff, diff)
         other = "/".join(filter(None, map(query.get, names[2:])))
         old = _name_side(query.get("from", ""), other) if query else "the previous version"
-        view = DiffView(key, old, _name_side(query.get("to", ""), ""), split_diff(diff), query)
+        view = DiffView(key, old, _name_side(query.get("to", ""), ""), lines, query)
         return self._render(request, "config_diff.html", view)
 
     async def compare_namespaces(self, request: PageRequest) -> web.Response:
@@ -217,25 +246,33 @@ class ConfigPages:
             check_namespace(request.get_text(name), name) if request.get_text(name) else ""
             for name in ("from", "to")
         )
-        found: list[dict[tuple[str, str], StoredConfig]] = []
-        for namespace in (old, new):
-            configs = (
-                await self._center.search_configs(ConfigFilter(namespace=namespace), request.viewer)
-                if namespace
-                else []
-            )
-            found.append({config.key.config[1:]: config for config in configs})
-        before, after = found
-        common = before.keys() & after.keys()
-        different = [name for name in common if before[name].record.md5 != after[name].record.md5]
+        before, after = [
+            await self._center.search_configs(ConfigFilter(namespace=namespace), request.viewer)
+            if namespace
+            else []
+            for namespace in (old, new)
+        ]
+        # Avoid set operations, which would discard the order and make sorting expensive.
+        old_md5s = {config.key.config[1:]: config.record.md5 for config in before}
+        new_names = {config.key.config[1:] for config in after}
+        only_old = [config.key.config for config in before if config.key.config[1:] not in new_names]
+        only_new, different = [], []
+        for config in after:
+            md5 = old_md5s.get(config.key.config[1:])
+            if md5 is None:
+                only_new.append(config.key.config)
+            elif md5 != config.record.md5:
+                different.append(config.key.config)
+        total = len(only_old) + len(only_new) + len(different)
         view = NamespaceComparison(
             old=old,
             new=new,
             namespaces=sorted(self._center.count_readable(request.viewer)),
-            only_old=sorted(before[name].key.config for name in before.keys() - common),
-            only_new=sorted(after[name].key.config for name in after.keys() - common),
-            different=sorted(after[name].key.config for name in different),
-            equal=len(common) - len(different),
+            only_old=sorted(only_old),
+            only_new=sorted(only_new),
+            different=sorted(different),
+            equal=len(after) - len(only_new) - len(different),
+            pages=paginate(total, page=request.get_page_number(), size=ROWS_PER_PAGE),
         )
         return self._render(request, "config_compare.html", view)
 

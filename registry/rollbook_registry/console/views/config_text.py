@@ -6,16 +6,27 @@ line endings and byte order mark are restored when the form is submitted.
 
 from __future__ import annotations
 
-import re
-from collections import Counter
-from typing import Final, NamedTuple
+import io
+import itertools
+from collections import deque
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook._shared.configs.text_diff import make_unified_diff, match_lines
+from rollbook._shared.program.wording import format_count
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 MAX_DIFF_LINES: Final = 5000
+MAX_DIFF_CHARACTERS: Final = 300_000
+"""Bounds the size of a page. In the worst case, an escaped character takes 20 bytes while it is rendered."""
+MAX_LINE_CHARACTERS: Final = 10_000
 
-_BOM: Final = "\ufeff"
-_LINE_END: Final = re.compile(r"(\r\n|\r|\n)")
+_BOM: Final = "\ufeff".encode()
+_CRLF_MARK: Final = b"\xff"
+"""Stands for CRLF where each line ending must be a single byte. This byte never occurs in UTF-8."""
+_NOT_LINE_ENDS: Final = bytes(set(range(256)) - set(b"\r\n" + _CRLF_MARK))
+_CONTEXT_CHARACTERS: Final = 40
 _DIFF_HEADER_LINES: Final = 2
 _TONES: Final = {"+": "added", "-": "removed", "@": "range"}
 
@@ -34,33 +45,66 @@ def compare_texts(old: bytes, new: bytes) -> list[DiffLine]:
     return split_diff(make_unified_diff(old, new, old_name="old", new_name="new"))
 
 
-def split_diff(diff: str) -> list[DiffLine]:
-    """Split a unified diff into lines, making carriage returns and byte order marks visible."""
-    lines = diff.split("\n")[_DIFF_HEADER_LINES:-1]
-    shown = [
-        DiffLine(
-            _TONES.get(line[:1], ""),
-            line.replace("\r", "\N{SYMBOL FOR CARRIAGE RETURN}").replace(_BOM, "[byte order mark]"),
-        )
-        for line in lines[:MAX_DIFF_LINES]
-    ]
-    if len(lines) > MAX_DIFF_LINES:
-        shown.append(DiffLine("range", f"Diff truncated. Lines not shown: {len(lines) - MAX_DIFF_LINES}"))
+def split_diff(diff: bytes) -> list[DiffLine]:
+    """Split a unified diff into lines, making carriage returns and byte order marks visible.
+
+    Long lines and long diffs are shortened, with a note that says how much is missing.
+    """
+    lines = itertools.islice(io.BytesIO(diff), _DIFF_HEADER_LINES, _DIFF_HEADER_LINES + MAX_DIFF_LINES)
+    shown, size = [], 0
+    for line in _shorten_lines([line[:-1].decode() for line in lines]):
+        text = line.replace("\r", "\N{SYMBOL FOR CARRIAGE RETURN}").replace("\ufeff", "[byte order mark]")
+        size += len(text)
+        if size > MAX_DIFF_CHARACTERS:
+            break
+        shown.append(DiffLine(_TONES.get(line[:1], ""), text))
+    if (hidden := diff.count(b"\n") - _DIFF_HEADER_LINES - len(shown)) > 0:
+        shown.append(DiffLine("range", f"Diff truncated. Lines not shown: {hidden}"))
     return shown
+
+
+def _shorten_lines(lines: list[str]) -> Iterator[str]:
+    """Cut each long line down to the part where it starts to differ from the line that it replaces."""
+    starts = [1] * len(lines)
+    removed: deque[int] = deque()
+    for n, line in enumerate(lines):
+        if line[0] == "-":
+            removed.append(n)
+        elif line[0] == "+" and removed:
+            old = removed.popleft()
+            pairs = zip(lines[old][1:], line[1:], strict=False)
+            equal = sum(1 for _ in itertools.takewhile(lambda pair: pair[0] == pair[1], pairs))
+            starts[old] = starts[n] = 1 + max(0, equal - _CONTEXT_CHARACTERS)
+        elif line[0] != "\\":
+            removed.clear()
+    for line, start in zip(lines, starts, strict=True):
+        if len(line) <= MAX_LINE_CHARACTERS:
+            yield line
+        else:
+            end = start + MAX_LINE_CHARACTERS
+            yield (
+                line[0]
+                + _describe_omission(start - 1)
+                + line[start:end]
+                + _describe_omission(len(line) - end)
+            )
+
+
+def _describe_omission(count: int) -> str:
+    return f"[{format_count(count, 'character')} not shown]" if count > 0 else ""
 
 
 def describe_hidden_characters(content: bytes) -> list[str]:
     """Return notes about line endings and byte order marks, which are invisible on the page."""
-    text = content.decode()
-    ends = set(_LINE_END.findall(text))
+    ends = _list_line_ends(content)
     notes = []
-    if len(ends) > 1:
+    if _are_mixed(ends):
         notes.append("mixed line endings")
-    elif "\r\n" in ends:
+    elif _CRLF_MARK in ends:
         notes.append("CRLF line endings")
-    if text.startswith(_BOM):
+    if content.startswith(_BOM):
         notes.append("starts with a byte order mark")
-    if not text.endswith(("\n", "\r")):
+    if not content.endswith((b"\n", b"\r")):
         notes.append("no newline at end of file")
     return notes
 
@@ -72,28 +116,43 @@ def can_be_typed(content: bytes) -> bool:
 
 def make_form_text(content: bytes) -> str:
     """Prepare content for a text area by normalizing line endings and removing any byte order mark."""
-    return _LINE_END.sub("\n", content.decode().removeprefix(_BOM))
+    return _normalize_line_ends(content.removeprefix(_BOM)).decode()
 
 
 def read_form_text(typed: str, original: bytes) -> bytes:
     """Return the edited content with the original's line endings and byte order mark restored."""
-    before = original.decode()
-    bom = _BOM if before.startswith(_BOM) else ""
-    parts = _LINE_END.split(before.removeprefix(_BOM))
-    old_lines, old_ends = parts[::2], parts[1::2]
-    lines = _LINE_END.split(typed.removeprefix(bom))[::2]
-    usual_end = Counter(old_ends).most_common(1)[0][0] if old_ends else "\n"
-    ends = [usual_end] * (len(lines) - 1)
-    if len(set(old_ends)) > 1:
-        old_start = new_start = 0
-        for old, new, size in match_lines(old_lines, lines):
-            # Restore the endings of modified lines (first range) as well as unchanged lines (second range).
-            for first, at, count in (
-                (old_start, new_start, min(old - old_start, new - new_start)),
-                (old, new, size),
-            ):
-                kept = old_ends[first : first + count][: len(ends) - at]
-                ends[at : at + len(kept)] = kept
-            old_start, new_start = old + size, new + size
-    text = "".join(line + end for line, end in zip(lines, [*ends, ""], strict=True))
-    return (bom + text).encode()
+    bom = _BOM if original.startswith(_BOM) else b""
+    text = _normalize_line_ends(typed.encode().removeprefix(bom))
+    old_ends = _list_line_ends(original)
+    usual_end = max(b"\n" + _CRLF_MARK + b"\r", key=lambda end: (old_ends.count(end), -old_ends.find(end)))
+    if not _are_mixed(old_ends):
+        return bom + text.replace(b"\n", bytes([usual_end]).replace(_CRLF_MARK, b"\r\n"))
+    ends = bytearray([usual_end]) * text.count(b"\n")
+    old_start = new_start = 0
+    for old, new, size in match_lines(_normalize_line_ends(original.removeprefix(bom)), text):
+        # Restore the endings of modified lines (first range) as well as unchanged lines (second range).
+        for first, at, count in (
+            (old_start, new_start, min(old - old_start, new - new_start)),
+            (old, new, size),
+        ):
+            kept = old_ends[first : first + count][: max(0, len(ends) - at)]
+            ends[at : at + len(kept)] = kept
+        old_start, new_start = old + size, new + size
+    restored, position = bytearray(text), -1
+    for end in ends:
+        position = text.index(b"\n", position + 1)
+        restored[position] = end
+    return bom + restored.replace(_CRLF_MARK, b"\r\n")
+
+
+def _normalize_line_ends(content: bytes) -> bytes:
+    return content.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+
+
+def _list_line_ends(content: bytes) -> bytes:
+    """Return one byte for each line ending: LF, CR, or `_CRLF_MARK`."""
+    return content.replace(b"\r\n", _CRLF_MARK).translate(None, _NOT_LINE_ENDS)
+
+
+def _are_mixed(ends: bytes) -> bool:
+    return bool(ends.strip(ends[:1]))

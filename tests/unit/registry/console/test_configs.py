@@ -342,10 +342,8 @@ async def test_people_see_and_do_only_what_they_may(start):
         assert "hunter2" in page
         assert f"{APP}/edit" not in page
         assert ">View diff</a></span>" in page
-        await ann.open(f"{APP}/edit")
-        assert "You cannot publish this configuration" in await ann.submit(text="a: 1")
-        assert ann.form()["reviewed"]
-        await ann.submit(step="publish")
+        assert "You cannot publish this configuration" in await ann.open(f"{APP}/edit")
+        assert "is not allowed to write" in await ann.submit(text="a: 1")
         assert ann.status == 403
         assert read(registry) == "password: hunter2"
 

@@ -6,7 +6,6 @@ name: ``formal`` for the regular version, and ``beta`` or ``tag_NAME`` for a gra
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 from typing import TYPE_CHECKING, Final
 
@@ -36,6 +35,8 @@ from rollbook_registry.api.http.configs.requests import (
 )
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response
 from rollbook_registry.api.http.routes import TEXT, ResponseSpec, Route, RouteParameter
+from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
+from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.records import (
     BETA,
     FORMAL,
@@ -186,6 +187,8 @@ class ConfigVersionsApi:
 
     def __init__(self, center: ConfigCenter) -> None:
         self._center = center
+        self._history = HistoryReader(center.catalog)
+        self._diffs = RequestQueue("diffs")
 
     def routes(self) -> list[Route]:
         history, gray = "/configs/{dataId}/history", "/configs/{dataId}/gray"
@@ -331,9 +334,8 @@ class ConfigVersionsApi:
         """Get the content of a specific version."""
         key = build_config_key(values)
         await self._authorize_reader(request, key)
-        return make_config_reply(
-            self._restore_version(key, values[VERSION_IN_PATH]), ""
-        ).make_aiohttp_response()
+        config = await self._restore_version(key, values[VERSION_IN_PATH])
+        return make_config_reply(config, "").make_aiohttp_response()
 
     async def get_diff(self, request: web.Request, values: ParameterValues) -> web.Response:
         """Compare two versions of a configuration, or two configurations."""
@@ -344,18 +346,22 @@ class ConfigVersionsApi:
             values[FROM_DATA_ID] or key.data_id,
         )
         await self._authorize_reader(request, key, other)
-        new = self._find_side(key, values[TO] or FORMAL, "to")
-        if values[FROM] or other != key or new.key.gray != FORMAL:
-            old = self._find_side(other, values[FROM] or FORMAL, "from")
-        else:
-            old = self._restore_version(key, self._find_previous_number(key, new.record.version))
         from rollbook._shared.configs.text_diff import make_unified_diff  # noqa: PLC0415  # difflib is rarely needed
 
-        # Diffing large configurations is slow, so keep it off the event loop.
-        difference = await asyncio.to_thread(
-            make_unified_diff, old.content, new.content, old_name=_name_side(old), new_name=_name_side(new)
-        )
-        return web.Response(text=difference, content_type=TEXT)
+        async with self._diffs.take_turn():
+            new = await self._find_side(key, values[TO] or FORMAL, "to")
+            if values[FROM] or other != key or new.key.gray != FORMAL:
+                old = await self._find_side(other, values[FROM] or FORMAL, "from")
+            else:
+                old = await self._restore_version(key, self._find_previous_number(key, new.record.version))
+            difference = await run_in_worker(
+                make_unified_diff,
+                old.content,
+                new.content,
+                old_name=_name_side(old),
+                new_name=_name_side(new),
+            )
+        return web.Response(body=difference, content_type=TEXT, charset="utf-8")
 
     async def roll_back(self, request: web.Request, values: ParameterValues) -> web.Response:
         """Roll back a configuration.
@@ -375,10 +381,10 @@ class ConfigVersionsApi:
         info = describe_republished(config, author)
         return make_json_response(info, headers={"ETag": f'"{info.md5}"'} if info.md5 else None)
 
-    def _find_side(self, key: ConfigKey, text: str, field: str) -> StoredConfig:
+    async def _find_side(self, key: ConfigKey, text: str, field: str) -> StoredConfig:
         """Look up a version by its number, by the name of a gray release, or as ``formal``."""
         if text.isdigit():
-            return self._restore_version(key, _parse_version_number(text, field))
+            return await self._restore_version(key, _parse_version_number(text, field))
         config = self._center.catalog.find_version(VersionKey(key, check_gray_name(text, field)))
         if config is None:
             raise Problem("not_found", f"configuration {key} has no version {text}", field=field)
@@ -390,8 +396,8 @@ class ConfigVersionsApi:
                 return record.version
         raise Problem("not_found", f"configuration {key} has no earlier version", field="version")
 
-    def _restore_version(self, key: ConfigKey, number: int) -> StoredConfig:
-        config = self._center.catalog.restore_version(HistoryKey(key, FORMAL, number))
+    async def _restore_version(self, key: ConfigKey, number: int) -> StoredConfig:
+        config = await self._history.restore_version(HistoryKey(key, FORMAL, number))
         if config is None:
             raise Problem(
                 "not_found",
@@ -416,9 +422,8 @@ class ConfigVersionsApi:
         """
         key = build_config_key(values)
         await self._authorize_reader(request, key)
-        return make_config_reply(
-            self._find_side(key, values[VERSION_NAME_IN_PATH], "gray"), ""
-        ).make_aiohttp_response()
+        config = await self._find_side(key, values[VERSION_NAME_IN_PATH], "gray")
+        return make_config_reply(config, "").make_aiohttp_response()
 
     async def put_gray_version(self, request: web.Request, values: ParameterValues) -> web.Response:
         """Start or update a gray release.

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rollbook._shared.configs.values import check_config_syntax
-from rollbook.errors import Problem
+from rollbook._shared.configs.syntax import check_syntax
 
 PAGE = """<!DOCTYPE html><!-- a <b> -->
 <html><head><title>a < b</title><script>if (a < b) "</p>"</script></head>
@@ -13,19 +12,19 @@ PAGE = """<!DOCTYPE html><!-- a <b> -->
 
 LOGGING = """<?xml version="1.0" encoding="ISO-8859-1"?>
 <!DOCTYPE configuration SYSTEM "file:///nothing/there.dtd">
-<configuration><level value="ä &lt; b"/></configuration>"""
+<configuration><level value="&#228; &lt; b"/></configuration>"""
 
 
 @pytest.mark.parametrize(("type_", "text"), [("html", PAGE), ("html", "no tags"), ("xml", LOGGING)])
 def test_correct_texts_are_accepted(type_, text):
-    check_config_syntax(text, type_)
+    assert check_syntax(text, type_) == []
 
 
 @pytest.mark.parametrize(
     ("type_", "text", "detail"),
     [
-        ("xml", "<a>\n  <b></a>", "line 2, column 8: mismatched tag"),
-        ("xml", "a: 1", "line 1, column 1: syntax error"),
+        ("xml", "<a>\n  <b></a>", "line 2, column 8: invalid XML: mismatched tag"),
+        ("xml", "a: 1", "line 1, column 1: invalid XML: syntax error"),
         ("xml", '<!DOCTYPE a [<!ENTITY b "c">]><a>&b;</a>', "XML that declares an entity"),
         (
             "xml",
@@ -40,12 +39,10 @@ def test_correct_texts_are_accepted(type_, text):
     ],
 )
 def test_the_first_error_is_named(type_, text, detail):
-    with pytest.raises(Problem) as refused:
-        check_config_syntax(text, type_)
-    assert detail in refused.value.detail
+    (finding,) = check_syntax(text, type_)
+    assert detail in str(finding)
 
 
 def test_a_long_tag_without_an_end_is_read_once():
     """Otherwise this takes minutes, in which the registry does nothing else."""
-    with pytest.raises(Problem, match="unterminated tag"):
-        check_config_syntax("<" + "a" * 100_000, "html")
+    assert check_syntax("<" + "a" * 100_000, "html") == [(1, 1, "unterminated tag")]

@@ -14,7 +14,7 @@ TEXTS = st.lists(LINES, max_size=20).map("".join)
 
 
 def diff(old, new):
-    return make_unified_diff(old.encode(), new.encode(), old_name="old", new_name="new")
+    return make_unified_diff(old.encode(), new.encode(), old_name="old", new_name="new").decode()
 
 
 def apply_patch(text, patch):

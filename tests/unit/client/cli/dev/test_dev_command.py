@@ -75,6 +75,15 @@ async def test_instances_are_registered_and_all_ends_even_after_sigkill(tmp_path
         (configs / "app.yaml").write_text("a: 22")
         await read_until(process, "app.yaml published")
         assert await fetch(f"{shown['registry']}configs/app.yaml") == "a: 22"
+        # Rename the file into place, so that it is never seen half written.
+        (tmp_path / "saved").write_text("a: 1\na: 2\n", encoding="utf-16")
+        (tmp_path / "saved").rename(configs / "app.yaml")
+        await read_until(
+            process,
+            "Converted app.yaml from UTF-16-LE to UTF-8",
+            'Warning: app.yaml: line 2, column 1: duplicate key "a", first defined on line 1',
+            "app.yaml published",
+        )
         process.kill()
         ports = [http_port, *(each["port"] for each in listed)]
         while not all(map(is_free, ports)):

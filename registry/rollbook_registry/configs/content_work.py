@@ -1,0 +1,59 @@
+"""Limits how much parsing and diffing of configuration content happens at the same time.
+
+One job can take a second of CPU time and tens of megabytes. All jobs share a single thread: more threads
+would multiply the memory without finishing sooner, and each would compete with the event loop for the global
+interpreter lock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
+
+from rollbook.errors import Problem
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+MAX_RUNNING_REQUESTS: Final = 2
+MAX_PENDING_REQUESTS: Final = 64
+
+_WORKER: Final = ThreadPoolExecutor(max_workers=1, thread_name_prefix="rollbook-content")
+
+
+async def run_in_worker(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """Call a function in the content thread, after the jobs that are already waiting."""
+    job = functools.partial(function, *args, **kwargs)
+    return await asyncio.get_running_loop().run_in_executor(_WORKER, job)
+
+
+class RequestQueue:
+    """Makes requests of one kind wait for their turn before they load any content into memory."""
+
+    def __init__(self, what: str) -> None:
+        """``what`` names the requests in the error message, as in "diffs"."""
+        self._what = what
+        self._running = asyncio.Semaphore(MAX_RUNNING_REQUESTS)
+        self._pending = 0
+
+    @contextlib.asynccontextmanager
+    async def take_turn(self) -> AsyncIterator[None]:
+        """Wait for a turn. Raises 429 ``limit_reached`` if the queue is full."""
+        if self._pending >= MAX_PENDING_REQUESTS:
+            raise Problem(
+                "limit_reached",
+                f"too many {self._what} are in progress (the limit is {MAX_PENDING_REQUESTS}); "
+                "try again in a few seconds",
+            )
+        self._pending += 1
+        try:
+            async with self._running:
+                yield
+        finally:
+            self._pending -= 1
