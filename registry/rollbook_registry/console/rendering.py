@@ -6,6 +6,7 @@ templates cannot use inline scripts or styles.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import time
 from contextvars import ContextVar
@@ -160,6 +161,7 @@ async def _stream_page(head: bytes, content: bytes, tail: bytes) -> AsyncIterato
     yield head
     for start in range(0, len(content), _CONTENT_CHUNK):
         yield _escape_content(content[start : start + _CONTENT_CHUNK])
+        await asyncio.sleep(0)  # writing to a fast client never suspends
     yield tail
 
 
