@@ -124,7 +124,8 @@ EXPENSIVE = {
     "empty-lines.txt": (lambda: fill("\n", "a"), ""),
     "short-lines.txt": (lambda: fill("{\n"), ""),
     "unique-lines.txt": (lambda: fill("@\n"), ""),
-    "mixed-line-endings.txt": (lambda: fill("\n\r", "a\n"), ""),
+    # Leave room for the editor, which can lengthen a line ending when it restores the original ones.
+    "mixed-line-endings.txt": (lambda: fill("\n\r", "a\n", size=MAX_CONFIG_BYTES - 100), ""),
     "ordinary.yaml": (lambda: fill("s@:\n  port: 1\n", end="a: 1\na: 2\n"), "duplicate key"),
     "nested.yaml": (lambda: fill("- "), "the limit is 500 levels"),
     "nested-flow.yaml": (lambda: fill(_nest(490, "a"), "[", "]"), ""),

@@ -47,7 +47,7 @@ class Meter:
     async def send(self, method, path, data=None, **headers):
         url = self._registry.url + path
         async with self._user.http.request(method, url, data=data, headers=headers) as response:
-            assert response.status in {200, 201}, await response.text()
+            assert response.status in {200, 201}, re.findall(r'"(?:alert|detail)".*', await response.text())
             return await response.read()
 
     async def prepare_review(self, name, text, query=""):
