@@ -30,6 +30,7 @@ class CachedConfig:
     Attributes:
         version: the last known version, which has no content if the configuration does not exist. It is
             ``None`` until the registry responds.
+        size: the size of the content in bytes, encoded as UTF-8.
         problem: the error that the registry returned if it rejected the watch.
         is_current: whether the watch is active, so that the registry would report a change.
         is_restored: whether the version was loaded from disk and has not been confirmed by the registry yet.
@@ -41,6 +42,7 @@ class CachedConfig:
     def __init__(self, ref: ConfigRef, version: ConfigVersion | None = None) -> None:
         self.ref = ref
         self.version = version
+        self.size = _count_bytes(version)
         self.problem: Problem | None = None
         self.is_current = False
         self.is_restored = version is not None
@@ -50,10 +52,9 @@ class CachedConfig:
         self.waiter_count = 0
         self._changed = asyncio.Event()
 
-    @property
-    def size(self) -> int:
-        """The length of the content in characters."""
-        return len(self.version.text or "") if self.version is not None else 0
+    def set_version(self, version: ConfigVersion | None) -> None:
+        self.version = version
+        self.size = _count_bytes(version)
 
     def wake_waiters(self) -> None:
         self._changed.set()
@@ -69,6 +70,10 @@ class CachedConfig:
                         await self._changed.wait()
         finally:
             self.waiter_count -= 1
+
+
+def _count_bytes(version: ConfigVersion | None) -> int:
+    return len(version.content or b"") if version is not None else 0
 
 
 class ConfigCache:
@@ -192,7 +197,8 @@ class ConfigCache:
                 cached = self._configs.get(ref)
                 if cached is not None and cached.subscription is not None:
                     self._size -= cached.size
-                    cached.version, cached.problem = cached.subscription.current, None
+                    cached.set_version(cached.subscription.current)
+                    cached.problem = None
                     self._size += cached.size
                     cached.is_current, cached.is_restored = True, False
                     self._report_change(cached)

@@ -111,6 +111,12 @@ async def test_text_of_an_earlier_run_waits_for_the_registry_but_not_long(client
     assert (await cache.wait_for_first_answer(ref("b"))).version.text == "old"
 
 
+async def test_the_size_limit_counts_bytes_rather_than_characters(client, cache):
+    await read(client, cache, "a", "订" * 20)
+    await read(client, cache, "b", "订" * 20)
+    assert client.followed.keys() == {ref("b")}
+
+
 async def test_refusal_keeps_the_last_text(client, cache):
     cached = await read(client, cache, "a")
     assert cache.get_staleness(cached) is None
