@@ -16,6 +16,7 @@ from rollbook.errors import Problem, bad_size, bad_value
 
 MAX_CONFIG_FILES: Final = 64
 MAX_PATH_LENGTH: Final = 255
+_MAX_FILE_NAME_BYTES: Final = 255
 
 ACCEPTED_CONFIG_FILES: Final = (
     f"a comma-separated list of up to {MAX_CONFIG_FILES} configurations, each written as dataId or "
@@ -29,7 +30,7 @@ ACCEPTED_RELOAD: Final = (
     + ", ".join(RELOAD_SIGNALS)
 )
 
-_PATH_PART: Final = re.compile(r"[0-9A-Za-z_.:@+-]+")
+_PATH_PART: Final = re.compile(r"[\w.:@+-]+")
 
 
 class ConfigFile(NamedTuple):
@@ -100,6 +101,12 @@ def _parse_config_file(text: str, field: str, namespace: str) -> ConfigFile:
             text,
             f"a relative path of up to {MAX_PATH_LENGTH} letters, digits, '-', '_', '.', ':', '@', '+' "
             "or '/', with no component that starts with '..'",
+        )
+    if any(len(part.encode()) > _MAX_FILE_NAME_BYTES for part in path.split("/")):
+        raise bad_value(
+            field,
+            text,
+            f"a file name of at most {_MAX_FILE_NAME_BYTES} bytes in UTF-8; use =PATH to set a shorter name",
         )
     return ConfigFile(key, path, text.endswith("?"))
 

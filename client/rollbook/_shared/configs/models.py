@@ -6,21 +6,25 @@ import codecs
 import functools
 import hashlib
 import re
+import unicodedata
 from typing import Final, NamedTuple
 
-from rollbook._shared.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_group, check_namespace
+from rollbook._shared.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
 from rollbook.errors import Problem, bad_value
 
 MAX_CONFIG_BYTES: Final = 1024 * 1024
 """Maximum size of a configuration's content, encoded as UTF-8."""
 
 MAX_DATA_ID_LENGTH: Final = 256
-DATA_ID_REGEX: Final = r"[0-9A-Za-z_.:-]+"
+MAX_GROUP_LENGTH: Final = 128
+DATA_ID_REGEX: Final = r"[\w.:-]+"
+"""Matches a data ID or a configuration's group. As in Nacos, letters and digits can be from any script."""
 _DATA_ID: Final = re.compile(DATA_ID_REGEX)
 
 MAX_TAG_LENGTH: Final = 16
 ACCEPTED_CONFIG_TAG: Final = f"1 to {MAX_TAG_LENGTH} letters, digits, '-', '_', '.' or ':'"
-_TAG: Final = re.compile(r"[0-9A-Za-z_.:-]+")
+TAG_REGEX: Final = r"[0-9A-Za-z_.:-]+"
+_TAG: Final = re.compile(TAG_REGEX)
 
 TYPE_HEADER: Final = "Config-Type"
 """Response header that carries the configuration type. The registry, the sidecar and Nacos all use it."""
@@ -62,14 +66,25 @@ class ConfigKey(NamedTuple):
 
 @functools.lru_cache(maxsize=16_384)
 def check_data_id(value: str, field: str = "dataId") -> str:
+    return _check_name(value, field, MAX_DATA_ID_LENGTH)
+
+
+@functools.lru_cache(maxsize=1024)
+def check_config_group(value: str, field: str = "group") -> str:
+    """Validate the group of a configuration, which unlike the group of a service is not limited to ASCII."""
+    return _check_name(value, field, MAX_GROUP_LENGTH)
+
+
+def _check_name(value: str, field: str, max_length: int) -> str:
     # "." and ".." cannot be used in URLs, because clients and proxies remove them when they normalize paths.
-    if len(value) > MAX_DATA_ID_LENGTH or value in {".", ".."} or not _DATA_ID.fullmatch(value):
-        raise bad_value(
-            field,
-            value,
-            f"1 to {MAX_DATA_ID_LENGTH} letters, digits, '-', '_', '.' or ':', and not '.' or '..'",
-        )
-    return value
+    # Exports also use both names as file names.
+    if len(value) <= max_length and value not in {".", ".."} and _DATA_ID.fullmatch(value):
+        return value
+    accepted = f"1 to {max_length} letters, digits, '-', '_', '.' or ':', and not '.' or '..'"
+    if not unicodedata.is_normalized("NFC", value[:max_length]):
+        # Such a name looks valid, and is easily copied from a file name on macOS.
+        accepted += ", with accented letters in composed form (Unicode NFC)"
+    raise bad_value(field, value, accepted)
 
 
 @functools.lru_cache(maxsize=16_384)
@@ -77,10 +92,7 @@ def make_config_key(
     data_id: str, *, namespace: str = DEFAULT_NAMESPACE, group: str = DEFAULT_GROUP
 ) -> ConfigKey:
     """Validate the names and return a key. Keys are cached so that the many objects holding one share it."""
-    if group in {".", ".."}:
-        # Exports use the group as a directory name.
-        raise bad_value("group", group, "a name other than '.' or '..'")
-    return ConfigKey(check_namespace(namespace), check_group(group), check_data_id(data_id))
+    return ConfigKey(check_namespace(namespace), check_config_group(group), check_data_id(data_id))
 
 
 def check_config_tag(value: str, field: str = "tag") -> str:
