@@ -1,65 +1,68 @@
-"""Reads and writes zip archives of configurations in both Nacos export formats.
+"""Reads and writes archives of configurations in both Nacos export formats.
 
 Each configuration is stored as ``GROUP/DATAID``. A separate file holds the metadata: ``.metadata.yml`` in the
 current format, or ``.meta.yml`` in the legacy format, which records only application names.
 
-Archives are untrusted input, so sizes are checked before anything is decompressed, and nothing is ever
-extracted to disk.
+Opening an archive accounts for every file and every metadata value: each one either becomes part of a
+configuration or is listed as a loss, with a reason. The only exception is clutter that operating systems and
+tools leave behind. Content is read on demand, one file at a time, and nothing is extracted to disk.
 """
 
 from __future__ import annotations
 
 import io
 import re
-import struct
+import sys
 import unicodedata
 import zipfile
-import zlib
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, NoReturn, Protocol
 
-from rollbook._shared.configs.metadata import format_metadata, parse_metadata
+from rollbook._shared.configs.metadata import MAX_VALUE_LENGTH, iter_lines, iter_metadata, iter_metadata_text
 from rollbook._shared.configs.models import (
     CONFIG_TYPES,
     MAX_CONFIG_BYTES,
+    check_config_group,
+    check_data_id,
     guess_config_type,
-    make_config_key,
 )
-from rollbook._shared.program.text_files import decode_leniently
+from rollbook._shared.configs.zip_reader import ZipReader
 from rollbook.errors import Problem
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable
-
-MAX_ARCHIVE_FILES: Final = 20_000
-MAX_UNPACKED_BYTES: Final = 256 * 1024 * 1024
-"""Maximum total size of the uncompressed files."""
-
-_MAX_DIRECTORY_BYTES: Final = MAX_ARCHIVE_FILES * 512
-"""Maximum size of the central directory, which ``zipfile`` reads into memory in one piece."""
+    from collections.abc import Callable, Collection, Iterable, Iterator
 
 METADATA_FILE: Final = ".metadata.yml"
 _OLD_METADATA_FILE: Final = ".meta.yml"
 METADATA_FILES: Final = frozenset({METADATA_FILE, _OLD_METADATA_FILE})
+
 _MAX_METADATA_BYTES: Final = 16 * 1024 * 1024
+_MAX_METADATA_LINES: Final = 400_000
+_MAX_TAGS: Final = 16
+"""More tags than any configuration can have. The rest stay in one string, and publishing rejects them all."""
 
-# Housekeeping files that macOS and Windows add to directories and archives.
-_SYSTEM_FILES: Final = re.compile(r"(.*/)?(__MACOSX/.*|\.DS_Store|Thumbs\.db|desktop\.ini)", re.IGNORECASE)
-_ATTRIBUTES_FILE: Final = re.compile(r"((?:.*/)?)\._([^/]+)")
+_ENTRIES_PER_FILE: Final = 4
+"""Folders have entries of their own, and macOS adds a second entry for each file and folder."""
+_INDEX_BYTES_PER_ITEM: Final = 450
+"""The approximate memory needed to track a file or a loss, apart from its strings."""
 
-_END_RECORD: Final = struct.Struct("<4s4H2LH")
-_END_SIGNATURE: Final = b"PK\x05\x06"
-_LARGE_END_RECORD: Final = struct.Struct("<32x2Q8x")
-_LARGE_END_SIGNATURE: Final = b"PK\x06\x06"
-_LARGE_LOCATOR_SIGNATURE: Final = b"PK\x06\x07"
-_LARGE_LOCATOR_BYTES: Final = 20
-_MAX_COMMENT_BYTES: Final = 65_535
+_CLUTTER: Final = re.compile(
+    r"(?:^|/)(?:(?:__MACOSX|\.git|\.hg|\.svn|\.idea|\.vscode)/"
+    r"|(?:\.DS_Store|Thumbs\.db|desktop\.ini|\.git(?:ignore|attributes|keep)?|\.[^/]+\.sw[op])$)",
+    re.IGNORECASE,
+)
+_MACOS_ATTRIBUTES: Final = re.compile(r"__MACOSX/.*/")
 
 _ZIP_DATE: Final = (1980, 1, 1, 0, 0, 0)
 """Fixed timestamp for all entries, so that exporting the same configurations produces identical archives."""
 
 
 class ArchivedConfig(NamedTuple):
-    """The name and metadata of a configuration in an archive."""
+    """The name and metadata of a configuration in an archive.
+
+    Attributes:
+        is_type_inferred: whether the type comes from the file extension rather than from the metadata. An
+            inferred type never replaces the type of an existing configuration.
+    """
 
     group: str
     data_id: str
@@ -71,27 +74,27 @@ class ArchivedConfig(NamedTuple):
     effect: str = ""
     schema: str = ""
     encrypted_data_key: str = ""
+    is_type_inferred: bool = False
+
+    @property
+    def name(self) -> str:
+        return f"{self.group}/{self.data_id}"
 
     @property
     def details(self) -> dict[str, Any]:
         """The metadata to publish along with the content, omitting empty fields."""
-        return {name: value for name, value in self._asdict().items() if value and name not in _NAME_FIELDS}
+        details = {field: value for field in DETAIL_FIELDS if (value := getattr(self, field))}
+        if self.is_type_inferred:
+            del details["type"]
+        return details
 
     def find_changed_details(self, present: object) -> list[str]:
         """Return the names of the metadata fields that differ from an existing configuration.
 
         Fields that ``present`` does not have are ignored.
         """
-        # A type that matches the file extension may have been inferred, so it is not treated as a change.
-        given = {"type": guess_config_type(self.data_id)}.items()
-        return [
-            name
-            for name, value in self.details.items()
-            if getattr(present, name, value) != value and (name, value) not in given
-        ]
+        return [name for name, value in self.details.items() if getattr(present, name, value) != value]
 
-
-_NAME_FIELDS: Final = frozenset({"group", "data_id"})
 
 _METADATA_NAMES: Final = {
     "app": "appName",
@@ -110,45 +113,134 @@ _METADATA_NAMES: Final = {
 Nacos does not define ``effect``, ``encryptedDataKey``, ``schema`` or ``use``, and ignores them on import.
 """
 
+DETAIL_FIELDS: Final = tuple(field for field in _METADATA_NAMES if field not in {"group", "data_id"})
 _REQUIRED_METADATA: Final = frozenset({"app", "data_id", "group", "type"})
 
 
-class ConfigArchive:
-    """A zip archive of configurations, opened for reading.
+class Loss(NamedTuple):
+    """A file, or a part of the metadata, that cannot be imported."""
+
+    name: str
+    reason: str
+
+
+class ArchiveLimits(NamedTuple):
+    """The size of the largest archive that a reader accepts.
 
     Attributes:
-        configs: the configurations, in archive order.
-        unrecognized: the names of files that are not configurations, and of metadata entries that have no
-            matching file.
-
-    Raises:
-        Problem: 400 ``bad_value`` if the data is not a zip archive; 413 ``too_large`` if it exceeds a limit.
+        files: the maximum number of files, excluding metadata, folders and clutter.
+        unpacked_bytes: the maximum total size of those files.
+        index_bytes: the maximum memory for names and metadata, which are held while the archive is open.
+        advice: what to do with an archive that exceeds a limit.
     """
 
-    def __init__(self, data: bytes) -> None:
-        _check_directory_size(data)
-        try:
-            self._zip = zipfile.ZipFile(io.BytesIO(data))
-        except (zipfile.BadZipFile, ValueError, NotImplementedError, struct.error) as error:
-            raise _unreadable(str(error)) from None
-        files = {_normalize_name(info.filename): info for info in self._zip.infolist()}
-        files = {
-            name: info
-            for name, info in files.items()
-            if not name.endswith("/") and not _is_system_file(name, files)
-        }
-        size = sum(info.file_size for info in files.values())
-        if size > MAX_UNPACKED_BYTES:
-            raise Problem(
-                "too_large",
-                f"the archive expands to {size} bytes, which exceeds the limit of {MAX_UNPACKED_BYTES} bytes",
-                field="file",
-                accepted=f"at most {MAX_UNPACKED_BYTES} bytes when uncompressed",
-            )
-        folder = _find_outer_folder(files)
-        self._files = {name.removeprefix(folder): info for name, info in files.items()}
-        self.unrecognized: list[str] = []
-        self.configs = self._list_configs()
+    files: int = 1_000_000
+    unpacked_bytes: int = sys.maxsize
+    index_bytes: int = sys.maxsize
+    advice: str = "split it into smaller archives"
+
+    def make_problem(self, excess: str) -> Problem:
+        return Problem("too_large", f"{excess}; {self.advice}", field="file")
+
+
+class SourceFile(NamedTuple):
+    """A file in a zip file or directory.
+
+    Attributes:
+        position: identifies the file within its source.
+        fault: the reason why the file cannot be imported, if the source already knows one.
+        is_hidden: whether the file is imported only if the metadata lists it.
+    """
+
+    name: str
+    size: int
+    position: int
+    fault: str = ""
+    is_hidden: bool = False
+
+
+class FileSource(Protocol):
+    """The files of an archive."""
+
+    def iter_files(self, limits: ArchiveLimits, notes: set[str]) -> Iterator[SourceFile]:
+        """Yield every file, and add anything else that the user should know to ``notes``."""
+
+    def read_chunks(self, position: int, name: str) -> Iterator[bytes]:
+        """Yield a file's content, or raise a `Problem` that names the file."""
+
+
+class ZipSource(ZipReader):
+    def iter_files(self, limits: ArchiveLimits, notes: set[str]) -> Iterator[SourceFile]:
+        max_entries = _ENTRIES_PER_FILE * (limits.files + len(METADATA_FILES))
+        too_many = limits.make_problem(f"the archive exceeds the limit of {limits.files} files")
+        if self.declared_count > max_entries:
+            raise too_many
+        for count, entry in enumerate(self.iter_entries(), 1):
+            if count > max_entries:
+                raise too_many
+            # Some Windows tools use backslashes in paths.
+            name = entry.name.replace("\\", "/").removeprefix("./")
+            if (entry.size == 0 and name[-1:] in {"/", ""}) or _MACOS_ATTRIBUTES.match(name):
+                continue
+            if entry.guessed_encoding:
+                notes.add(f"file names that are not in UTF-8 were read as {entry.guessed_encoding}")
+            fault = "it is a symbolic link; add the file that it points to instead" if entry.is_link else ""
+            yield SourceFile(name, entry.size, entry.position, fault)
+
+
+class ConfigArchive:
+    """An archive of configurations, opened for reading.
+
+    Args:
+        source: the content of a zip file, or another source of files.
+        group: the group for the files of an archive that has no folders. If it is empty, they are losses.
+        has_loose_files: whether top-level files belong to ``group`` even if the archive also has folders.
+
+    Attributes:
+        configs: the configurations, in the order of the metadata and then of the archive.
+        losses: the files and metadata values that cannot be imported.
+        notes: assumptions that the user should check.
+
+    Raises:
+        Problem: 400 ``bad_value`` if the zip file or its metadata is unreadable; 413 ``too_large`` if it
+            exceeds a limit.
+    """
+
+    def __init__(
+        self,
+        source: bytes | FileSource,
+        *,
+        limits: ArchiveLimits = ArchiveLimits(),  # noqa: B008  # immutable
+        group: str = "",
+        has_loose_files: bool = False,
+    ) -> None:
+        self._source = ZipSource(io.BytesIO(source)) if isinstance(source, bytes) else source
+        self._limits = limits
+        self._index_bytes = 0
+        self.losses: list[Loss] = []
+        self.notes: set[str] = set()
+
+        files = self._list_files()
+        clutter = _find_clutter(files)
+        is_flat = not any("/" in name for name in files if name not in clutter)
+        self._group = group if is_flat or has_loose_files else ""
+        metadata, old_metadata = files.pop(METADATA_FILE, None), files.pop(_OLD_METADATA_FILE, None)
+        self._file_count = len(files)
+        found: _Found = {}
+        if metadata is not None:
+            self._add_listed_files(found, files, metadata)
+        # Also import files that someone added to the archive by hand without updating the metadata.
+        for name in list(files):
+            file = files.pop(name)
+            if name not in clutter:
+                self._add_unlisted_file(found, name, file, has_metadata=metadata is not None)
+        if old_metadata is not None:
+            self._add_old_metadata(found, old_metadata)
+        self._files = dict(found.values())
+        self.configs = list(self._files)
+
+    def get_size(self, config: ArchivedConfig) -> int:
+        return self._files[config].size
 
     def read_content(self, config: ArchivedConfig) -> bytes:
         """Return the raw content of a configuration.
@@ -157,73 +249,278 @@ class ConfigArchive:
             Problem: 400 ``bad_value`` if the file is corrupt or encrypted; 413 ``too_large`` if it exceeds
                 the size limit.
         """
-        return self._read_file(f"{config.group}/{config.data_id}", MAX_CONFIG_BYTES)
+        return self._read_file(self._files[config])
 
-    def _read_file(self, name: str, limit: int) -> bytes:
-        info = self._files[name]
-        if info.file_size > limit:
+    def _read_file(self, file: SourceFile) -> bytes:
+        if file.size > MAX_CONFIG_BYTES:
             raise Problem(
                 "too_large",
-                f"{name} is {info.file_size} bytes, which exceeds the limit of {limit} bytes",
+                f"{file.name} is {file.size} bytes, which exceeds the limit of {MAX_CONFIG_BYTES} bytes",
                 field="file",
-                accepted=f"at most {limit} bytes",
+                accepted=f"at most {MAX_CONFIG_BYTES} bytes",
             )
-        if info.flag_bits & 1:
-            raise _unreadable(f"{name} is encrypted")
-        if info.compress_type not in {zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED}:
-            # Other compression methods can allocate an unbounded amount of memory.
-            raise _unreadable(f"{name} uses an unsupported compression method; use deflate")
-        try:
-            with self._zip.open(info) as file:
-                # Pass the size explicitly. Otherwise, a zip bomb that declares a small size would be
-                # decompressed in full.
-                return file.read(info.file_size)
-        except (zipfile.BadZipFile, zlib.error, EOFError, ValueError, NotImplementedError) as error:
-            raise _unreadable(f"{name}: {error}") from None
+        return b"".join(self._source.read_chunks(file.position, file.name))
 
-    def _list_configs(self) -> list[ArchivedConfig]:
-        found: dict[tuple[str, str], ArchivedConfig] = {}
-        for name in self._files:
-            if name in {METADATA_FILE, _OLD_METADATA_FILE}:
-                continue
-            group, _, data_id = name.partition("/")
-            try:
-                make_config_key(data_id, group=group)
-            except Problem:
-                self.unrecognized.append(name)
+    def _reserve(self, *texts: str, overhead: int = 0) -> None:
+        """Account for memory that the archive holds until it is closed."""
+        self._index_bytes += overhead + sum(sys.getsizeof(text) for text in texts if text)
+        if self._index_bytes > self._limits.index_bytes:
+            raise self._limits.make_problem(
+                f"the file names and metadata exceed the limit of {self._limits.index_bytes} bytes of memory"
+            )
+
+    def _lose(self, name: str, reason: str) -> None:
+        self._reserve(name, reason, overhead=_INDEX_BYTES_PER_ITEM)
+        self.losses.append(Loss(name, reason))
+
+    # --- files -----------------------------------------------------------------------------------------
+
+    def _list_files(self) -> dict[str, SourceFile]:
+        """Return the files by name, relative to the folder that contains the groups."""
+        files, count, size = [], 0, 0
+        uncounted = set(METADATA_FILES)
+        for file in self._source.iter_files(self._limits, self.notes):
+            self._reserve(file.name, file.name, overhead=_INDEX_BYTES_PER_ITEM)
+            files.append(file)
+            if (base_name := file.name.rpartition("/")[2]) in uncounted:
+                uncounted.remove(base_name)
             else:
-                found[group, data_id] = ArchivedConfig(group, data_id)
-        if METADATA_FILE in self._files:
-            return self._add_metadata(found)
-        apps = self._read_old_metadata()
-        return [
-            config._replace(type=guess_config_type(config.data_id), app=apps.get(_format_old_key(config), ""))
-            for config in found.values()
-        ]
+                count, size = count + (not is_clutter(file.name)), size + file.size
+            if count > self._limits.files:
+                raise self._limits.make_problem(
+                    f"the archive exceeds the limit of {self._limits.files} files"
+                )
+        if size > self._limits.unpacked_bytes:
+            raise self._limits.make_problem(
+                f"the archive expands to {size} bytes, which exceeds the limit of "
+                f"{self._limits.unpacked_bytes} bytes"
+            )
+        folder = _find_outer_folder([file.name for file in files])
+        by_name: dict[str, SourceFile] = {}
+        for file in files:
+            name = file.name.removeprefix(folder)
+            if folder and "/" not in file.name and not is_clutter(name):
+                self._lose(name, f"it is outside the folder {folder}, which contains the export")
+            else:
+                by_name[name] = self._merge(by_name[name], file) if name in by_name else file
+        return by_name
 
-    def _add_metadata(self, found: dict[tuple[str, str], ArchivedConfig]) -> list[ArchivedConfig]:
-        configs = []
-        for item in parse_metadata(self._read_file(METADATA_FILE, _MAX_METADATA_BYTES)):
-            key = item.get("group", ""), item.get("dataId", "")
-            config = found.pop(key, None)
-            if config is None:
-                self.unrecognized.append("/".join(key))
+    def _merge(self, first: SourceFile, second: SourceFile) -> SourceFile:
+        """Combine two files that have the same name. If they differ, neither is imported."""
+        try:
+            is_same = first.size == second.size and not (first.fault or second.fault)
+            if is_same and self._read_file(first) == self._read_file(second):
+                return first
+        except Problem:
+            pass
+        return first._replace(fault="several files with different content have this name; keep only one")
+
+    def _add(self, found: _Found, config: ArchivedConfig, file: SourceFile) -> None:
+        key = config.group, config.data_id
+        if key in found:
+            config, first = found.pop(key)
+            file = self._merge(first, file)
+        try:
+            # Bypass the caches, which would keep the names in memory after the import.
+            check_config_group.__wrapped__(config.group)
+            check_data_id.__wrapped__(config.data_id, "data ID")
+        except Problem as problem:
+            file = file._replace(fault=problem.detail)
+        if file.fault:
+            self._lose(file.name, file.fault)
+        else:
+            found[key] = config, file
+
+    def _add_unlisted_file(self, found: _Found, name: str, file: SourceFile, *, has_metadata: bool) -> None:
+        parts = [_compose(part) for part in name.split("/", 2)]
+        if len(parts) == 1 and self._group:
+            parts.insert(0, self._group)
+        if file.fault:
+            self._lose(file.name, file.fault)
+        elif file.is_hidden:
+            self._lose(file.name, f"hidden files are imported only if {METADATA_FILE} lists them")
+        elif len(parts) == 1:
+            self._lose(file.name, "it is not in a folder; move it to a folder that is named after its group")
+        elif len(parts) > 2:  # noqa: PLR2004  # a group and a data ID
+            self._lose(file.name, "it is in a nested folder; the path must have the form GROUP/DATAID")
+        else:
+            config = ArchivedConfig(parts[0], parts[1], guess_config_type(parts[1]), is_type_inferred=True)
+            self._add(found, config, file)
+            if has_metadata:
+                self.notes.add(f"files that {METADATA_FILE} does not list are imported without metadata")
+
+    # --- metadata --------------------------------------------------------------------------------------
+
+    def _read_lines(self, file: SourceFile) -> Iterator[str]:
+        reject = _make_rejection(file.name)
+        if file.fault:
+            reject(file.fault)
+        # The allowance grows with the number of files, so a small archive can never take long to parse.
+        allowance = max(_MAX_METADATA_BYTES, self._file_count * MAX_VALUE_LENGTH)
+        max_bytes = min(allowance, max(_MAX_METADATA_BYTES, self._limits.index_bytes))
+        max_lines = _MAX_METADATA_LINES * max_bytes // _MAX_METADATA_BYTES
+        limits = self._limits
+        if max_bytes == allowance:
+            limits = limits._replace(advice="shorten it, or remove it to import without metadata")
+        if file.size > max_bytes:
+            raise limits.make_problem(
+                f"{file.name} is {file.size} bytes, which exceeds the limit of {max_bytes} bytes"
+            )
+        chunks = self._source.read_chunks(file.position, file.name)
+        for number, line in enumerate(iter_lines(chunks, reject), 1):
+            if number > max_lines:
+                raise limits.make_problem(f"{file.name} exceeds the limit of {max_lines} lines")
+            yield line
+
+    def _add_listed_files(self, found: _Found, files: dict[str, SourceFile], metadata: SourceFile) -> None:
+        """Move the files that the metadata lists from ``files`` to ``found``."""
+        # macOS decomposes accented letters in file names, so the spelling in the metadata takes precedence.
+        spellings = {unicodedata.normalize("NFC", name): name for name in files if not name.isascii()}
+        reject = _make_rejection(metadata.name)
+        for number, item in enumerate(iter_metadata(self._read_lines(metadata), reject), 1):
+            if not (item.get("group") and item.get("dataId")):
+                reject(f"item {number} must have both a group and a dataId")
+            config = self._parse_item(item)
+            names = [config.name, config.data_id]
+            names += [spellings.get(unicodedata.normalize("NFC", name), name) for name in names]
+            listed = found.get((config.group, config.data_id))
+            if listed is not None:
+                if listed[0] != config:
+                    reject(f"it lists {config.name} more than once, with different values")
+            elif name := next((name for name in names if name in files), None):
+                self._add(found, config, files.pop(name))
+            else:
+                self._lose(config.name, f"{METADATA_FILE} lists it, but the file is missing")
+
+    def _parse_item(self, item: dict[str, str]) -> ArchivedConfig:
+        known: dict[str, Any] = {field: item.pop(key, "") for field, key in _METADATA_NAMES.items()}
+        name = f"{known['group']}/{known['data_id']}"
+        for key, value in item.items():
+            if value:
+                self._lose(name, f"{METADATA_FILE} has the unknown key {key}, whose value is not imported")
+        type_, tags = known.pop("type").strip().lower(), known.pop("tags").split(",", _MAX_TAGS)
+        type_ = {"yml": "yaml", "htm": "html"}.get(type_, type_)
+        is_known = type_ in CONFIG_TYPES
+        if type_ and not is_known:
+            self._lose(name, f"its type {type_[:32]!r} is not imported; use one of {', '.join(CONFIG_TYPES)}")
+        config = ArchivedConfig(
+            **known,
+            type=sys.intern(type_) if is_known else guess_config_type(known["data_id"]),
+            tags=tuple(tag.strip() for tag in tags if tag.strip()),
+            is_type_inferred=not is_known,
+        )
+        self._reserve(*config.tags, *(known.get(field, "") for field in DETAIL_FIELDS))
+        return config
+
+    def _add_old_metadata(self, found: _Found, metadata: SourceFile) -> None:
+        apps: dict[str, str] = {}
+        reject = _make_rejection(metadata.name)
+        for number, line in enumerate(self._read_lines(metadata), 1):
+            key, equals, app = (part.strip() for part in line.partition("="))
+            if (not key and not equals) or key.startswith("#"):
                 continue
-            known: dict[str, Any] = {field: item.get(name, "") for field, name in _METADATA_NAMES.items()}
-            type_ = known["type"].lower()
-            known["type"] = type_ if type_ in CONFIG_TYPES else guess_config_type(config.data_id)
-            known["tags"] = tuple(tag.strip() for tag in known["tags"].split(",") if tag.strip())
-            configs.append(ArchivedConfig(**known))
-        # Also import files that someone added to the archive by hand without updating the metadata.
-        configs += [config._replace(type=guess_config_type(config.data_id)) for config in found.values()]
-        return configs
+            if not (equals and key.endswith(".app")):
+                reject(f"line {number} does not have the form GROUP.DATAID.app=NAME")
+            self._reserve(key, app, overhead=100)
+            if apps.setdefault(key, app) != app:
+                reject(f"line {number} repeats a key with a different value")
+        unused = dict.fromkeys(apps)
+        for name, (config, file) in found.items():
+            key = _format_old_key(config)
+            if key in apps and config.app in {"", apps[key]}:
+                found[name] = config._replace(app=apps[key]), file
+                unused.pop(key, None)
+        for key in unused:
+            self._lose(key, f"this application name in {_OLD_METADATA_FILE} matches no imported file")
 
-    def _read_old_metadata(self) -> dict[str, str]:
-        if _OLD_METADATA_FILE not in self._files:
-            return {}
-        text = decode_leniently(self._read_file(_OLD_METADATA_FILE, _MAX_METADATA_BYTES))
-        pairs = (line.partition("=") for line in text.splitlines())
-        return {key.strip().removesuffix(".app"): app.strip() for key, _, app in pairs}
+
+_Found = dict[tuple[str, str], tuple[ArchivedConfig, SourceFile]]
+
+
+def _make_rejection(name: str) -> Callable[[str], NoReturn]:
+    # Importing without the metadata is not an option, because encrypted content is useless without its key.
+    def reject(reason: str) -> NoReturn:
+        raise Problem(
+            "bad_value",
+            f"cannot read {name}: {reason}. Correct the file, or remove it to import without metadata",
+            field="file",
+        )
+
+    return reject
+
+
+def _compose(name: str) -> str:
+    """Restore a name that macOS has decomposed. Other names are kept, because NFC also replaces letters."""
+    is_decomposed = unicodedata.is_normalized("NFD", name) or any(map(unicodedata.combining, name))
+    return unicodedata.normalize("NFC", name) if is_decomposed else name
+
+
+def is_clutter(name: str) -> bool:
+    """Return whether a file was created by an operating system, an editor, or a version control system."""
+    return _CLUTTER.search(name) is not None
+
+
+def _find_clutter(names: Collection[str]) -> set[str]:
+    groups = {name.partition("/")[0] for name in names}
+
+    def holds_attributes(name: str) -> bool:
+        # macOS stores the attributes of the file or folder NAME in ._NAME.
+        folder, slash, file = name.rpartition("/")
+        original = folder + slash + file[2:]
+        return file.startswith("._") and (original in names or original in groups)
+
+    return {name for name in names if is_clutter(name) or holds_attributes(name)}
+
+
+def _find_outer_folder(names: list[str]) -> str:
+    """Return the top-level directory that results from extracting an export and zipping it again, if any."""
+    names = [name for name in names if not is_clutter(name)]
+    metadata = [name for name in names if name.rpartition("/")[2] in METADATA_FILES]
+    if metadata:
+        # A deeper file with the same name is a configuration.
+        folder, slash, _ = min(metadata, key=lambda name: name.count("/")).rpartition("/")
+        return folder + slash
+    first = {name.partition("/")[0] for name in names}
+    is_nested = all(name.count("/") >= 2 for name in names)  # noqa: PLR2004  # directory/group/file
+    return f"{first.pop()}/" if is_nested and len(first) == 1 else ""
+
+
+# --- writing ---------------------------------------------------------------------------------------------
+
+
+class ArchiveWriter:
+    """Writes configurations to a zip file, one at a time. Use it as a context manager.
+
+    Args:
+        comment: the comment of the zip file, which tools such as ``unzip`` display.
+    """
+
+    def __init__(self, output: BinaryIO, *, old_format: bool = False, comment: str = "") -> None:
+        self._zip = zipfile.ZipFile(output, "w")
+        self._zip.comment = comment.encode()
+        self._old_format = old_format
+        self._configs: list[ArchivedConfig] = []
+
+    def __enter__(self) -> ArchiveWriter:  # noqa: PYI034
+        return self
+
+    def add(self, config: ArchivedConfig, content: bytes) -> None:
+        self._zip.writestr(_make_zip_entry(config.name), content)
+        self._configs.append(config)
+
+    def __exit__(self, error_type: object, *_: object) -> None:
+        with self._zip:
+            if error_type is not None:
+                return
+            if not self._old_format:
+                self._write_text(METADATA_FILE, iter_metadata_file(self._configs))
+            elif with_app := [config for config in self._configs if config.app]:
+                lines = (f"{_format_old_key(config)}={config.app}\r\n" for config in with_app)
+                self._write_text(_OLD_METADATA_FILE, lines)
+
+    def _write_text(self, name: str, parts: Iterable[str]) -> None:
+        with self._zip.open(_make_zip_entry(name), "w") as file:
+            file.writelines(part.encode() for part in parts)
 
 
 def write_config_archive(
@@ -231,18 +528,15 @@ def write_config_archive(
 ) -> bytes:
     """Return a zip archive that contains the given configurations."""
     output = io.BytesIO()
-    listed = []
-    with zipfile.ZipFile(output, "w", zipfile.ZIP_DEFLATED) as file:
+    with ArchiveWriter(output, old_format=old_format) as writer:
         for config, content in configs:
-            listed.append(config)
-            file.writestr(_make_zip_entry(f"{config.group}/{config.data_id}"), content)
-        if not old_format:
-            metadata = format_metadata(map(_describe_config, listed))
-            file.writestr(_make_zip_entry(METADATA_FILE), metadata)
-        elif any(config.app for config in listed):
-            lines = (f"{_format_old_key(config)}.app={config.app}\r\n" for config in listed if config.app)
-            file.writestr(_make_zip_entry(_OLD_METADATA_FILE), "".join(lines))
+            writer.add(config, content)
     return output.getvalue()
+
+
+def iter_metadata_file(configs: Iterable[ArchivedConfig]) -> Iterator[str]:
+    """Yield the content of ``.metadata.yml``."""
+    return iter_metadata_text(map(_describe_config, configs))
 
 
 def _describe_config(config: ArchivedConfig) -> dict[str, str]:
@@ -263,58 +557,4 @@ def _make_zip_entry(name: str) -> zipfile.ZipInfo:
 
 def _format_old_key(config: ArchivedConfig) -> str:
     # The legacy format replaces the last dot of the data ID with "~", because dots separate the key's parts.
-    return f"{config.group}.{'~'.join(config.data_id.rsplit('.', 1))}"
-
-
-def _normalize_name(name: str) -> str:
-    # macOS stores accented characters in decomposed form, and some Windows tools use backslashes in paths.
-    return unicodedata.normalize("NFC", name).replace("\\", "/").removeprefix("./")
-
-
-def _is_system_file(name: str, files: Container[str]) -> bool:
-    attributes_of = _ATTRIBUTES_FILE.fullmatch(name)
-    return bool(_SYSTEM_FILES.fullmatch(name)) or (
-        attributes_of is not None and attributes_of[1] + attributes_of[2] in files
-    )
-
-
-def _find_outer_folder(names: Iterable[str]) -> str:
-    """Return the top-level directory that results from extracting an export and zipping it again, if any."""
-    names = list(names)
-    for name in names:
-        folder, slash, file = name.rpartition("/")
-        if file in {METADATA_FILE, _OLD_METADATA_FILE}:
-            return folder + slash
-    first = {name.partition("/")[0] for name in names}
-    is_nested = all(name.count("/") >= 2 for name in names)  # noqa: PLR2004  # directory/group/file
-    return f"{first.pop()}/" if is_nested and len(first) == 1 else ""
-
-
-def _check_directory_size(data: bytes) -> None:
-    """Reject an archive with too many entries before ``zipfile`` loads its central directory."""
-    start = data.rfind(_END_SIGNATURE, max(0, len(data) - _MAX_COMMENT_BYTES - _END_RECORD.size))
-    if start < 0 or start + _END_RECORD.size > len(data):
-        raise _unreadable("the central directory is missing, so it is truncated or not a zip file")
-    *_, count, size, _, _ = _END_RECORD.unpack_from(data, start)
-    if data[max(0, start - _LARGE_LOCATOR_BYTES) : start].startswith(_LARGE_LOCATOR_SIGNATURE):
-        # Some tools write a ZIP64 record even for small archives.
-        start -= _LARGE_LOCATOR_BYTES + _LARGE_END_RECORD.size
-        if start < 0 or not data.startswith(_LARGE_END_SIGNATURE, start):
-            raise _unreadable("the central directory is corrupt")
-        count, size = _LARGE_END_RECORD.unpack_from(data, start)
-    if count > MAX_ARCHIVE_FILES or size > _MAX_DIRECTORY_BYTES:
-        raise Problem(
-            "too_large",
-            f"the archive contains more than {MAX_ARCHIVE_FILES} files",
-            field="file",
-            accepted=f"a zip file with at most {MAX_ARCHIVE_FILES} files",
-        )
-
-
-def _unreadable(reason: str) -> Problem:
-    return Problem(
-        "bad_value",
-        f"cannot read the zip file: {reason}",
-        field="file",
-        accepted="a zip file with entries named GROUP/DATAID",
-    )
+    return f"{config.group}.{'~'.join(config.data_id.rsplit('.', 1))}.app"

@@ -1,21 +1,41 @@
 """Reads and writes the ``.metadata.yml`` file of a Nacos export.
 
 Nacos only ever writes a list of flat mappings to this file. This module handles just that subset of YAML, so
-that the SDK does not have to depend on a YAML library.
+that the SDK does not have to depend on a YAML library. It reports anything outside the subset instead of
+guessing, and it holds only one mapping in memory at a time.
 """
 
 from __future__ import annotations
 
+import base64
+import codecs
+import io
 import json
 import re
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook._shared.program.text_files import decode_leniently
+from rollbook._shared.program.text_files import BYTE_ORDER_MARK, detect_encoding
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
-_FIELD: Final = re.compile(r"( *(?:- +)?)([A-Za-z]+) *:(?: +(.*)|)")
+    FaultHandler = Callable[[str], None]
+    """Receives a description of invalid input. Parsing continues unless the handler raises an exception."""
+
+MAX_VALUE_LENGTH: Final = 256 * 1024
+"""Maximum length of a line or value. The longest schema fits even if all of its characters are escaped."""
+_MAX_VALUE_LINES: Final = 40_000
+_MAX_FIELDS: Final = 32
+
+_FIELD: Final = re.compile(r"""( *+(?:- ++)?)(["']?)([A-Za-z][\w-]{0,63})\2 *+:(?:[ \t]++(.*)|)""")
+# Blank lines, comments, document markers, and the class name that SnakeYAML can put first.
+_IGNORED_LINE: Final = re.compile(r"(?:---|\.\.\.|!![\w.$]++|%YAML [\d.]++)?\s*+(?:#.*)?")
+_LIST_START: Final = re.compile(r"""(["']?)metadata\1 *+:\s*+(?:\[ *\]|null|~)?\s*+(?:#.*)?""")
+_ITEM_START: Final = re.compile(r" *+-\s*+")
+_SINGLE_QUOTED: Final = re.compile(r"'((?:[^']++|'')*+)'\s*+(?:#.*)?", re.DOTALL)
+_DOUBLE_QUOTED: Final = re.compile(r'"((?:[^"\\]++|\\.)*+)"\s*+(?:#.*)?', re.DOTALL)
+_NOT_A_STRING: Final = re.compile(r"[\[{&*!]|- ")
+_BINARY_TAG: Final = "!!binary"
 
 _PLAIN_TEXT: Final = re.compile(r"[A-Za-z][0-9A-Za-z_./-]*")
 # Unless they are quoted, YAML reads these words as booleans or null.
@@ -42,12 +62,26 @@ _ESCAPED_CHARACTERS: Final = {
 _BLOCK_SCALAR: Final = re.compile(r"([|>])([1-9]?)([+-]?)([1-9]?) *(?:#.*)?")
 
 
+class _Field(NamedTuple):
+    line_number: int
+    starts_item: bool
+    name: str
+    lines: list[str]
+
+
 def format_metadata(items: Iterable[dict[str, str]]) -> str:
-    lines = ["metadata:"]
+    return "".join(iter_metadata_text(items))
+
+
+def iter_metadata_text(items: Iterable[dict[str, str]]) -> Iterator[str]:
+    """Yield the content of a metadata file, one mapping at a time."""
+    heading = "metadata:\n"
     for item in items:
         fields = [f"{name}: {_format_text(value)}" for name, value in item.items()]
-        lines.append("- " + "\n  ".join(fields))
-    return "\n".join(lines) + "\n" if len(lines) > 1 else "metadata: []\n"
+        yield heading + "- " + "\n  ".join(fields) + "\n"
+        heading = ""
+    if heading:
+        yield "metadata: []\n"
 
 
 def _format_text(text: str) -> str:
@@ -59,36 +93,89 @@ def _format_text(text: str) -> str:
 
 
 def parse_metadata(data: bytes) -> list[dict[str, str]]:
-    """Return the mappings in a metadata file. Parsing never fails; unrecognized lines are skipped."""
-    items: list[dict[str, str]] = []
-    for starts_item, name, lines in _split_fields(decode_leniently(data)):
+    """Return the mappings that can be read from a metadata file, ignoring anything invalid."""
+    return list(iter_metadata(iter_lines([data], _ignore_fault), _ignore_fault))
+
+
+def _ignore_fault(_: str) -> None:
+    pass
+
+
+def iter_lines(chunks: Iterable[bytes], on_fault: FaultHandler) -> Iterator[str]:
+    """Decode a file in UTF-8, UTF-16 or UTF-32, and yield its lines without their line endings."""
+    decoder, rest = None, ""
+    for chunk in chunks:
+        is_first = decoder is None
+        if decoder is None:
+            encoding = detect_encoding(chunk)
+            decoder = codecs.getincrementaldecoder(encoding)()
+            newlines = io.IncrementalNewlineDecoder(decoder, translate=True)
+        try:
+            text = newlines.decode(chunk)
+        except UnicodeDecodeError:
+            on_fault(f"it is not valid {encoding.upper()}; save it as UTF-8")
+            return
+        *lines, rest = (rest + (text.removeprefix(BYTE_ORDER_MARK) if is_first else text)).split("\n")
+        yield from lines
+        if len(rest) > MAX_VALUE_LENGTH:
+            on_fault(f"a line exceeds the limit of {MAX_VALUE_LENGTH} characters")
+    if decoder is not None and decoder.getstate()[0]:
+        on_fault("it ends in the middle of a character")
+    if rest:
+        yield rest
+
+
+def iter_metadata(lines: Iterable[str], on_fault: FaultHandler) -> Iterator[dict[str, str]]:
+    """Yield the mappings in a metadata file."""
+    item: dict[str, str] | None = None
+    for number, starts_item, name, value in _split_fields(lines, on_fault):
         if starts_item:
-            items.append({})
-        if items:
-            items[-1][name] = _parse_scalar(lines)
-    return items
+            if item is not None:
+                yield item
+            item = {}
+        if item is None:
+            on_fault(f'line {number} is not part of a list item, which starts with "- "')
+        elif name in item:
+            on_fault(f"line {number} repeats the key {name}")
+        elif len(item) == _MAX_FIELDS:
+            on_fault(f"the item at line {number} exceeds the limit of {_MAX_FIELDS} keys")
+        else:
+            try:
+                item[name] = _parse_scalar(value)
+            except ValueError:
+                on_fault(f"the value of {name} at line {number} is not a valid YAML string")
+    if item is not None:
+        yield item
 
 
-def _split_fields(text: str) -> Iterator[tuple[bool, str, list[str]]]:
-    """For each field, yield whether it starts a new mapping, its name, and the lines of its value."""
-    lines = re.split(r"\r\n|\r|\n", text)
-    if not lines[-1]:
-        lines.pop()
-    index = 0
-    while index < len(lines):
-        field = _FIELD.fullmatch(lines[index])
-        index += 1
-        if field is None:
-            continue
-        start = index
+def _split_fields(lines: Iterable[str], on_fault: FaultHandler) -> Iterator[_Field]:
+    field: _Field | None = None
+    indent = length = 0
+    follows_dash = False
+    for number, line in enumerate(lines, 1):
         # A value continues on all lines that are indented further than its key.
-        while index < len(lines) and (
-            not lines[index].strip(" ") or _count_indent(lines[index]) > len(field[1])
-        ):
-            if _FIELD.fullmatch(lines[index]) and field[3] is None:
-                break  # the value is a nested mapping or list
-            index += 1
-        yield "-" in field[1], field[2], [field[3] or "", *lines[start:index]]
+        if field is not None and (not line.strip(" ") or _count_indent(line) > indent):
+            field.lines.append(line)
+            length += len(line)
+            if length > MAX_VALUE_LENGTH or len(field.lines) > _MAX_VALUE_LINES:
+                on_fault(
+                    f"the value of {field.name} at line {field.line_number} exceeds the limit of "
+                    f"{MAX_VALUE_LENGTH} characters or {_MAX_VALUE_LINES} lines"
+                )
+            continue
+        if field is not None:
+            yield field
+            field = None
+        found = _FIELD.fullmatch(line)
+        if found is not None and found[1]:
+            field = _Field(number, follows_dash or "-" in found[1], found[3], [found[4] or ""])
+            indent, length, follows_dash = len(found[1]), len(line), False
+        elif _ITEM_START.fullmatch(line):
+            follows_dash = True
+        elif not (_IGNORED_LINE.fullmatch(line) or _LIST_START.fullmatch(line)):
+            on_fault(f'line {number} is not a "key: value" line in the list under "metadata:"')
+    if field is not None:
+        yield field
 
 
 def _count_indent(line: str) -> int:
@@ -96,15 +183,23 @@ def _count_indent(line: str) -> int:
 
 
 def _parse_scalar(lines: Sequence[str]) -> str:
+    """Return the string that the lines represent, or raise `ValueError` if they represent anything else."""
     first = lines[0].strip(" ")
+    if first.startswith(_BINARY_TAG):
+        # SnakeYAML uses this form for strings that contain unprintable characters.
+        return base64.b64decode("".join([first.removeprefix(_BINARY_TAG), *lines[1:]])).decode()
     block = _BLOCK_SCALAR.fullmatch(first)
     if block is not None:
         return _parse_block(lines[1:], folded=block[1] == ">", chomping=block[3], indent=block[2] or block[4])
-    if first.startswith("'"):
-        return _fold_lines(lines).strip(" ")[1:].removesuffix("'").replace("''", "'")
-    if first.startswith('"'):
-        return _ESCAPE.sub(_unescape, _fold_lines(lines, escapes=True).strip(" ")[1:].removesuffix('"'))
-    text = re.sub(r"(^| )#.*", "", _fold_lines(lines)).strip(" ")
+    text = _fold_lines(lines, escapes=first.startswith('"')).strip(" ")
+    if quoted := _SINGLE_QUOTED.fullmatch(text):
+        return quoted[1].replace("''", "'")
+    if quoted := _DOUBLE_QUOTED.fullmatch(text):
+        # Java escapes some characters as surrogate pairs. The round trip joins them and rejects lone halves.
+        return _ESCAPE.sub(_unescape, quoted[1]).encode("utf-16", "surrogatepass").decode("utf-16")
+    if text.startswith(("'", '"')) or _NOT_A_STRING.match(text) or any(map(_FIELD.fullmatch, lines[1:])):
+        raise ValueError
+    text = re.sub(r"(^| )#.*", "", text).strip(" ")
     return "" if text in {"~", "null"} else text
 
 

@@ -13,12 +13,17 @@ import pytest
 import yaml
 from hypothesis import strategies as st
 
-from rollbook._shared.configs import archive as config_archive
-from rollbook._shared.configs.archive import ArchivedConfig, ConfigArchive, write_config_archive
+from rollbook._shared.configs.archive import (
+    ArchivedConfig,
+    ArchiveLimits,
+    ConfigArchive,
+    write_config_archive,
+)
 from rollbook._shared.configs.models import CONFIG_TYPES, MAX_CONFIG_BYTES
 from rollbook.errors import Problem
+from zipkit import make_zip
 
-NAMES = st.text("abcXYZ019_.:-", min_size=1, max_size=12).filter(lambda name: name not in {".", ".."})
+NAMES = st.text("abcXYZ019_.:-é订", min_size=1, max_size=12).filter(lambda name: name not in {".", ".."})
 CONFIGS = st.builds(
     ArchivedConfig,
     group=NAMES,
@@ -27,6 +32,7 @@ CONFIGS = st.builds(
     description=st.text(st.characters(exclude_categories=["Cs"]), max_size=40),
     tags=st.lists(NAMES, max_size=3).map(tuple),
     app=NAMES | st.just(""),
+    is_type_inferred=st.just(value=False),
 )
 ARCHIVES = st.dictionaries(CONFIGS, st.binary(max_size=50), max_size=6).map(
     lambda contents: {config[:2]: (config, content) for config, content in contents.items()}
@@ -50,7 +56,7 @@ def test_round_trip_keeps_everything(wanted):
     data = write_config_archive(wanted.values())
     archive = ConfigArchive(data)
     assert contents_of(archive) == dict(wanted.values())
-    assert archive.unrecognized == []
+    assert archive.losses == []
     assert data == write_config_archive(wanted.values())
     with zipfile.ZipFile(io.BytesIO(data)) as file:
         listed = yaml.safe_load(file.read(".metadata.yml"))["metadata"]
@@ -83,7 +89,7 @@ def test_files_without_an_entry_are_configurations_and_entries_without_a_file_ar
         )
     )
     assert [(c.data_id, c.type) for c in archive.configs] == [("a.conf", "toml"), ("new.yaml", "yaml")]
-    assert archive.unrecognized == ["x/y/z", "README", "G/gone"]
+    assert [loss.name for loss in archive.losses] == ["G/gone", "x/y/z", "README"]
 
 
 @pytest.mark.parametrize("folder", ["", "nacos_config_export_20261220083129/", "./", "a/b/"])
@@ -99,8 +105,9 @@ def test_files_that_were_unpacked_and_packed_again_by_another_system(folder, has
     assert {config.data_id: archive.read_content(config) for config in archive.configs} == {
         "a.conf": b"a=1",
         "b.yaml": b"b: 1",
+        "Ünicode": b"",
     }
-    assert "H/Ünicode" in archive.unrecognized
+    assert [loss.name for loss in archive.losses] == (["G/gone"] if has_metadata else [])
 
 
 def test_a_small_file_may_have_the_record_of_large_ones():
@@ -136,21 +143,20 @@ def test_paths_that_lead_elsewhere_are_no_configurations():
         zip_of({"../a.yaml": "", "/etc/passwd": "", "G/..": "", "../../a": "", "C:/a b": ""})
     )
     assert archive.configs == []
-    assert len(archive.unrecognized) == 5
+    assert len(archive.losses) == 5
 
 
-def refused(data):
+def refused(data, **limits):
     with pytest.raises(Problem) as error:
-        contents_of(ConfigArchive(data))
+        contents_of(ConfigArchive(data, limits=ArchiveLimits(**limits)))
     assert error.value.field == "file"
     return error.value
 
 
-def test_a_bomb_is_refused_before_anything_is_unpacked(monkeypatch):
-    monkeypatch.setattr(config_archive, "MAX_UNPACKED_BYTES", 5_000_000)
+def test_a_bomb_is_refused_before_anything_is_unpacked():
     data = zip_of({f"G/{i}": bytes(1_000_000) for i in range(6)}, compression=zipfile.ZIP_DEFLATED)
     assert len(data) < 10_000
-    problem = refused(data)
+    problem = refused(data, unpacked_bytes=5_000_000)
     assert (problem.code, "6000000 bytes" in problem.detail) == ("too_large", True)
 
 
@@ -165,11 +171,11 @@ def test_a_file_that_says_a_smaller_size_than_it_has_is_refused():
         tracemalloc.stop()
 
 
-def test_too_large_texts_and_too_many_files_are_refused(monkeypatch):
-    monkeypatch.setattr(config_archive, "MAX_ARCHIVE_FILES", 100)
+def test_too_large_texts_and_too_many_files_are_refused():
     assert refused(zip_of({"G/a": bytes(MAX_CONFIG_BYTES + 1)})).code == "too_large"
-    names = {f"G/{i}": "" for i in range(config_archive.MAX_ARCHIVE_FILES + 1)}
-    assert refused(zip_of(names)).code == "too_large"
+    names = {f"G/{i}": "" for i in range(100)} | {".metadata.yml": "", "G/": "", "G/.DS_Store": ""}
+    assert len(ConfigArchive(zip_of(names), limits=ArchiveLimits(files=100)).configs) == 100
+    assert refused(zip_of(names | {"G/more": ""}), files=100).code == "too_large"
 
 
 @pytest.mark.parametrize("method", [zipfile.ZIP_BZIP2, zipfile.ZIP_LZMA])
@@ -196,3 +202,89 @@ def test_damaged_files_are_read_or_refused(wanted, data):
         contents_of(ConfigArchive(bytes(archive)))
     except Problem as problem:
         assert problem.code in {"bad_value", "too_large"}  # noqa: PT017
+
+
+def test_files_with_the_same_name_are_imported_only_if_they_are_identical():
+    decomposed = unicodedata.normalize("NFD", "G/é")
+    files = [("G/same", "1"), ("G/same", "1"), ("G/a", "1"), ("G\\a", "2"), ("G/é", "1"), (decomposed, "2")]
+    archive = ConfigArchive(make_zip(files))
+    assert [config.name for config in archive.configs] == ["G/same"]
+    assert [loss.name for loss in archive.losses] == ["G/a", "G/é"]
+
+
+def test_symbolic_links_are_not_imported_as_content():
+    link = zipfile.ZipInfo("G/link")
+    link.external_attr = 0o120777 << 16
+    archive = ConfigArchive(make_zip([(link, "../target")]))
+    assert (archive.configs, "symbolic link" in archive.losses[0].reason) == ([], True)
+
+
+def test_the_metadata_supplies_the_groups_of_an_archive_without_folders():
+    archive = ConfigArchive(zip_of({"a.conf": "a=1", "b": "1", ".metadata.yml": METADATA}), group="H")
+    assert [config[:3] for config in archive.configs] == [("G", "a.conf", "toml"), ("H", "b", "text")]
+
+
+def test_metadata_that_cannot_be_applied_is_a_loss():
+    metadata = "metadata:\n- dataId: a\n  group: G\n  type: ini\n  description: misspelled\n"
+    archive = ConfigArchive(
+        zip_of({"G/a": "1", ".metadata.yml": metadata, ".meta.yml": "G.a.app=x\nG.b.app=y"})
+    )
+    assert archive.configs[0].details == {"app": "x"}
+    for loss, cause in zip(
+        archive.losses, ["unknown key description", "type 'ini'", "matches no"], strict=True
+    ):
+        assert cause in loss.reason
+
+
+ITEM = "metadata:\n- dataId: a\n  group: G\n"
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "cause"),
+    [
+        (".metadata.yml", "<html>", "line 1 is not"),
+        (".metadata.yml", "metadata:\n- {dataId: a, group: G}", "line 2 is not"),
+        (".metadata.yml", "metadata:\n- dataId: a", "item 1 must have both"),
+        (".metadata.yml", ITEM + "  group: H", "line 4 repeats the key group"),
+        (".metadata.yml", ITEM + "  desc: 'open", "desc at line 4"),
+        (".metadata.yml", ITEM + '  desc: "\\ud83d"', "desc at line 4"),
+        (".metadata.yml", ITEM + "   desc: misaligned", "group at line 3"),
+        (".metadata.yml", ITEM + "  configTags: [a, b]", "configTags at line 4"),
+        (".metadata.yml", ITEM + "  configTags:\n    - a", "configTags at line 4"),
+        (".metadata.yml", (ITEM + "  desc: 订单\n").encode("gbk"), "not valid UTF-8"),
+        (".metadata.yml", ITEM + "- dataId: a\n  group: G\n  desc: x", "more than once"),
+        (".meta.yml", "G.a=shop", "line 1 does not have the form"),
+    ],
+)
+def test_unreadable_metadata_is_rejected(name, content, cause):
+    assert cause in refused(zip_of({"G/a": "1", name: content})).detail
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [('"\\ud83d\\ude00"', "😀"), ("!!binary |-\n    YQFi", "a\x01b"), ("'a' # comment", "a")],
+)
+def test_strings_are_read_as_snakeyaml_writes_them(value, expected):
+    (config,) = ConfigArchive(zip_of({"G/a": "1", ".metadata.yml": f"---\n{ITEM}  desc: {value}\n"})).configs
+    assert config.description == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "start", "line"),
+    [
+        (".metadata.yml", "", "- a:\n"),
+        (".metadata.yml", "", "\n"),
+        (".metadata.yml", "", "x"),
+        (".metadata.yml", ITEM, "    b\n"),
+        (".meta.yml", "", "\n"),
+    ],
+)
+def test_metadata_with_millions_of_lines_is_rejected_in_little_memory(monkeypatch, name, start, line):
+    monkeypatch.setattr("rollbook._shared.configs.archive._MAX_METADATA_LINES", 50_000)  # tracing is slow
+    data = make_zip({"G/a": "1", name: start + line * (15_000_000 // len(line))})
+    tracemalloc.start()
+    try:
+        refused(data)
+        assert tracemalloc.get_traced_memory()[1] < 8_000_000
+    finally:
+        tracemalloc.stop()
