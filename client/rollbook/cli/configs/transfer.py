@@ -1,34 +1,34 @@
 """The ``rollbook config export`` and ``rollbook config import`` commands.
 
-Both use the zip format of Nacos exports. A directory is treated as an unpacked archive: an export builds the
-archive in memory and extracts it, and an import packs the directory first. Directories and zip files
-therefore share the same parsing and validation.
+Both use the zip format of Nacos exports, and treat a directory as an unpacked archive. They hold the content
+of only one configuration in memory at a time, so they can transfer an installation of any size. An import
+therefore reads each file twice: once to plan the changes, and again to publish it.
 """
 
 from __future__ import annotations
 
-import io
+import contextlib
 import os
-import zipfile
+import shutil
+import tempfile
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
 import click
 
 from rollbook._shared.configs.archive import (
-    MAX_ARCHIVE_FILES,
-    MAX_UNPACKED_BYTES,
-    METADATA_FILE,
-    METADATA_FILES,
+    DETAIL_FIELDS,
     ArchivedConfig,
+    ArchiveLimits,
+    ArchiveWriter,
     ConfigArchive,
-    write_config_archive,
+    ZipSource,
 )
-from rollbook._shared.configs.metadata import parse_metadata
-from rollbook._shared.configs.models import compute_md5, guess_config_type
+from rollbook._shared.configs.models import compute_md5
 from rollbook._shared.program.text_files import convert_to_utf8
 from rollbook._shared.program.wording import format_count
+from rollbook.cli.api_client import RefusedError
 from rollbook.cli.command import api_command
 from rollbook.cli.configs.commands import (
     change_after_question,
@@ -37,10 +37,14 @@ from rollbook.cli.configs.commands import (
     fetch_formal_text,
     write_config,
 )
+from rollbook.cli.configs.directories import DirectorySource, DirectoryWriter
 from rollbook.cli.output.formats import format_table
 from rollbook.errors import Problem
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from rollbook._shared.configs.responses import ConfigInfo
     from rollbook.cli.api_client import ApiClient
 
 ALL_GROUPS: Final = "*"
@@ -48,8 +52,9 @@ ALL_GROUPS: Final = "*"
 
 class _PlannedImport(NamedTuple):
     config: ArchivedConfig
-    text: bytes
-    present_md5: str
+    md5: str
+    size: int
+    present_md5: str = ""
 
 
 @api_command("export")
@@ -70,18 +75,58 @@ async def export_configs(api: ApiClient, target: Path, groups: str, search: str)
 
     Writes each configuration in the namespace to TARGET as GROUP/DATAID. If TARGET ends in .zip, creates a
     zip file in the Nacos export format. The files are readable only by you.
+
+    Gray releases and history are not exported. Exits with 1 if the file system cannot store a name.
     """
-    found = []
-    for info in await fetch_config_pages(api, group=groups, search=search):
-        present = await fetch_formal_text(api, info.data_id, group=info.group)
-        if present.text:  # It may have been deleted since it was listed.
-            known: dict[str, Any] = {name: getattr(info, name, "") for name in ArchivedConfig._fields}
-            config = ArchivedConfig(**known | {"encrypted_data_key": present.encrypted_data_key})
-            found.append((config, present.text))
-    _write_archive(write_config_archive(found), target)
-    if not _is_zip_file(target):
-        _check_directory(target, {f"{config.group}/{config.data_id}" for config, _ in found})
-    click.echo(f"{format_count(len(found), 'configuration')} exported to {target}")
+    listed = await fetch_config_pages(api, group=groups, search=search)
+    count = 0
+    with _report_file_errors(target), _open_writer(target) as writer:
+        for info in listed:
+            present = await fetch_formal_text(api, info.data_id, group=info.group)
+            if present.text:  # It may have been deleted since it was listed.
+                details: dict[str, Any] = {name: getattr(info, name, "") for name in DETAIL_FIELDS}
+                details["encrypted_data_key"] = present.encrypted_data_key
+                writer.add(ArchivedConfig(info.group, info.data_id, **details), present.text)
+                count += 1
+    await _warn_of_gray_releases(api, group=groups, search=search)
+    losses = []
+    if isinstance(writer, DirectoryWriter):
+        losses = writer.losses
+        if others := writer.list_other_files(ArchiveLimits()):
+            _warn(f"{target} contains files that are not part of this export: {', '.join(others)}")
+    for name, reason in losses:
+        _warn(f"skipping {name}: {reason}")
+    click.echo(f"{format_count(count - len(losses), 'configuration')} exported to {target}")
+    if losses:
+        raise click.ClickException("the export is incomplete; export to a .zip file instead")
+
+
+@contextlib.contextmanager
+def _open_writer(target: Path) -> Iterator[ArchiveWriter | DirectoryWriter]:
+    """Write an export that only the current user can read. A zip file is replaced atomically."""
+    with contextlib.ExitStack() as stack:
+        stack.callback(os.umask, os.umask(0o077))
+        if target.suffix.lower() != ".zip":
+            yield stack.enter_context(DirectoryWriter(target))
+            return
+        temporary = target.with_name(f"{target.name}.tmp")
+        temporary.unlink(missing_ok=True)
+        stack.callback(temporary.unlink, missing_ok=True)
+        with temporary.open("xb") as file, ArchiveWriter(file) as writer:
+            yield writer
+        temporary.replace(target)
+
+
+async def _warn_of_gray_releases(api: ApiClient, **filters: str) -> None:
+    try:
+        found = await fetch_config_pages(api, gray="true", **filters)
+    except RefusedError as error:
+        if error.field != "query":
+            raise
+        _warn("gray releases are not exported, and this registry is too old to list them")
+        return
+    for info in found:
+        _warn(f"the gray releases of {info.group}/{info.data_id} are not exported")
 
 
 @api_command("import")
@@ -101,155 +146,137 @@ async def import_configs(
     """Import configurations from a directory or zip file.
 
     SOURCE is a directory, or a zip file exported by `rollbook config export` or by Nacos. Files must be named
-    GROUP/DATAID. Files at the top level of a directory are imported into the group given by --group.
+    GROUP/DATAID. Files at the top level of a directory, and the files of a zip file without folders, are
+    imported into the group given by --group.
 
-    Lists the new and changed configurations and asks for confirmation. Exits with 1 if any configuration
-    cannot be published.
+    Lists the new and changed configurations and asks for confirmation. Exits with 1 if any file or metadata
+    cannot be imported, unless an option asks to skip it.
     """
+    with contextlib.ExitStack() as stack:
+        with _report_file_errors(source):
+            archive = _open_archive(source, api.scope["group"], stack)
+            readable = _examine_files(archive, skip_unreadable=skip_unreadable)
+        if not archive.configs and not archive.losses:
+            _warn(f"{source} contains no configurations")
+        for note in sorted(archive.notes):
+            _warn(note)
+        for name, reason in archive.losses:
+            _warn(f"skipping {name}: {reason}")
+        planned = await _plan_imports(api, readable, skip_existing=skip_existing)
+        if planned:
+            await _publish_all(api, archive, planned, yes=yes)
+        elif readable or not archive.losses:
+            click.echo("No changes to publish.")
+    if archive.losses:
+        raise click.ClickException(
+            f"{format_count(len(archive.losses), 'item')} could not be imported; see the warnings above"
+        )
+
+
+def _open_archive(source: Path, group: str, stack: contextlib.ExitStack) -> ConfigArchive:
+    if source.is_dir():
+        return ConfigArchive(DirectorySource(source), group=group, has_loose_files=True)
+    file: BinaryIO = stack.enter_context(source.open("rb"))
+    if not file.seekable():
+        # The directory of a zip file is at its end, so a pipe has to be copied first.
+        pipe, file = file, stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115  # closed by the stack
+        shutil.copyfileobj(pipe, file)
+    return ConfigArchive(ZipSource(file), group=group)
+
+
+def _read_text(archive: ConfigArchive, config: ArchivedConfig) -> bytes:
     try:
-        archive = ConfigArchive(_read_archive(source, api.scope["group"]))
-        texts = _read_texts(archive, skip_unreadable=skip_unreadable)
-    except OSError as error:
-        raise click.ClickException(f"{error.filename}: {error.strerror}") from None
-    except Problem as problem:
-        raise click.ClickException(f"{source}: {problem.detail}") from None
-    for name in archive.unrecognized:
-        click.echo(f"Warning: skipping {name}: the path must have the form GROUP/DATAID", err=True)
+        return convert_to_utf8(archive.read_content(config))
+    except ValueError as error:
+        raise Problem("bad_value", f"{config.name}: {error}") from None
+
+
+def _examine_files(archive: ConfigArchive, *, skip_unreadable: bool) -> list[_PlannedImport]:
+    readable, faults = [], []
+    for config in archive.configs:
+        try:
+            text = _read_text(archive, config)
+        except Problem as problem:
+            faults.append(problem.detail)
+        else:
+            readable.append(_PlannedImport(config, compute_md5(text), len(text)))
+    if faults and not skip_unreadable:
+        faults.append("nothing was published; use --skip-unreadable to import the remaining files")
+        raise Problem("bad_value", "\n".join(faults))
+    for fault in faults:
+        _warn(fault)
+    return readable
+
+
+async def _plan_imports(
+    api: ApiClient, readable: list[_PlannedImport], *, skip_existing: bool
+) -> list[_PlannedImport]:
     present = {(c.group, c.data_id): c for c in await fetch_config_pages(api, group=ALL_GROUPS)}
     planned = []
-    for config, text in texts.items():
-        info = present.get((config.group, config.data_id))
+    for item in readable:
+        info = present.get((item.config.group, item.config.data_id))
         if info is None:
-            planned.append(_PlannedImport(config, text, ""))
-        elif not skip_existing and (compute_md5(text) != info.md5 or config.find_changed_details(info)):
-            planned.append(_PlannedImport(config, text, info.md5))
-    if not planned:
-        click.echo("No changes to publish.")
-        return
+            planned.append(item)
+        elif not skip_existing and await _differs(api, item, info):
+            planned.append(item._replace(present_md5=info.md5))
+    return planned
+
+
+async def _differs(api: ApiClient, item: _PlannedImport, info: ConfigInfo) -> bool:
+    config = item.config
+    if item.md5 != info.md5 or config.find_changed_details(info):
+        return True
+    if not config.encrypted_data_key:
+        return False
+    # Lists do not include data keys.
+    present = await fetch_formal_text(api, config.data_id, group=config.group)
+    return present.encrypted_data_key != config.encrypted_data_key
+
+
+async def _publish_all(
+    api: ApiClient, archive: ConfigArchive, planned: list[_PlannedImport], *, yes: bool
+) -> None:
     rows = [("CHANGE", "GROUP", "NAME", "BYTES")]
     rows += [
-        ("changed" if md5 else "new", config.group, config.data_id, str(len(text)))
-        for config, text, md5 in planned
+        ("changed" if present_md5 else "new", config.group, config.data_id, str(size))
+        for config, _, size, present_md5 in planned
     ]
     click.echo(format_table(rows))
     await change_after_question(
-        {f"{item.config.group}/{item.config.data_id}": partial(_publish, api, item) for item in planned},
+        {item.config.name: partial(_publish, api, archive, item) for item in planned},
         question="" if yes else f"Publish these configurations to namespace {api.scope['namespace']}?",
         result="published",
     )
 
 
-def _read_texts(archive: ConfigArchive, *, skip_unreadable: bool) -> dict[ArchivedConfig, bytes]:
-    texts, faults = {}, []
-    for config in archive.configs:
-        try:
-            texts[config] = convert_to_utf8(archive.read_content(config))
-        except Problem as problem:
-            faults.append(problem.detail)
-        except ValueError as error:
-            faults.append(f"{config.group}/{config.data_id}: {error}")
-    if faults and not skip_unreadable:
-        faults.append("nothing was published; use --skip-unreadable to import the remaining files")
-        raise Problem("bad_value", "\n".join(faults))
-    for fault in faults:
-        click.echo(f"Warning: {fault}", err=True)
-    return texts
-
-
-async def _publish(api: ApiClient, item: _PlannedImport) -> None:
+async def _publish(api: ApiClient, archive: ConfigArchive, item: _PlannedImport) -> None:
     config = item.config
-    details = {"group": config.group, **config.details}
-    if config.type == guess_config_type(config.data_id):
-        details.pop("type", None)
+    try:
+        text = _read_text(archive, config)
+    except Problem as problem:
+        raise click.ClickException(problem.detail) from None
+    if compute_md5(text) != item.md5:
+        raise click.ClickException("the file has changed since the import started")
     await write_config(
         api,
         config.data_id,
-        check_text(item.text, "the content"),
+        check_text(text, "the content"),
         expected_md5=item.present_md5,
-        details=details,
+        details={"group": config.group, **config.details},
     )
 
 
-def _is_zip_file(target: Path) -> bool:
-    return target.suffix.lower() == ".zip"
-
-
-def _write_archive(data: bytes, target: Path) -> None:
-    """Write the export so that only the current user can read it.
-
-    Existing files are replaced rather than overwritten in place, which would keep their old permissions.
-    """
-    previous = os.umask(0o077)
+@contextlib.contextmanager
+def _report_file_errors(path: Path) -> Iterator[None]:
     try:
-        if _is_zip_file(target):
-            temporary = target.with_name(f"{target.name}.tmp")
-            temporary.unlink(missing_ok=True)
-            temporary.write_bytes(data)
-            temporary.replace(target)
-        else:
-            archive = zipfile.ZipFile(io.BytesIO(data))
-            # These paths cannot escape the target: groups and data IDs never contain a slash or equal "..".
-            for name in archive.namelist():
-                (target / name).unlink(missing_ok=True)
-            archive.extractall(target)
+        yield
     except OSError as error:
-        raise click.ClickException(f"{error.filename}: {error.strerror}") from None
-    finally:
-        os.umask(previous)
+        raise click.ClickException(f"{error.filename or path}: {error.strerror}") from None
+    except Problem as problem:
+        raise click.ClickException(f"{path}: {problem.detail}") from None
 
 
-def _check_directory(target: Path, exported: set[str]) -> None:
-    """Fail if exported files are missing, and warn about extra files, which an import would also publish."""
-    try:
-        present = {*list_config_files(target).values()} - METADATA_FILES
-    except Problem:
-        return
-    if missing := sorted(exported - present):
-        # File names are case-insensitive on Windows and macOS, so app.yaml and App.yaml collide. Windows also
-        # does not allow colons in file names.
-        raise click.ClickException(
-            f"this file system cannot store the file names {', '.join(missing)}; "
-            "export to a .zip file instead"
-        )
-    if others := sorted(present - exported):
-        click.echo(
-            f"Warning: {target} contains files that are not part of this export: {', '.join(others)}",
-            err=True,
-        )
-
-
-def _read_archive(source: Path, group: str) -> bytes:
-    return _pack_directory(source, group) if source.is_dir() else source.read_bytes()
-
-
-def _pack_directory(directory: Path, group: str) -> bytes:
-    files = list_config_files(directory)
-    if sum(path.stat().st_size for path in files) > MAX_UNPACKED_BYTES:
-        raise Problem(
-            "too_large", f"the total size of the files exceeds the limit of {MAX_UNPACKED_BYTES} bytes"
-        )
-    output = io.BytesIO()
-    with zipfile.ZipFile(output, "w") as archive:
-        for path, name in files.items():
-            is_in_group = "/" in name or name in METADATA_FILES
-            archive.writestr(name if is_in_group else f"{group}/{name}", path.read_bytes())
-    return output.getvalue()
-
-
-def list_config_files(directory: Path) -> dict[Path, str]:
-    """Map each file in a directory tree to its relative name.
-
-    Hidden files are skipped, except for export metadata and the configurations that it lists.
-    """
-    metadata = directory / METADATA_FILE
-    items = parse_metadata(metadata.read_bytes()) if metadata.is_file() else []
-    exported = {f"{item.get('group')}/{item.get('dataId')}" for item in items}
-    files = {}
-    for path in directory.rglob("*"):
-        name = path.relative_to(directory).as_posix()
-        is_hidden = "/." in f"/{name}" and path.name not in METADATA_FILES
-        if path.is_file() and (not is_hidden or name in exported):
-            files[path] = name
-        if len(files) > MAX_ARCHIVE_FILES:
-            raise Problem("too_large", f"the directory exceeds the limit of {MAX_ARCHIVE_FILES} files")
-    return files
+def _warn(message: str) -> None:
+    # File names can contain control characters, which a terminal would interpret.
+    shown = "".join(char if char.isprintable() else repr(char)[1:-1] for char in message)
+    click.echo(f"Warning: {shown}", err=True)
