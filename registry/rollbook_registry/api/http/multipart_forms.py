@@ -3,66 +3,111 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+import io
+from typing import TYPE_CHECKING, Final, cast
 
 from aiohttp.http_exceptions import HttpProcessingError
-from aiohttp.multipart import BodyPartReader
+from aiohttp.multipart import BodyPartReader, MultipartReader
 
 from rollbook.errors import Problem
 
 if TYPE_CHECKING:
-    from aiohttp import web
+    from collections.abc import Container
+
+    from aiohttp import StreamReader, web
 
 MULTIPART: Final = "multipart/form-data"
 
 MAX_FIELDS: Final = 100
 
 _CHUNK_BYTES: Final = 65_536
+_MAX_LINE_BYTES: Final = 8192
+_LINES_PER_FIELD: Final = 8
+_LINE_BYTES_PER_FIELD: Final = 2048
+_LINES_PER_ITERATION: Final = 16
+
+
+class _LineLimiter:
+    """Wraps a request body to limit the boundaries, part headers, and any text before the first part.
+
+    aiohttp reads these line by line. It does not limit their total size, and it does not yield to the event
+    loop while it has buffered data.
+    """
+
+    def __init__(self, stream: StreamReader, max_fields: int) -> None:
+        self.read, self.at_eof, self.unread_data = stream.read, stream.at_eof, stream.unread_data
+        self._stream = stream
+        self._max_lines = max_fields * _LINES_PER_FIELD
+        self._max_bytes = max_fields * _LINE_BYTES_PER_FIELD
+        self._lines = self._bytes = 0
+
+    async def readline(self, *, max_line_length: int | None = None) -> bytes:
+        line = await self._stream.readline(max_line_length=max_line_length or _MAX_LINE_BYTES)
+        self._lines += 1
+        self._bytes += len(line)
+        if self._lines > self._max_lines or self._bytes > self._max_bytes:
+            raise _too_large(f"{self._max_lines} lines or {self._max_bytes} bytes of boundaries and headers")
+        if self._lines % _LINES_PER_ITERATION == 0:
+            await asyncio.sleep(0)
+        return line
+
+
+def _too_large(limit: str) -> Problem:
+    return Problem(
+        "too_large", f"the form exceeds the limit of {limit}", field="form", accepted=f"at most {limit}"
+    )
 
 
 async def read_multipart_form(
-    request: web.Request, *, max_bytes: int, timeout: float, max_fields: int = MAX_FIELDS
+    request: web.Request,
+    *,
+    max_bytes: int,
+    timeout: float,
+    max_fields: int = MAX_FIELDS,
+    unique_fields: Container[str] = (),
+    too_large: Problem | None = None,
 ) -> dict[str, bytes]:
     """Return a form's fields by name. If a name is repeated, the first value is used.
 
     Args:
         max_bytes: The maximum combined size of all fields.
         timeout: The time limit for reading the entire form, in seconds.
+        unique_fields: The fields that must not be repeated.
+        too_large: The error to raise if the fields exceed ``max_bytes``.
 
     Raises:
         Problem: 400 ``bad_value`` if the form is malformed, 408 ``too_slow`` on timeout, or 413 ``too_large``
             if the form exceeds a limit.
     """
     fields: dict[str, bytes] = {}
-    size = 0
+    size = count = 0
     try:
         async with asyncio.timeout(timeout):
-            async for part in await request.multipart():
+            stream = cast("StreamReader", _LineLimiter(request.content, max_fields))
+            async for part in MultipartReader(request.headers, stream):
+                count += 1
+                if count > max_fields:
+                    raise _too_large(f"{max_fields} fields")
                 if not isinstance(part, BodyPartReader):
-                    continue
-                if len(fields) >= max_fields:
-                    raise Problem(
-                        "too_large",
-                        f"the form has more than {max_fields} fields",
-                        field="form",
-                        accepted=f"at most {max_fields} fields",
-                    )
-                content = bytearray()
-                while chunk := await part.read_chunk(_CHUNK_BYTES):
-                    size += len(chunk)
+                    raise _malformed("nested multipart content is not supported")
+                name = part.name or ""
+                if name in fields and name in unique_fields:
+                    raise _malformed(f"the field {name!r} is repeated; send one file in each request")
+                # Unlike a bytearray, a BytesIO returns its content without copying it.
+                content = io.BytesIO()
+                while not part.at_eof():
+                    size += content.write(await part.read_chunk(_CHUNK_BYTES))
                     if size > max_bytes:
-                        raise Problem(
-                            "too_large",
-                            f"the form is larger than {max_bytes} bytes",
-                            field="form",
-                            accepted=f"at most {max_bytes} bytes",
-                        )
-                    content += chunk
-                fields.setdefault(part.name or "", bytes(content))
+                        raise too_large or _too_large(f"{max_bytes} bytes")
+                fields.setdefault(name, content.getvalue())
     except TimeoutError:
         raise Problem("too_slow", f"the form was not received within {timeout:g} s") from None
     except HttpProcessingError as error:
-        raise Problem("bad_value", f"invalid multipart form: {error.message}", field="form") from None
-    except ValueError as error:
-        raise Problem("bad_value", f"invalid multipart form: {error}", field="form") from None
+        raise _malformed(error.message) from None
+    except (ValueError, RuntimeError, AssertionError) as error:  # aiohttp raises all three for invalid input
+        raise _malformed(str(error)) from None
     return fields
+
+
+def _malformed(reason: str) -> Problem:
+    return Problem("bad_value", f"invalid multipart form: {reason}", field="form")

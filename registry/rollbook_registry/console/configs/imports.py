@@ -1,8 +1,11 @@
 """Imports configurations from a zip file after previewing the changes.
 
-The preview page embeds the file and a digest of the changes in its form, so the registry stores nothing
-between the two requests. On confirmation, the changes are computed again and published only if the digest
-still matches. Large imports are split into batches. Each batch is atomic, but the import as a whole is not.
+The registry stores nothing between the preview and the confirmation, which may reach different replicas. The
+preview's form carries a digest of the changes and the file itself, or asks for the file again if it is too
+large to embed. On confirmation, the changes are computed again and published only if the digest still
+matches. Large imports are split into batches. Each batch is atomic, but the import as a whole is not.
+
+Content is read from the archive whenever it is needed, so memory does not grow with its uncompressed size.
 """
 
 from __future__ import annotations
@@ -12,19 +15,27 @@ import base64
 import binascii
 import hashlib
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+import sys
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
+import msgspec
 from aiohttp import web
 
-from rollbook._shared.configs.archive import ArchivedConfig, ConfigArchive
-from rollbook._shared.configs.models import MAX_CONFIG_BYTES, make_config_key
-from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE, check_namespace
+from rollbook._shared.configs.models import MAX_CONFIG_BYTES, ConfigKey, check_config_content, compute_md5
+from rollbook._shared.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
+from rollbook._shared.program.text_files import convert_to_utf8
 from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem
-from rollbook_registry.api.nacos.http.configs.transfer import check_may_import, read_upload
+from rollbook_registry.api.nacos.http.configs.archives import (
+    check_may_import,
+    describe_gray_releases,
+    open_archive,
+    pack_configs,
+    read_upload,
+)
 from rollbook_registry.auth.config_access import WRITE
 from rollbook_registry.configs.records import VersionKey
-from rollbook_registry.configs.write_request import MAX_WRITES
+from rollbook_registry.configs.write_request import MAX_WRITES, ConfigDetails, check_details
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.configs.pages import CONFIGS_PATH
 from rollbook_registry.console.page import Page
@@ -33,9 +44,9 @@ from rollbook_registry.console.sessions import FORM_TOKEN_FIELD
 from rollbook_registry.console.views.config_text import compare_texts
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook._shared.configs.archive import ArchivedConfig, ConfigArchive
     from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.console.api_calls import ApiCaller
@@ -46,14 +57,27 @@ if TYPE_CHECKING:
 
 IMPORT_PATH: Final = "/console/import-configs"
 
-MAX_IMPORT_BYTES: Final = 4 * 1024 * 1024
-"""Maximum size of the zip file. The limit is low because the preview page embeds the whole file."""
+MAX_EMBEDDED_BYTES: Final = 4 * 1024 * 1024
+"""Maximum size of a zip file that the preview page embeds."""
+_EMBEDDED_FIELD: Final = "shown_file"
+_EMBEDDED_VALUE: Final = f'name="{_EMBEDDED_FIELD}" value="'.encode()
 
 TAKE_PREFIX: Final = "take."
 """Prefix for the names of the checkboxes that select configurations to publish."""
+TAKE_UNLISTED: Final = "take_unlisted"
+"""The checkbox that selects all configurations beyond `MAX_LISTED`."""
+
+MAX_LISTED: Final = 500
+"""Maximum length of each list on the page."""
+_MAX_SHOWN_NAME_LENGTH: Final = 400
 
 MAX_DIFFERENCES: Final = 50
 """Maximum number of diffs to show in the preview."""
+MAX_COMPARED_BYTES: Final = 256 * 1024
+MAX_COMPARED_LINES: Final = 10_000
+"""Limits on the old and new content of all diffs together."""
+
+_COMPARISONS_PER_ITERATION: Final = 200
 
 _NUMBERED_FIELD: Final = re.compile(r"configs\[(\d+)\]\S*: ")
 
@@ -62,15 +86,17 @@ class ImportedConfig(NamedTuple):
     """A configuration in the archive that is new or differs from the stored version.
 
     Attributes:
+        md5: The hash of the new content, or an empty string if it is unreadable.
         present: The stored version that it would replace.
         changed_details: The names of the fields that differ, other than the content.
         refusal: The reason why it cannot be published and will be skipped.
     """
 
-    key: ConfigKey
+    namespace: str
     archived: ArchivedConfig
-    content: bytes
-    present: StoredConfig | None
+    md5: str
+    size: int
+    present: StoredConfig | None = None
     changed_details: Sequence[str] = ()
     lines: Sequence[DiffLine] = ()
     refusal: str = ""
@@ -79,45 +105,62 @@ class ImportedConfig(NamedTuple):
         return f"ImportedConfig({self.key})"  # the content may contain secrets
 
     @property
-    def name(self) -> str:
-        return f"{self.key.group}/{self.key.data_id}"
+    def key(self) -> ConfigKey:
+        return ConfigKey(self.namespace, self.archived.group, self.archived.data_id)
 
-    def make_write(self) -> dict[str, Any]:
+    @property
+    def name(self) -> str:
+        return self.archived.name
+
+    def make_write(self, archive: ConfigArchive) -> dict[str, Any]:
         """Return this configuration as an item of a ``write_configs`` request."""
-        namespace, group, data_id = self.key
         md5 = self.present.record.md5 if self.present is not None else ""
-        name = {"namespace": namespace, "group": group, "data_id": data_id}
-        return {**name, "text": self.content.decode(), "md5": md5, **self.archived.details}
+        text = _read_content(archive, self.archived).decode()
+        return {**self.key._asdict(), "text": text, "md5": md5, **self.archived.details}
+
+
+class ImportPreview(NamedTuple):
+    """The changes that an archive would make. Each list contains at most `MAX_LISTED` items.
+
+    Attributes:
+        configs: The new and modified configurations that can be published.
+        publishable: The total number of those configurations.
+        step_count: The number of batches needed to publish them.
+        skipped: The name of each file or metadata value that will not be imported, and the reason.
+        skipped_count: The total number of those items.
+        digest: A digest of the changes.
+        needs_file: Whether the file is too large to embed, so that the user has to choose it again.
+    """
+
+    configs: list[ImportedConfig]
+    publishable: int
+    step_count: int
+    skipped: list[tuple[str, str]]
+    skipped_count: int
+    notes: list[str]
+    digest: str
+    needs_file: bool
+
+    def __repr__(self) -> str:
+        return "ImportPreview()"  # the content may contain secrets
 
 
 class ImportView(NamedTuple):
     """The data for the import page.
 
     Attributes:
-        configs: The new and modified configurations, including any that will be skipped.
-        publishable: The number of configurations that can be published.
-        step_count: The number of batches needed to publish them.
         published: The configurations that were published before a later batch failed.
-        file: The zip file, encoded as Base64.
-        digest: A digest of the previewed changes.
         copies: Whether this is a copy from another namespace rather than an uploaded file.
     """
 
     namespace: str
     namespaces: list[str]
     form_token: str
-    configs: list[ImportedConfig]
-    publishable: int
-    step_count: int
+    preview: ImportPreview | None
     published: list[ConfigKey]
-    unrecognized: list[str]
-    file: str
-    digest: str
+    published_count: int
     copies: bool
     problem: Problem | None
-
-    def __repr__(self) -> str:
-        return f"ImportView({self.namespace})"  # the content may contain secrets
 
 
 class ConfigImport:
@@ -140,106 +183,131 @@ class ConfigImport:
 
     async def handle_file(self, request: PageRequest) -> web.Response:
         self._center.check_enabled()
+        await check_may_import(self._center, request.viewer)
         if self._lock.locked():
             raise Problem("limit_reached", "another import is in progress; try again when it has finished")
-        await check_may_import(self._center, request.viewer)
         async with self._lock:
-            form = await read_upload(request.http)
-            texts = {name: form.get(name, b"").decode(errors="replace") for name in form if name != "file"}
+            files, texts = await read_upload(request.http, ("file", _EMBEDDED_FIELD))
             self._sessions.check_form_token(request.http, texts.get(FORM_TOKEN_FIELD, ""))
             namespace = check_namespace(texts.get("namespace", "").strip() or DEFAULT_NAMESPACE)
+            data = files.get("file") or _decode_embedded(files.get(_EMBEDDED_FIELD, b""))
+            del files
             try:
-                return await self._import_file(request, namespace, form.get("file", b""), texts)
+                return await self._import_file(request, namespace, data, texts)
             except Problem as problem:
                 return await self._render(request, namespace, problem=problem)
 
-    async def show_archive(self, request: PageRequest, namespace: str, data: bytes) -> web.Response:
-        """Preview the result of copying an archive's configurations into a namespace."""
-        return await self._import_file(request, namespace, data, {"copies": "yes"})
+    async def show_copy(
+        self, request: PageRequest, namespace: str, configs: Sequence[StoredConfig]
+    ) -> web.Response:
+        """Preview the result of copying configurations into a namespace."""
+        keys = [config.key.config for config in configs]
+        notes = describe_gray_releases([key for key in keys if self._center.catalog.gray_versions(key)])
+        async with self._lock:
+            data = await pack_configs(configs)
+            if len(data) > MAX_EMBEDDED_BYTES:
+                raise Problem(
+                    "too_large",
+                    f"the selection exceeds the limit of {MAX_EMBEDDED_BYTES} compressed bytes for a copy; "
+                    "select fewer configurations, or export and import them",
+                )
+            return await self._import_file(request, namespace, data, {"copies": "yes"}, notes)
 
     async def _import_file(
-        self, request: PageRequest, namespace: str, data: bytes, texts: dict[str, str]
+        self,
+        request: PageRequest,
+        namespace: str,
+        data: bytes,
+        texts: dict[str, str],
+        notes: Sequence[str] = (),
     ) -> web.Response:
-        if not data:
-            try:
-                data = base64.b64decode(texts.get("shown_file", ""), validate=True)
-            except binascii.Error:
-                data = b""
-        if len(data) > MAX_IMPORT_BYTES:
-            raise Problem(
-                "too_large",
-                (
-                    f"the file is too large for the console ({len(data)} bytes). Use rollbook config import "
-                    "instead"
-                ),
-                field="file",
-                accepted=f"a file of at most {MAX_IMPORT_BYTES} bytes",
-            )
-        archive = await asyncio.to_thread(ConfigArchive, data)
+        archive = await open_archive(data, group=DEFAULT_GROUP)
+        if not archive.configs and not archive.losses:
+            raise Problem("bad_value", "the zip file contains no configurations", field="file")
         configs = await self._compare_all(request, namespace, archive)
         published: list[ConfigKey] = []
         problem = None
-        if texts.get("reviewed", "") == _compute_digest(configs) != "":
-            taken = [config for config in configs if f"{TAKE_PREFIX}{config.name}" in texts]
-            if taken:
-                published, problem = await self._publish(request, taken)
-            else:
+        if reviewed := texts.get("reviewed"):
+            taken = _find_taken(configs, texts)
+            if reviewed != await asyncio.to_thread(_compute_digest, configs):
                 problem = Problem(
-                    "bad_value", ("nothing was published because no configurations were selected")
+                    "conflict",
+                    "nothing was published because the file or the configurations have changed since the "
+                    "preview. Review the changes again",
                 )
-            if problem is None:
-                address = make_query_url(CONFIGS_PATH, {"namespace": namespace})
-                notice = f"Published {format_count(len(published), 'configuration')} to {namespace}."
-                return self._sessions.redirect_with_notice(request.http, address, notice)
-            configs = await self._compare_all(request, namespace, archive)
-        return await self._render(
+            elif not taken:
+                problem = Problem(
+                    "bad_value", "nothing was published because no configurations were selected"
+                )
+            else:
+                published, problem = await self._publish(request, archive, taken)
+                if problem is None:
+                    skipped = len(archive.losses) + sum(bool(config.refusal) for config in configs)
+                    return self._report_success(request, namespace, len(published), skipped)
+                del configs, taken
+                configs = await self._compare_all(request, namespace, archive)
+        needs_file = len(data) > MAX_EMBEDDED_BYTES
+        preview = await asyncio.to_thread(_make_preview, archive, configs, notes, needs_file=needs_file)
+        del archive, configs
+        response = await self._render(
             request,
             namespace,
-            configs=configs,
+            preview=preview,
             published=published,
-            unrecognized=archive.unrecognized,
-            file=base64.b64encode(data).decode(),
-            digest=_compute_digest(configs),
             copies="copies" in texts,
             problem=problem,
         )
+        if not needs_file:
+            # Insert the file after rendering, because a string can take four bytes for each character.
+            page = cast("bytes", response.body)
+            response.body = page.replace(_EMBEDDED_VALUE, _EMBEDDED_VALUE + base64.b64encode(data), 1)
+        return response
+
+    def _report_success(
+        self, request: PageRequest, namespace: str, published: int, skipped: int
+    ) -> web.Response:
+        address = make_query_url(CONFIGS_PATH, {"namespace": namespace})
+        notice = f"Published {format_count(published, 'configuration')} to {namespace}."
+        if skipped:
+            notice += f" Skipped {format_count(skipped, 'item')}, as shown in the preview."
+        return self._sessions.redirect_with_notice(request.http, address, notice)
 
     async def _compare_all(
         self, request: PageRequest, namespace: str, archive: ConfigArchive
     ) -> list[ImportedConfig]:
-        return [
-            config
-            for archived in archive.configs
-            if (config := await self._compare(request, namespace, archive, archived)) is not None
-        ]
+        configs = []
+        for start in range(0, len(archive.configs), _COMPARISONS_PER_ITERATION):
+            batch = archive.configs[start : start + _COMPARISONS_PER_ITERATION]
+            examined = await asyncio.to_thread(_examine, archive, namespace, batch)
+            configs += [changed for config in examined if (changed := self._compare(request, config))]
+        return configs
 
-    async def _compare(
-        self, request: PageRequest, namespace: str, archive: ConfigArchive, archived: ArchivedConfig
-    ) -> ImportedConfig | None:
+    def _compare(self, request: PageRequest, config: ImportedConfig) -> ImportedConfig | None:
         """Compare an archived configuration with the stored version. Return ``None`` if they match."""
-        key = make_config_key(archived.data_id, namespace=namespace, group=archived.group)
-        content = await asyncio.to_thread(archive.read_content, archived)
+        key, access = config.key, self._center.access
         present = self._center.catalog.find_version(VersionKey(key))
-        if present is not None and not self._center.access.can_read(request.viewer, key):
+        if present is not None and not access.can_read(request.viewer, key):
             raise Problem("forbidden", f"{key} already exists, and you do not have permission to read it")
-        changed_details = archived.find_changed_details(present.record) if present is not None else []
-        if present is not None and present.content == content and not changed_details:
-            return None
-        refusal = ""
-        if present is not None and present.record.source:
-            refusal = f"managed by {present.record.source}"
-        elif not self._center.access.can_access(request.viewer, key, WRITE):
-            refusal = "no write permission"
-        return ImportedConfig(key, archived, content, present, changed_details, refusal=refusal)
+        if present is not None:
+            changed_details = tuple(config.archived.find_changed_details(present.record))
+            if present.record.md5 == config.md5 and not changed_details:
+                return None
+            config = config._replace(present=present, changed_details=changed_details)
+            if present.record.source:
+                return config._replace(refusal=f"managed by {present.record.source}")
+        if not access.can_access(request.viewer, key, WRITE):
+            return config._replace(refusal="no write permission")
+        return config
 
     async def _publish(
-        self, request: PageRequest, configs: list[ImportedConfig]
+        self, request: PageRequest, archive: ConfigArchive, configs: list[ImportedConfig]
     ) -> tuple[list[ConfigKey], Problem | None]:
         """Publish the configurations in atomic batches, stopping at the first batch that fails."""
         published: list[ConfigKey] = []
-        for step in _split_into_steps(configs):
+        for step in await asyncio.to_thread(_split_into_steps, configs):
             try:
-                await self._api.call_api(request.http, _make_step_call(step), request.viewer)
+                call = await asyncio.to_thread(_make_step_call, archive, step)
+                await self._api.call_api(request.http, call, request.viewer)
             except Problem as problem:
                 return published, _explain_refusal(problem, step, published)
             published += [config.key for config in step]
@@ -250,31 +318,24 @@ class ConfigImport:
         request: PageRequest,
         namespace: str,
         *,
-        configs: list[ImportedConfig] | None = None,
-        published: list[ConfigKey] | None = None,
-        unrecognized: list[str] | None = None,
-        file: str = "",
-        digest: str = "",
+        preview: ImportPreview | None = None,
+        published: Sequence[ConfigKey] = (),
         copies: bool = False,
         problem: Problem | None = None,
     ) -> web.Response:
-        # Diffing many configurations would block the event loop.
-        shown = await asyncio.to_thread(_add_differences, configs or [])
         view = ImportView(
             namespace=namespace,
             namespaces=sorted(self._center.count_readable(request.viewer)),
             form_token=self._sessions.make_form_token(request.http),
-            configs=shown,
-            publishable=sum(not config.refusal for config in shown),
-            step_count=len(_split_into_steps(shown)),
-            published=published or [],
-            unrecognized=unrecognized or [],
-            file=file,
-            digest=digest,
+            preview=preview,
+            published=list(published[:MAX_LISTED]),
+            published_count=len(published),
             copies=copies,
             problem=problem,
         )
-        return self._renderer.render_page(
+        # Rendering thousands of diff lines would block the event loop.
+        return await asyncio.to_thread(
+            self._renderer.render_page,
             "config_import.html",
             view,
             viewer=request.viewer,
@@ -283,23 +344,74 @@ class ConfigImport:
         )
 
 
+def _decode_embedded(text: bytes) -> bytes:
+    try:
+        return base64.b64decode(text, validate=True) if len(text) <= 2 * MAX_EMBEDDED_BYTES else b""
+    except binascii.Error:
+        return b""
+
+
+def _read_content(archive: ConfigArchive, config: ArchivedConfig) -> bytes:
+    return check_config_content(convert_to_utf8(archive.read_content(config)), "the content")
+
+
+def _examine(
+    archive: ConfigArchive, namespace: str, configs: Iterable[ArchivedConfig]
+) -> list[ImportedConfig]:
+    """Validate and hash configurations, without keeping their content."""
+    examined = []
+    for config in configs:
+        try:
+            check_details(ConfigDetails(**config.details))
+            content = _read_content(archive, config)
+        except (Problem, ValueError) as error:
+            # Many files tend to fail for the same reason, so they share one string.
+            examined.append(ImportedConfig(namespace, config, "", 0, refusal=sys.intern(str(error))))
+        else:
+            examined.append(ImportedConfig(namespace, config, compute_md5(content), len(content)))
+    return examined
+
+
+def _find_taken(configs: list[ImportedConfig], texts: dict[str, str]) -> list[ImportedConfig]:
+    publishable = [config for config in configs if not config.refusal]
+    taken = [config for config in publishable[:MAX_LISTED] if f"{TAKE_PREFIX}{config.name}" in texts]
+    return taken + publishable[MAX_LISTED:] if TAKE_UNLISTED in texts else taken
+
+
+def _make_preview(
+    archive: ConfigArchive, configs: list[ImportedConfig], notes: Sequence[str], *, needs_file: bool
+) -> ImportPreview:
+    publishable = [config for config in configs if not config.refusal]
+    refused = [config for config in configs if config.refusal]
+    skipped = [*archive.losses[:MAX_LISTED], *((c.name, c.refusal) for c in refused[:MAX_LISTED])]
+    return ImportPreview(
+        configs=_add_differences(archive, publishable[:MAX_LISTED]),
+        publishable=len(publishable),
+        step_count=len(_split_into_steps(publishable)),
+        skipped=[(name[:_MAX_SHOWN_NAME_LENGTH], reason) for name, reason in skipped[:MAX_LISTED]],
+        skipped_count=len(archive.losses) + len(refused),
+        notes=[*notes, *sorted(archive.notes)],
+        digest=_compute_digest(configs),
+        needs_file=needs_file,
+    )
+
+
 def _split_into_steps(configs: list[ImportedConfig]) -> list[list[ImportedConfig]]:
-    """Split the publishable configurations into batches that fit the count and size limits of a write."""
+    """Split configurations into batches that fit the count and size limits of a write."""
     steps: list[list[ImportedConfig]] = []
     size = 0
     for config in configs:
-        if config.refusal:
-            continue
-        size += len(config.content)
+        added = config.size + len(msgspec.json.encode(config.archived.details))
+        size += added
         if not steps or len(steps[-1]) == MAX_WRITES or size > MAX_CONFIG_BYTES:
             steps.append([])
-            size = len(config.content)
+            size = added
         steps[-1].append(config)
     return steps
 
 
-def _make_step_call(step: list[ImportedConfig]) -> ApiCall:
-    return ApiCall("write_configs", {}, body={"configs": [config.make_write() for config in step]})
+def _make_step_call(archive: ConfigArchive, step: list[ImportedConfig]) -> ApiCall:
+    return ApiCall("write_configs", {}, body={"configs": [config.make_write(archive) for config in step]})
 
 
 def _explain_refusal(problem: Problem, step: list[ImportedConfig], published: list[ConfigKey]) -> Problem:
@@ -322,24 +434,28 @@ def _explain_refusal(problem: Problem, step: list[ImportedConfig], published: li
     return Problem(problem.code, f"{written}: {detail}")
 
 
-def _add_differences(configs: list[ImportedConfig]) -> list[ImportedConfig]:
-    compared = [
-        config._replace(
-            lines=compare_texts(config.present.content if config.present else b"", config.content)
-        )
-        for config in configs[:MAX_DIFFERENCES]
-    ]
-    return compared + configs[MAX_DIFFERENCES:]
+def _add_differences(archive: ConfigArchive, configs: list[ImportedConfig]) -> list[ImportedConfig]:
+    """Add a diff to each of the first configurations, skipping any that would exceed the limits."""
+    shown = list(configs)
+    bytes_left, lines_left = MAX_COMPARED_BYTES, MAX_COMPARED_LINES
+    for index, config in enumerate(configs[:MAX_DIFFERENCES]):
+        old = config.present.content if config.present else b""
+        if len(old) + config.size > bytes_left:
+            continue
+        new = _read_content(archive, config.archived)
+        line_count = old.count(b"\n") + new.count(b"\n")
+        if line_count <= lines_left:
+            bytes_left, lines_left = bytes_left - len(old) - len(new), lines_left - line_count
+            shown[index] = config._replace(lines=compare_texts(old, new))
+    return shown
 
 
 def _compute_digest(configs: list[ImportedConfig]) -> str:
-    """Return a digest of the pending changes, or an empty string if nothing can be published."""
+    """Return a digest of the pending changes to both content and metadata."""
     digest = hashlib.sha256()
-    if all(config.refusal for config in configs):
-        return ""
     for config in configs:
         before = config.present.record.md5 if config.present is not None else ""
         digest.update(
-            f"{config.key} {before} {config.refusal} {hashlib.sha256(config.content).hexdigest()}\n".encode()
+            msgspec.json.encode([config.namespace, config.archived, config.md5, before, config.refusal])
         )
     return digest.hexdigest()

@@ -11,7 +11,6 @@ from rollbook._shared.configs.models import make_config_key
 from rollbook._shared.model.identifiers import check_namespace
 from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem, bad_value
-from rollbook_registry.api.nacos.http.configs.transfer import pack_configs
 from rollbook_registry.auth.config_access import READ, WRITE
 from rollbook_registry.configs.records import VersionKey
 from rollbook_registry.configs.write_request import MAX_WRITES
@@ -86,7 +85,7 @@ class ConfigSelection:
                 "duplicate names",
                 ("a selection in which no two configurations have the same group and data ID"),
             )
-        return await self._import.show_archive(request, namespace, await pack_configs(configs))
+        return await self._import.show_copy(request, namespace, configs)
 
 
 async def find_selected(center: ConfigCenter, request: PageRequest) -> list[StoredConfig]:

@@ -1,7 +1,7 @@
 """Handlers for the Nacos bulk operations on configurations: import, export, clone, and delete.
 
 Bulk writes are not atomic. An import or clone publishes each configuration separately, and the response lists
-any that failed or were skipped.
+everything that was left out.
 """
 
 from __future__ import annotations
@@ -10,48 +10,55 @@ import asyncio
 import time
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from urllib.parse import quote
 
 import msgspec
 
-from rollbook._shared.configs.models import make_config_key
+from rollbook._shared.configs.models import MAX_CONFIG_BYTES, ConfigKey
+from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE, check_namespace
 from rollbook.errors import Problem, bad_value
-from rollbook_registry.api.http.configs.requests import split_names
-from rollbook_registry.api.http.multipart_forms import read_multipart_form
-from rollbook_registry.api.http.requests import decode_json_body, read_request_body
-from rollbook_registry.api.http.routes import HttpReply
+from rollbook.patterns import WILDCARD
+from rollbook_registry.api.http.configs.requests import read_limited_body, split_names
+from rollbook_registry.api.http.requests import decode_json_body
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.http.codecs import V1_CONFIGS
+from rollbook_registry.api.nacos.http.configs.archives import (
+    MAX_ARCHIVE_FILES,
+    check_may_import,
+    describe_gray_releases,
+    describe_old_format_losses,
+    make_file_response,
+    open_archive,
+    pack_configs,
+    read_upload,
+)
 from rollbook_registry.api.nacos.http.configs.content import get_tenant
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.auth.config_access import WRITE
+from rollbook_registry.configs.gray_releases import search_gray_releases
 from rollbook_registry.configs.search import ConfigFilter
 from rollbook_registry.configs.write_request import ConfigDetails, get_details
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
     from aiohttp import web
 
     from rollbook._shared.configs.archive import ConfigArchive
-    from rollbook._shared.configs.models import ConfigKey
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.api.nacos.http.configs.search import ConfigSearchHandlers
-    from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
 
-MAX_ARCHIVE_BYTES: Final = 32 * 1024 * 1024
 MAX_CLONE_BYTES: Final = 4 * 1024 * 1024
-
-MAX_UPLOAD_FIELDS: Final = 25_000
-"""Maximum number of form fields. The console submits one field for each configuration in the archive."""
-
-UPLOAD_TIMEOUT: Final = 60.0
-"""Seconds allowed for uploading an entire zip file."""
 
 MAX_CONCURRENT_WRITES: Final = 32
 """Maximum number of concurrent store writes for one import."""
+
+WARNING_HEADER: Final = "Rollbook-Warning"
+"""Response header that describes what an export leaves out. Non-ASCII characters are percent-encoded."""
+_MAX_WARNING_LENGTH: Final = 2000
 
 POLICIES: Final = ("ABORT", "SKIP", "OVERWRITE")
 """How to handle a configuration that already exists: stop at that point, skip it, or overwrite it."""
@@ -69,6 +76,7 @@ class NewConfig(NamedTuple):
 
     key: ConfigKey
     details: ConfigDetails
+    size: int
     read_content: Callable[[], bytes]
 
 
@@ -84,6 +92,29 @@ class _Existed(Exception):  # noqa: N818  # used for control flow, not as an err
     """Raised to skip a configuration that already exists when the policy forbids overwriting it."""
 
 
+class _Report:
+    """The outcome of an import or clone."""
+
+    def __init__(self) -> None:
+        self.succeeded = 0
+        self.skipped: list[ConfigKey] = []
+        self.failed: list[tuple[ConfigKey, str]] = []
+        self.unrecognized: Sequence[tuple[str, str]] = ()
+        self.warnings: Sequence[str] = ()
+
+    def format(self) -> dict[str, Any]:
+        """Return the report in the Nacos format, with the additional fields ``reason`` and ``warnings``."""
+        optional = {
+            "failData": [_describe_key(key) | {"reason": reason} for key, reason in self.failed],
+            "skipData": [_describe_key(key) for key in self.skipped],
+            "unrecognizedCount": len(self.unrecognized),
+            "unrecognizedData": [{"itemName": name, "reason": reason} for name, reason in self.unrecognized],
+            "warnings": self.warnings,
+        }
+        counts = {"succCount": self.succeeded, "skipCount": len(self.skipped)}
+        return counts | {name: value for name, value in optional.items() if value}
+
+
 class ConfigTransferHandlers:
     def __init__(self, center: ConfigCenter, search: ConfigSearchHandlers) -> None:
         self._center = center
@@ -93,32 +124,53 @@ class ConfigTransferHandlers:
 
     # --- export and deletion ---------------------------------------------------------------------------
 
-    async def _find_selected(self, request: RequestContext) -> list[StoredConfig]:
-        """Return the configurations listed in ``ids`` that the client can read, from any namespace."""
-        ids = frozenset(split_names(request.parameters.get_text("ids")))
+    async def _find_by_ids(self, request: RequestContext, ids: Collection[str]) -> dict[str, StoredConfig]:
+        """Return the configurations with the given IDs that the client can read, from any namespace."""
         found = await self._center.search_configs(ConfigFilter(), request.identity) if ids else []
-        return [config for config in found if get_config_id(config.key.config) in ids]
+        return await asyncio.to_thread(
+            lambda: {id_: config for config in found if (id_ := get_config_id(config.key.config)) in ids}
+        )
 
-    async def export_configs(self, request: RequestContext) -> HttpReply:
+    async def _find_gray(self, request: RequestContext, wanted: ConfigFilter) -> list[ConfigKey]:
+        found = await search_gray_releases(self._center, wanted, request.identity)
+        return [config.key.config for config in found]
+
+    async def _warn_of_gray(self, request: RequestContext, configs: Iterable[StoredConfig]) -> list[str]:
+        keys = {config.key.config for config in configs}
+        gray = await self._find_gray(request, ConfigFilter())
+        return describe_gray_releases([key for key in gray if key in keys])
+
+    async def export_configs(self, request: RequestContext) -> web.Response:
         """Return a zip file of the configurations listed in ``ids``, or of all that match the filters."""
         parameters = request.parameters
         if "ids" in parameters:
-            configs = await self._find_selected(request)
+            ids = _get_ids(request)
+            configs = list((await self._find_by_ids(request, ids)).values())
+            warnings = await self._warn_of_gray(request, configs)
+            if len(configs) < len(ids):
+                warnings.append(f"Only {len(configs)} of the {len(ids)} selected configurations were found.")
         else:
             group = parameters.get_text("group") or parameters.get_text("groupName")
             data_id = parameters.get_text("dataId")
             configs = await self._search.find_configs(request, group=group, data_id=data_id)
+            namespace = get_tenant(parameters) or DEFAULT_NAMESPACE
+            wanted = ConfigFilter(namespace, group or WILDCARD, data_id or WILDCARD)
+            warnings = describe_gray_releases(await self._find_gray(request, wanted))
         is_old = request.codec is V1_CONFIGS and "exportV2" not in parameters
+        if is_old:
+            warnings += await asyncio.to_thread(describe_old_format_losses, configs)
         async with self._archive_lock:
-            data = await pack_configs(configs, old_format=is_old)
+            data = await pack_configs(configs, old_format=is_old, warnings=warnings)
         name = time.strftime("nacos_config_export_%Y%m%d%H%M%S.zip", time.gmtime())
-        headers = (("Content-Disposition", f"attachment;filename={name}"),)
-        return HttpReply(200, data, content_type="application/octet-stream", headers=headers)
+        headers = {"Content-Disposition": f"attachment;filename={name}"}
+        if warnings:
+            headers[WARNING_HEADER] = quote(" ".join(warnings), safe=" ,/:=")[:_MAX_WARNING_LENGTH]
+        return make_file_response(data, "application/octet-stream", headers)
 
     async def delete_selected(self, request: RequestContext) -> dict[str, Any]:
         if "ids" not in request.parameters.values:
             request.codec.require(request.parameters, "ids", "List")
-        configs = await self._find_selected(request)
+        configs = (await self._find_by_ids(request, _get_ids(request))).values()
         for config in configs:
             await self._center.authorize(request.identity, config.key.config, WRITE)
         author = config_parameters.make_author(request.identity, request.client_ip)
@@ -130,64 +182,59 @@ class ConfigTransferHandlers:
 
     async def clone_configs(self, request: RequestContext) -> dict[str, Any]:
         """Copy configurations to another namespace or to new names."""
-        body = await read_request_body(request.http_request.clone(client_max_size=MAX_CLONE_BYTES))
-        items = decode_json_body(body, list[CloneItem]) if body else []
-        ids = {str(item.cfg_id) for item in items}
-        everything = await self._center.search_configs(ConfigFilter(), request.identity) if ids else []
-        sources = {get_config_id(config.key.config): config for config in everything}
-        tenant = get_tenant(request.parameters)
-        copies = []
-        for item in items:
-            source = sources.get(str(item.cfg_id))
-            if source is None:
-                continue
-            key = config_parameters.parse_config_key(
-                item.data_id or source.key.config.data_id, item.group or source.key.config.group, tenant
-            )
-            copies.append(NewConfig(key, get_details(source.record), partial(getattr, source, "content")))
-        if not copies:
-            return _make_result(NOTHING_SELECTED, "no configurations were selected", {"succCount": 0})
+        await check_may_import(self._center, request.identity)
         policy = _check_policy(request.parameters.get_text("policy"))
-        result = await self._publish_all(request, copies, policy)
-        return _make_result(200, "Clone Completed Successfully", result)
+        body = await read_limited_body(request.http_request, MAX_CLONE_BYTES)
+        if body.count(b"{") > MAX_ARCHIVE_FILES:
+            raise Problem(
+                "too_large", f"the selection exceeds the limit of {MAX_ARCHIVE_FILES} configurations"
+            )
+        items = decode_json_body(body, list[CloneItem]) if body else []
+        sources = await self._find_by_ids(request, {str(item.cfg_id) for item in items})
+        if not sources:
+            return _make_result(NOTHING_SELECTED, "no configurations were selected", {"succCount": 0})
+        report = _Report()
+        copies = await asyncio.to_thread(_plan_copies, items, sources, get_tenant(request.parameters), report)
+        report.warnings = await self._warn_of_gray(request, sources.values())
+        await self._publish_all(request, copies, policy, report)
+        return _make_result(200, "Clone Completed Successfully", report.format())
 
     async def import_configs(self, request: RequestContext) -> dict[str, Any]:
         """Publish the configurations in a zip file, which can use the old or the new Nacos format."""
+        await check_may_import(self._center, request.identity)
         if self._archive_lock.locked():
             raise Problem("limit_reached", "another import or export is in progress; try again later")
-        await check_may_import(self._center, request.identity)
         async with self._archive_lock:
-            form = await read_upload(request.http_request)
-            parameters = request.parameters
-            sent_tenant = form.get("namespace") or form.get("namespaceId", b"")
-            tenant = sent_tenant.decode(errors="replace") or (
-                parameters.get_text("namespace") or get_tenant(parameters)
+            # The upload is released before the response is built, so they never occupy memory together.
+            report = await self._import_upload(request)
+        if report.succeeded or report.skipped or report.failed:
+            return _make_result(200, "import success", await asyncio.to_thread(report.format))
+        message = "the zip file contains no entries named GROUP/DATAID"
+        if report.unrecognized:
+            name, reason = report.unrecognized[0]
+            message += f" that can be imported. For example, {name}: {reason}"
+        return _make_result(NOTHING_TO_IMPORT, message, await asyncio.to_thread(report.format))
+
+    async def _import_upload(self, request: RequestContext) -> _Report:
+        files, texts = await read_upload(request.http_request)
+        parameters = request.parameters
+        tenant = (
+            texts.get("namespace")
+            or texts.get("namespaceId")
+            or parameters.get_text("namespace")
+            or get_tenant(parameters)
+        )
+        namespace = check_namespace(tenant.strip() or DEFAULT_NAMESPACE)
+        policy = _check_policy(texts.get("policy") or parameters.get_text("policy"))
+        if "file" not in files:
+            raise Problem(
+                "bad_value", "the form field 'file' is required", field="file", accepted="a zip file"
             )
-            policy = _check_policy(
-                form.get("policy", b"").decode(errors="replace") or parameters.get_text("policy")
-            )
-            if "file" not in form:
-                raise Problem(
-                    "bad_value", "the form field 'file' is required", field="file", accepted="a zip file"
-                )
-            archive = await asyncio.to_thread(_open_archive, form["file"])
-            new = [
-                NewConfig(
-                    config_parameters.parse_config_key(config.data_id, config.group, tenant),
-                    ConfigDetails(**config.details),
-                    partial(archive.read_content, config),
-                )
-                for config in archive.configs
-            ]
-            if not new:
-                return _make_result(
-                    NOTHING_TO_IMPORT, "the zip file contains no entries named GROUP/DATAID", {"succCount": 0}
-                )
-            result = await self._publish_all(request, new, policy)
-        if archive.unrecognized:
-            result["unrecognizedCount"] = len(archive.unrecognized)
-            result["unrecognizedData"] = [{"itemName": name} for name in archive.unrecognized]
-        return _make_result(200, "import success", result)
+        archive = await open_archive(files["file"])
+        report = _Report()
+        report.unrecognized, report.warnings = archive.losses, sorted(archive.notes)
+        await self._publish_all(request, _iter_new_configs(archive, namespace), policy, report)
+        return report
 
     async def import_configs_v3(self, request: RequestContext) -> dict[str, Any]:
         result = await self.import_configs(request)
@@ -197,98 +244,103 @@ class ConfigTransferHandlers:
         return report
 
     async def _publish_all(
-        self, request: RequestContext, configs: Sequence[NewConfig], policy: str
-    ) -> dict[str, Any]:
-        """Publish configurations and return a Nacos import report, which lists each failure separately."""
+        self, request: RequestContext, configs: Iterable[NewConfig], policy: str, report: _Report
+    ) -> None:
+        """Publish configurations, and record the outcome for each of them in the report."""
         await self._center.confirm_current()
-        count = len(configs)
-        if policy == "ABORT":
-            count = next(
-                (n for n, config in enumerate(configs) if self._is_replaceable(request, config.key)), count
-            )
-        skipped = [config.key for config in configs[count + 1 :]]
-        failed = [(config.key, "the configuration already exists") for config in configs[count : count + 1]]
-        succeeded = 0
-        for start in range(0, count, MAX_CONCURRENT_WRITES):
-            batch = configs[start : min(start + MAX_CONCURRENT_WRITES, count)]
-            outcomes = await asyncio.gather(
-                *(self._publish_new(request, config, policy) for config in batch), return_exceptions=True
-            )
-            for config, outcome in zip(batch, outcomes, strict=True):
-                if isinstance(outcome, _Existed):
-                    skipped.append(config.key)
-                elif isinstance(outcome, Problem):
-                    failed.append((config.key, outcome.detail))
-                elif isinstance(outcome, BaseException):
-                    raise outcome
+        is_aborted = False
+        for batch in _split_into_batches(configs):
+            accepted = []
+            for config in batch:
+                if is_aborted:
+                    report.skipped.append(config.key)
+                elif policy == "ABORT" and self._is_replaceable(request, config.key):
+                    report.failed.append((config.key, "the configuration already exists"))
+                    is_aborted = True
                 else:
-                    succeeded += 1
-        report: dict[str, Any] = {"succCount": succeeded, "skipCount": len(skipped)}
-        if failed:
-            report["failData"] = [_describe_key(key) | {"reason": reason} for key, reason in failed]
-        if skipped:
-            report["skipData"] = [_describe_key(key) for key in skipped]
-        return report
+                    accepted.append(self._publish_new(request, config, policy, report))
+            await asyncio.gather(*accepted, asyncio.sleep(0))
 
     def _is_replaceable(self, request: RequestContext, key: ConfigKey) -> bool:
         """Return whether a configuration exists and the client is allowed to overwrite it."""
         center = self._center
         return center.catalog.has_config(key) and center.access.can_access(request.identity, key, WRITE)
 
-    async def _publish_new(self, request: RequestContext, config: NewConfig, policy: str) -> None:
+    async def _publish_new(
+        self, request: RequestContext, config: NewConfig, policy: str, report: _Report
+    ) -> None:
         def check(current: StoredConfig | None) -> None:
             if current is not None and policy != "OVERWRITE":
                 raise _Existed
 
-        await self._center.authorize(request.identity, config.key, WRITE)
-        await self._center.writer.publish(
-            config.key,
-            config.read_content(),
-            author=config_parameters.make_author(
-                request.identity, request.client_ip, request.parameters.get_text("src_user")
-            ),
-            details=config.details,
-            condition=check,
+        try:
+            await self._center.authorize(request.identity, config.key, WRITE)
+            await self._center.writer.publish(
+                config.key,
+                config.read_content(),
+                author=config_parameters.make_author(
+                    request.identity, request.client_ip, request.parameters.get_text("src_user")
+                ),
+                details=config.details,
+                condition=check,
+            )
+        except _Existed:
+            report.skipped.append(config.key)
+        except Problem as problem:
+            report.failed.append((config.key, problem.detail))
+        else:
+            report.succeeded += 1
+
+
+def _get_ids(request: RequestContext) -> frozenset[str]:
+    return frozenset(split_names(request.parameters.get_text("ids")))
+
+
+def _iter_new_configs(archive: ConfigArchive, namespace: str) -> Iterator[NewConfig]:
+    for config in archive.configs:
+        yield NewConfig(
+            ConfigKey(namespace, config.group, config.data_id),
+            ConfigDetails(**config.details),
+            archive.get_size(config),
+            partial(archive.read_content, config),
         )
 
 
-async def check_may_import(center: ConfigCenter, identity: ClientIdentity) -> None:
-    """Reject a client that has no write permissions at all, before reading its upload."""
-    await center.confirm_current()
-    if not any(grant.allows(WRITE) for grant, _ in center.access.list_grants(identity)):
-        center.access.check_access(identity, make_config_key("imported"), WRITE)
+def _plan_copies(
+    items: Iterable[CloneItem], sources: dict[str, StoredConfig], tenant: str, report: _Report
+) -> list[NewConfig]:
+    """Return the copies to publish, and add the items that cannot be copied to the report."""
+    copies: dict[ConfigKey, NewConfig] = {}
+    missing = []
+    for item in items:
+        source = sources.get(str(item.cfg_id))
+        if source is None:
+            missing.append((str(item.cfg_id), "no configuration that you can read has this ID"))
+            continue
+        _, group, data_id = source.key.config
+        key = config_parameters.parse_config_key(item.data_id or data_id, item.group or group, tenant)
+        if key in copies:
+            report.failed.append(
+                (key, f"{source.key.config} was not cloned because another copy has this name")
+            )
+        else:
+            details = get_details(source.record)
+            copies[key] = NewConfig(key, details, source.record.size, partial(getattr, source, "content"))
+    report.unrecognized = missing
+    return list(copies.values())
 
 
-async def pack_configs(configs: Sequence[StoredConfig], *, old_format: bool = False) -> bytes:
-    """Pack configurations into a zip file in a worker thread."""
-    return await asyncio.to_thread(_write_archive, configs, old_format=old_format)
-
-
-def _open_archive(data: bytes) -> ConfigArchive:
-    from rollbook._shared.configs.archive import ConfigArchive  # noqa: PLC0415  # zipfile is rarely needed
-
-    return ConfigArchive(data)
-
-
-def _write_archive(configs: Sequence[StoredConfig], *, old_format: bool) -> bytes:
-    from rollbook._shared.configs.archive import (  # noqa: PLC0415  # zipfile is rarely needed
-        MAX_UNPACKED_BYTES,
-        ArchivedConfig,
-        write_config_archive,
-    )
-
-    if sum(len(config.content) for config in configs) > MAX_UNPACKED_BYTES:
-        raise Problem(
-            "bad_value",
-            f"the selected configurations exceed the export limit of {MAX_UNPACKED_BYTES} bytes",
-            field="ids",
-            accepted="a smaller selection",
-        )
-    contents = []
+def _split_into_batches(configs: Iterable[NewConfig]) -> Iterator[list[NewConfig]]:
+    """Group concurrent writes. The size limit bounds their memory and their time in the event loop."""
+    batch: list[NewConfig] = []
+    size = 0
     for config in configs:
-        key, details = config.key.config, msgspec.structs.asdict(get_details(config.record))
-        contents.append((ArchivedConfig(key.group, key.data_id, **details), config.content))
-    return write_config_archive(contents, old_format=old_format)
+        if batch and (len(batch) == MAX_CONCURRENT_WRITES or size + config.size > MAX_CONFIG_BYTES):
+            yield batch
+            batch, size = [], 0
+        batch.append(config)
+        size += config.size
+    yield batch
 
 
 def _check_policy(text: str) -> str:
@@ -304,17 +356,3 @@ def _describe_key(key: ConfigKey) -> dict[str, str]:
 
 def _make_result(code: int, message: str, data: dict[str, Any]) -> dict[str, Any]:
     return {"code": code, "message": message, "data": data}
-
-
-async def read_upload(request: web.Request) -> dict[str, bytes]:
-    """Read a multipart upload and return its fields."""
-    if not request.content_type.startswith("multipart/"):
-        raise Problem(
-            "bad_value",
-            "the request is not a file upload",
-            field="file",
-            accepted="a multipart form with a 'file' field, as sent by curl -F file=@configs.zip",
-        )
-    return await read_multipart_form(
-        request, max_bytes=MAX_ARCHIVE_BYTES, timeout=UPLOAD_TIMEOUT, max_fields=MAX_UPLOAD_FIELDS
-    )
