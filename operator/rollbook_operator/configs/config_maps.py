@@ -16,13 +16,14 @@ from rollbook._shared.configs.models import (
     CONFIG_TYPES,
     ConfigKey,
     check_config_content,
+    check_config_group,
     compute_md5,
     guess_config_type,
     make_config_key,
 )
 from rollbook._shared.kubernetes import pods
 from rollbook._shared.kubernetes.namespace_rules import NO_NAMESPACE_RULES
-from rollbook._shared.model.identifiers import DEFAULT_GROUP, check_group, check_namespace
+from rollbook._shared.model.identifiers import DEFAULT_GROUP, check_namespace
 from rollbook._shared.program.parsing import ACCEPTED_BOOLEAN, parse_boolean
 from rollbook.errors import Problem, bad_value
 from rollbook_operator.resources.kinds import ResourceName, precedence_key, resource_name
@@ -113,7 +114,7 @@ def parse_config_map(
         )
         check_namespace(namespace, f"annotation {pods.NAMESPACE}")
         group = annotations.get(pods.GROUP, "").strip() or DEFAULT_GROUP
-        check_group(group, f"annotation {pods.GROUP}")
+        check_config_group(group, f"annotation {pods.GROUP}")
         given_type = annotations.get(TYPE, "").strip().lower()
         if given_type and given_type not in CONFIG_TYPES:
             raise bad_value(f"annotation {TYPE}", given_type, f"one of {', '.join(CONFIG_TYPES)}")

@@ -15,7 +15,6 @@ import msgspec
 from rollbook._shared.configs.models import DATA_ID_REGEX, MAX_DATA_ID_LENGTH
 from rollbook._shared.model.identifiers import (
     DEFAULT_NAMESPACE,
-    GROUP_REGEX,
     MAX_NAMESPACE_LENGTH,
     NAMESPACE_REGEX,
 )
@@ -51,8 +50,8 @@ def _make_name_pattern(regex: str) -> str:
 
 
 NAMESPACE_PATTERN: Final = rf"(?:{_make_name_pattern(NAMESPACE_REGEX)}|\.)"
-GROUP_PATTERN: Final = _make_name_pattern(GROUP_REGEX)
 DATA_ID_PATTERN: Final = _make_name_pattern(DATA_ID_REGEX)
+GROUP_PATTERN: Final = DATA_ID_PATTERN
 
 _GRANT_FIELDS: Final = {
     "namespace": (re.compile(NAMESPACE_PATTERN), MAX_NAMESPACE_LENGTH),

@@ -11,6 +11,7 @@ import signal
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from urllib.parse import quote
 
 import click
 import msgspec
@@ -50,6 +51,8 @@ STANDARD_INPUT: Final = "-"
 
 _QUERY_DETAILS: Final = frozenset({"namespace", "group", "type", "description", "tags", "app"})
 """Fields that can be sent as query parameters."""
+_MAX_QUERY_LENGTH: Final = 4096
+"""Keeps the request line within the limits of servers. A Chinese character takes nine bytes in a URL."""
 
 _PRINTED_FIELDS: Final = (
     *("namespace", "group", "data_id", "version", "md5", "size", "type", "description", "tags"),
@@ -133,7 +136,7 @@ async def write_config(
     api: ApiClient, data_id: str, text: bytes, *, expected_md5: str, details: dict[str, Any]
 ) -> None:
     """Publish content with its metadata, using the batch endpoint if query parameters cannot carry it all."""
-    if details.keys() <= _QUERY_DETAILS:
+    if details.keys() <= _QUERY_DETAILS and len(quote(str(details))) <= _MAX_QUERY_LENGTH:
         query = {
             name: value if isinstance(value, str) else ",".join(value) for name, value in details.items()
         }

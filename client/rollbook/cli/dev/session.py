@@ -21,7 +21,7 @@ from rollbook._shared.model.identifiers import MAX_PORT, is_loopback_host
 from rollbook.cli import exit_codes
 from rollbook.cli.api_client import ApiClient, open_http, parse_at_option
 from rollbook.cli.configs.commands import check_text, convert_text, publish_text, warn_of_syntax_error
-from rollbook.cli.configs.transfer import list_config_files
+from rollbook.cli.configs.directories import list_config_files
 from rollbook.cli.dev.processes import (
     ChildProcess,
     ProcessGuard,

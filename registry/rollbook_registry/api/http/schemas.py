@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from rollbook import model
+from rollbook._shared.configs.models import DATA_ID_REGEX, MAX_GROUP_LENGTH
 from rollbook._shared.model import identifiers, limits
 
 CLUSTER_PATTERN: Final = f"[0-9A-Za-z-]{{1,{identifiers.MAX_CLUSTER_LENGTH}}}"
@@ -36,6 +37,7 @@ def make_string_schema(pattern: str, max_length: int, **more: Any) -> dict[str, 
 
 NAMESPACE: Final = make_string_schema(identifiers.NAMESPACE_REGEX, identifiers.MAX_NAMESPACE_LENGTH)
 GROUP: Final = make_string_schema(identifiers.GROUP_REGEX, identifiers.MAX_NAMESPACE_LENGTH)
+CONFIG_GROUP: Final = make_string_schema(DATA_ID_REGEX, MAX_GROUP_LENGTH, **{"not": {"enum": [".", ".."]}})
 CLUSTER: Final = make_string_schema(identifiers.CLUSTER_REGEX, identifiers.MAX_CLUSTER_LENGTH)
 SERVICE: Final = make_string_schema(
     identifiers.SERVICE_REGEX,

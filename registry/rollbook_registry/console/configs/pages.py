@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
-
-from aiohttp import web
+from urllib.parse import quote
 
 from rollbook._shared.configs.models import CONFIG_TYPES, make_config_key
 from rollbook._shared.model.identifiers import check_namespace
 from rollbook.errors import Problem, bad_value
 from rollbook.patterns import WILDCARD
 from rollbook_registry.api.http.configs.requests import split_names
-from rollbook_registry.api.nacos.http.configs.transfer import pack_configs
+from rollbook_registry.api.nacos.http.configs.archives import (
+    describe_gray_releases,
+    make_file_response,
+    pack_configs,
+)
 from rollbook_registry.auth.config_access import READ, WRITE
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
+from rollbook_registry.configs.gray_releases import search_gray_releases
 from rollbook_registry.configs.records import FORMAL, VersionKey
 from rollbook_registry.configs.search import ConfigFilter, make_name_pattern
 from rollbook_registry.console.api_calls import make_config_call
@@ -26,6 +30,8 @@ from rollbook_registry.console.views.service_list import PageNumbers, paginate
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
+
+    from aiohttp import web
 
     from rollbook._shared.configs.models import ConfigKey
     from rollbook_registry.configs.catalog import StoredConfig
@@ -165,13 +171,17 @@ class ConfigPages:
             found = await find_selected(self._center, request)
             namespaces = {config.key.config.namespace for config in found}
             namespace = namespaces.pop() if len(namespaces) == 1 else ""
+            gray = [config for config in found if self._center.catalog.gray_versions(config.key.config)]
         else:
             query, found = await self._find_configs(request)
             namespace = query["namespace"]
+            gray = await search_gray_releases(self._center, _make_filter(query), request.viewer)
         if not namespace:
             raise bad_value("namespace", "", "a single namespace, because an export cannot span namespaces")
+        warnings = describe_gray_releases([config.key.config for config in gray])
         async with self._export_lock:
-            return make_download(await pack_configs(found), f"configs-{namespace}.zip", "application/zip")
+            data = await pack_configs(found, warnings=warnings)
+        return make_download(data, f"configs-{namespace}.zip", "application/zip")
 
     async def show_configs(self, request: PageRequest) -> web.Response:
         query, found = await self._find_configs(request)
@@ -311,9 +321,10 @@ def find_write_refusal(center: ConfigCenter, request: PageRequest, key: ConfigKe
 
 
 def make_download(content: bytes, name: str, content_type: str) -> web.Response:
-    # Data IDs and namespaces cannot contain characters that would need escaping in this header.
-    headers = {"Content-Disposition": f'attachment; filename="{name}"', "Cache-Control": "no-store"}
-    return web.Response(body=content, content_type=content_type, headers=SECURITY_HEADERS | headers)
+    # Data IDs and namespaces cannot contain quotes, but non-ASCII letters need the encoding of RFC 6266.
+    file_name = f'filename="{name}"' if name.isascii() else f"filename*=UTF-8''{quote(name)}"
+    headers = {"Content-Disposition": f"attachment; {file_name}", "Cache-Control": "no-store"}
+    return make_file_response(content, content_type, SECURITY_HEADERS | headers)
 
 
 def _name_side(version: str, other: str) -> str:

@@ -15,6 +15,7 @@ from configkit import ALICE, open_config_center
 from nacoskit import JAVA, Nacos
 from rollbook._shared.configs.models import MAX_CONFIG_BYTES, compute_md5, make_config_key
 from rollbook.errors import Problem
+from rollbook_registry.api.nacos.http.configs import archives
 from rollbook_registry.api.nacos.http.configs import transfer as config_transfer
 from rollbook_registry.api.nacos.http.configs.history import list_history
 from rollbook_registry.api.nacos.http.configs.listeners import parse_listened_configs
@@ -632,7 +633,7 @@ async def test_files_that_cannot_be_published_are_named_with_the_reason(registry
     _, report = await upload(registry, data)
     reasons = {item["dataId"]: item["reason"] for item in report["data"]["failData"]}
     assert report["data"]["succCount"] == 1
-    assert report["data"]["unrecognizedData"] == [{"itemName": "G/a b"}]
+    assert [item["itemName"] for item in report["data"]["unrecognizedData"]] == ["G/a b"]
     assert "blank" in reasons["blank"]
     assert "UTF-16" in reasons["utf16"]
     assert str(MAX_CONFIG_BYTES) in reasons["large"]
@@ -643,7 +644,7 @@ async def test_files_that_are_no_archive_are_refused(registry, nacos, monkeypatc
     assert (status, "cannot read the zip file" in text) == (400, True)
     status, report = await upload(registry, zip_of())
     assert (status, report["code"]) == (200, config_transfer.NOTHING_TO_IMPORT)
-    monkeypatch.setattr(config_transfer, "MAX_ARCHIVE_BYTES", 1000)
+    monkeypatch.setattr(archives, "MAX_ARCHIVE_BYTES", 1000)
     assert (await upload(registry, bytes(2000)))[0] == 413
     answer = await nacos.ask("POST", "/cs/configs", form=APP, **{"import": "true"})
     assert (answer.status, "curl -F file=@configs.zip" in answer.body) == (400, True)

@@ -278,7 +278,15 @@ async def import_archive(ann, texts):
 async def test_an_import_is_whole_or_says_what_is_published(registry, ann, monkeypatch):
     writer = registry.server.configs.writer
     await writer.publish(make_config_key("kept.yaml"), b"a: 1", author=Author(source="configmap shop/kept"))
-    form = await import_archive(ann, {"kept.yaml": "a: 2", "bad.yaml": " ", "good.yaml": "a: 1"})
+    plan_write = writer._planner.plan_write
+
+    def reject_bad(write, author):
+        if write.key.data_id == "bad.yaml":
+            raise Problem("bad_value", "rejected")
+        return plan_write(write, author)
+
+    monkeypatch.setattr(writer._planner, "plan_write", reject_bad)
+    form = await import_archive(ann, {"kept.yaml": "a: 2", "bad.yaml": "b", "good.yaml": "a: 1"})
     assert "skipped: managed by configmap shop/kept" in ann.text
     assert "The selected configurations will be published atomically" in ann.text
     await ann._send("POST", "/console/import-configs", data=form)
@@ -287,7 +295,7 @@ async def test_an_import_is_whole_or_says_what_is_published(registry, ann, monke
     assert read(registry, "good.yaml") is None
 
     monkeypatch.setattr("rollbook_registry.console.configs.imports.MAX_WRITES", 2)
-    form = await import_archive(ann, {"1.yaml": "a: 1", "2.yaml": "a: 1", "3.yaml": "a: 1", "bad.yaml": " "})
+    form = await import_archive(ann, {"1.yaml": "a: 1", "2.yaml": "a: 1", "3.yaml": "a: 1", "bad.yaml": "b"})
     await ann._send("POST", "/console/import-configs", data=form)
     assert "The import stopped after publishing 2 configurations: bad.yaml: " in ann.text
     assert "3.yaml <small>DEFAULT_GROUP</small> new" in ann.text

@@ -58,6 +58,7 @@ from rollbook_registry.api.http.routes import HttpReply, RequestBody, ResponseSp
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.config_access import READ, WRITE
 from rollbook_registry.configs.catalog import ConfigClient
+from rollbook_registry.configs.gray_releases import search_gray_releases
 from rollbook_registry.configs.records import MAX_ENCRYPTED_DATA_KEY
 from rollbook_registry.configs.search import ConfigFilter, make_name_pattern
 from rollbook_registry.configs.subscriptions import ConfigListener
@@ -100,7 +101,7 @@ class ConfigWriteBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     data_id: Annotated[str, msgspec.Meta(extra_json_schema=DATA_ID.schema)]
     namespace: Annotated[str, msgspec.Meta(extra_json_schema=schemas.NAMESPACE)] = DEFAULT_NAMESPACE
-    group: Annotated[str, msgspec.Meta(extra_json_schema=schemas.GROUP)] = DEFAULT_GROUP
+    group: Annotated[str, msgspec.Meta(extra_json_schema=schemas.CONFIG_GROUP)] = DEFAULT_GROUP
     text: Annotated[str, msgspec.Meta(extra_json_schema={"pattern": r"\S"})] | None = None
     md5: str | None = None
     type: Annotated[str, msgspec.Meta(extra_json_schema={"enum": CONFIG_TYPES})] | None = None
@@ -171,6 +172,11 @@ SOURCE_FILTER: Final = _make_filter_parameter(
 CONTAINED_TEXT: Final = _make_filter_parameter(
     "text", "Filters by a case-sensitive substring of the content."
 )
+GRAY_FILTER: Final = parameters.make_boolean_parameter(
+    "gray",
+    "Lists the configurations that have a gray release, including those without a regular version. Each "
+    "item describes the matching gray release with the highest precedence.",
+)
 AFTER: Final = _make_filter_parameter("after", "The `next` value from the previous page.")
 FORCE: Final = parameters.make_boolean_parameter(
     "force",
@@ -228,6 +234,7 @@ class ConfigsApi:
                     TAG_FILTER,
                     APP_FILTER,
                     SOURCE_FILTER,
+                    GRAY_FILTER,
                     AFTER,
                     CONFIGS_PER_PAGE,
                 ),
@@ -320,7 +327,10 @@ class ConfigsApi:
             source=values[SOURCE_FILTER],
             text=values[CONTAINED_TEXT].encode(),
         )
-        found = await self._center.search_configs(wanted, identity)
+        if values[GRAY_FILTER]:
+            found = await search_gray_releases(self._center, wanted, identity)
+        else:
+            found = await self._center.search_configs(wanted, identity)
         if not found:
             self._center.access.check_reads_any(identity)
         after, size = tuple(values[AFTER].split("/")), values[CONFIGS_PER_PAGE]

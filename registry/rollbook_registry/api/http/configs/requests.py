@@ -17,17 +17,20 @@ from rollbook._shared.configs.models import (
     MAX_DATA_ID_LENGTH,
     MAX_TAG_LENGTH,
     SOURCE_HEADER,
+    TAG_REGEX,
     TYPE_HEADER,
     VERSION_HEADER,
     ConfigKey,
+    check_config_group,
     check_config_tag,
     check_data_id,
     get_content_type,
 )
 from rollbook._shared.configs.responses import ConfigInfo
+from rollbook._shared.model.identifiers import DEFAULT_GROUP
 from rollbook._shared.model.record_models import KUBERNETES_NAMESPACE_HEADER
 from rollbook.errors import Problem, bad_value
-from rollbook_registry.api.http import parameters
+from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.requests import REGISTRY_KEY, authenticate_request, read_request_body
 from rollbook_registry.api.http.routes import TEXT, HttpReply, RequestBody, ResponseSpec, RouteParameter
 from rollbook_registry.auth import permissions
@@ -113,10 +116,18 @@ DATA_ID: Final = RouteParameter(
     location="path",
     example="app.yaml",
 )
+GROUP: Final = RouteParameter(
+    name="group",
+    description="The group that the configuration belongs to.",
+    schema={**schemas.CONFIG_GROUP, "default": DEFAULT_GROUP},
+    parse_value=check_config_group,
+    default=DEFAULT_GROUP,
+    example=DEFAULT_GROUP,
+)
 TAG: Final = RouteParameter(
     name="tag",
     description="The client's tag. If a gray release exists for this tag, its content is returned.",
-    schema={"type": "string", "pattern": f"^{DATA_ID_REGEX}$", "maxLength": MAX_TAG_LENGTH},
+    schema={"type": "string", "pattern": f"^{TAG_REGEX}$", "maxLength": MAX_TAG_LENGTH},
     parse_value=check_config_tag,
     default="",
     example="blue",
@@ -166,11 +177,11 @@ APP: Final = _make_detail_parameter(
 
 DETAIL_PARAMETERS: Final[tuple[RouteParameter[Any], ...]] = (TYPE, DESCRIPTION, TAGS, APP)
 
-KEY_PARAMETERS: Final[tuple[RouteParameter[Any], ...]] = (DATA_ID, parameters.NAMESPACE, parameters.GROUP)
+KEY_PARAMETERS: Final[tuple[RouteParameter[Any], ...]] = (DATA_ID, parameters.NAMESPACE, GROUP)
 
 
 def build_config_key(values: ParameterValues) -> ConfigKey:
-    return ConfigKey(values[parameters.NAMESPACE], values[parameters.GROUP], values[DATA_ID])
+    return ConfigKey(values[parameters.NAMESPACE], values[GROUP], values[DATA_ID])
 
 
 def split_names(text: str) -> tuple[str, ...]:

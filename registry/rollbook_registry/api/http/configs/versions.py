@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from aiohttp import web
 
-from rollbook._shared.configs.models import ConfigKey, check_data_id
+from rollbook._shared.configs.models import ConfigKey, check_config_group, check_data_id
 from rollbook._shared.configs.responses import ConfigHistory, ConfigInfo
-from rollbook._shared.model.identifiers import check_group, check_ip, check_namespace, unmap_ipv4
+from rollbook._shared.model.identifiers import check_ip, check_namespace, unmap_ipv4
 from rollbook.errors import Problem, bad_value, missing_value
 from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.configs.requests import (
@@ -159,8 +159,8 @@ FROM_NAMESPACE: Final[RouteParameter[str | None]] = RouteParameter(
 FROM_GROUP: Final[RouteParameter[str | None]] = RouteParameter(
     name="from_group",
     description="The group of the old side of the diff.",
-    schema=schemas.GROUP,
-    parse_value=lambda text: check_group(text, "from_group"),
+    schema=schemas.CONFIG_GROUP,
+    parse_value=lambda text: check_config_group(text, "from_group"),
     default=None,
     example="OTHER_GROUP",
 )

@@ -340,21 +340,6 @@ async def test_configurations_with_hidden_names_are_imported(registry, run, tmp_
     assert (await run("get", ".env", "-n", "copy"))[1] == b"A=1"
 
 
-async def test_an_export_says_which_names_the_file_system_does_not_have(registry, run, tmp_path, monkeypatch):
-    def extract_as_windows(archive, directory):
-        (directory / "DEFAULT_GROUP").mkdir(parents=True)
-        for name in archive.namelist():
-            (directory / name.lower().replace("default_group", "DEFAULT_GROUP")).write_bytes(
-                archive.read(name)
-            )
-
-    await run("put", "app.yaml", input=b"a: 1")
-    await run("put", "App.yaml", input=b"a: 2")
-    monkeypatch.setattr("zipfile.ZipFile.extractall", extract_as_windows)
-    status, _, errors = await run("export", str(tmp_path / "all"))
-    assert (status, "names DEFAULT_GROUP/App.yaml; export to a .zip file" in errors) == (1, True), errors
-
-
 async def test_files_without_a_group_and_bad_ones(registry, run, tmp_path):
     directory = tmp_path / "files"
     directory.mkdir()
@@ -363,7 +348,7 @@ async def test_files_without_a_group_and_bad_ones(registry, run, tmp_path):
     (directory / "a b.yaml").write_bytes(b"a: 1")
     status, output, errors = await run("import", str(directory), "--yes", "--group", "shop")
     assert (status, output.endswith(b"1 configuration published, 1 failed\n")) == (1, True)
-    assert "Warning: skipping shop/a b.yaml: the path must have the form GROUP/DATAID" in errors
+    assert "Warning: skipping a b.yaml: invalid data ID" in errors
     assert "shop/bad.yaml: the content is not valid UTF-8" in errors
     assert (await run("get", "app.yaml", "--group", "shop"))[1] == b"a: 1"
     (tmp_path / "bad.zip").write_bytes(b"x")

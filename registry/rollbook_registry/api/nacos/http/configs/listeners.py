@@ -200,6 +200,6 @@ def _make_reply(differing: list[ListenedConfig], *, in_headers: bool) -> HttpRep
     names = quote("".join(entry.format_name() for entry in differing), safe="*")
     if not in_headers:
         return HttpReply(200, f"{names}\n".encode(), content_type=JSON_UTF8, headers=NOT_CACHED)
-    old_names = "".join(f"{entry.data_id}:{entry.group};" for entry in differing)
+    old_names = quote("".join(f"{entry.data_id}:{entry.group};" for entry in differing), safe=":;")
     answers = (("Probe-Modify-Response", old_names), ("Probe-Modify-Response-New", names))
     return EMPTY_REPLY._replace(headers=(*EMPTY_REPLY.headers, *answers, *NOT_CACHED))
