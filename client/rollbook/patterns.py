@@ -6,41 +6,74 @@ needs to be compared only with the patterns of its own namespace.
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+import functools
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook._shared.model.identifiers import (
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,
+    MAX_NAME_LENGTH,
     MAX_NAMESPACE_LENGTH,
     ServiceKey,
     check_group,
     check_namespace,
     check_service,
 )
-from rollbook.errors import bad_value
+from rollbook.errors import bad_size, bad_value
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 WILDCARD: Final = "*"
+
+
+def compile_wildcards(pattern: str) -> Callable[[str], bool]:
+    """Return a function that tests whether a string matches a wildcard pattern.
+
+    Matching each literal part at its first occurrence is always sufficient, which avoids the backtracking of
+    a regular expression. Repeated wildcards count as one, so every step consumes at least one character, and
+    the number of steps depends on the length of the string rather than on the pattern.
+    """
+    if WILDCARD not in pattern:
+        return pattern.__eq__
+    first, *inner, last = pattern.split(WILDCARD)
+    pieces = tuple(filter(None, inner))
+    min_length = len(pattern) - pattern.count(WILDCARD)
+
+    def matches(text: str) -> bool:
+        if len(text) < min_length or not text.startswith(first) or not text.endswith(last):
+            return False
+        at, end = len(first), len(text) - len(last)
+        for piece in pieces:
+            found = text.find(piece, at, end)
+            if found < 0:
+                return False
+            at = found + len(piece)
+        return True
+
+    return matches
+
+
+_compile_cached: Final = functools.lru_cache(maxsize=1024)(compile_wildcards)
 
 
 def matches_wildcards(pattern: str, text: str) -> bool:
     """Return whether a string matches a wildcard pattern.
 
-    Matching each literal part at its first occurrence is always sufficient. This avoids the backtracking of a
-    regular expression and runs in linear time.
+    Only patterns up to the length of a name are cached. To match many strings against a pattern that may be
+    longer, use :func:`compile_wildcards`.
     """
-    first, *rest = pattern.split(WILDCARD)
-    if not rest:
-        return text == pattern
-    *middle, last = rest
-    if len(text) < len(first) + len(last) or not text.startswith(first) or not text.endswith(last):
-        return False
-    at, end = len(first), len(text) - len(last)
-    for piece in middle:
-        found = text.find(piece, at, end)
-        if found < 0:
-            return False
-        at = found + len(piece)
-    return True
+    return (_compile_cached if len(pattern) <= MAX_NAME_LENGTH else compile_wildcards)(pattern)(text)
+
+
+def check_name_pattern(pattern: str, field: str, max_name_length: int) -> str:
+    """Return the pattern, or raise ``bad_value`` if it is too long to match any name."""
+    length = len(pattern) - pattern.count(WILDCARD)
+    if length > max_name_length:
+        raise bad_size(
+            field, f"{length} characters", f"at most {max_name_length} characters, not counting '*'"
+        )
+    return pattern
 
 
 class Pattern(NamedTuple):

@@ -59,6 +59,10 @@ class SelectorOperator(Enum):
     ABSENT = "absent"
 
 
+# Enum member lookups are slow, and a filter evaluates up to 32 terms for each instance.
+_IN, _NOT_IN, _EXISTS = SelectorOperator.IN, SelectorOperator.NOT_IN, SelectorOperator.EXISTS
+
+
 class SelectorTerm(NamedTuple):
     """A condition on one key. ``=`` and ``!=`` are stored as ``in`` and ``notin`` with a single value."""
 
@@ -69,15 +73,12 @@ class SelectorTerm(NamedTuple):
     def satisfies_term(self, metadata: Mapping[str, str]) -> bool:
         """Return whether metadata satisfies the term."""
         value = metadata.get(self.key)
-        match self.operator:
-            case SelectorOperator.IN:
-                return value in self.values
-            case SelectorOperator.NOT_IN:
-                return value not in self.values
-            case SelectorOperator.EXISTS:
-                return value is not None
-            case SelectorOperator.ABSENT:
-                return value is None
+        operator = self.operator
+        if operator is _IN:
+            return value in self.values
+        if operator is _NOT_IN:
+            return value not in self.values
+        return (value is not None) is (operator is _EXISTS)
 
 
 class Selector(NamedTuple):

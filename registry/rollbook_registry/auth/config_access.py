@@ -17,7 +17,7 @@ import msgspec
 from rollbook._shared.kubernetes.namespace_rules import SAME_NAMESPACE
 from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.errors import Problem
-from rollbook.patterns import WILDCARD, matches_wildcards
+from rollbook.patterns import WILDCARD, compile_wildcards, matches_wildcards
 from rollbook_registry.auth.identity import ANONYMOUS_ROLES, ClientIdentity, Role
 from rollbook_registry.records import roles
 from rollbook_registry.records.roles import READ, WRITE, Grant, RoleChange
@@ -54,7 +54,7 @@ class _Names(NamedTuple):
 
     exact: frozenset[str]
     prefixes: tuple[str, ...]
-    patterns: tuple[str, ...]
+    patterns: tuple[Callable[[str], bool], ...]
 
     @classmethod
     def from_patterns(cls, patterns: Iterable[str]) -> _Names:
@@ -63,46 +63,88 @@ class _Names(NamedTuple):
         return cls(
             frozenset(patterns) - wild,
             tuple(pattern.removesuffix(WILDCARD) for pattern in prefixes),
-            tuple(wild - prefixes),
+            tuple(map(compile_wildcards, wild - prefixes)),
         )
 
     def match(self, name: str) -> bool:
         return (
             name.startswith(self.prefixes)
             or name in self.exact
-            or any(matches_wildcards(pattern, name) for pattern in self.patterns)
+            or (bool(self.patterns) and any(matches(name) for matches in self.patterns))
         )
+
+
+class _Scope(NamedTuple):
+    """The data IDs that are granted under one namespace pattern and group pattern."""
+
+    matches_namespace: Callable[[str], bool]
+    matches_group: Callable[[str], bool]
+    names: _Names
+
+
+class _Scopes:
+    """The grants for one kind of access. Exact namespaces and groups are looked up instead of compared."""
+
+    __slots__ = ("_by_name",)
+
+    def __init__(self, grants: Iterable[Grant]) -> None:
+        data_ids: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
+        for grant in grants:
+            data_ids[grant.namespace, grant.group].add(grant.data_id)
+        self._by_name: dict[tuple[str, str], list[_Scope]] = {}
+        for (namespace, group), names in data_ids.items():
+            scope = _Scope(
+                compile_wildcards(namespace), compile_wildcards(group), _Names.from_patterns(names)
+            )
+            key = WILDCARD if WILDCARD in namespace else namespace, WILDCARD if WILDCARD in group else group
+            self._by_name.setdefault(key, []).append(scope)
+
+    def find_names(self, namespace: str, group: str) -> list[_Names]:
+        return [
+            names
+            for key in ((namespace, group), (namespace, WILDCARD), (WILDCARD, group), (WILDCARD, WILDCARD))
+            for matches_namespace, matches_group, names in self._by_name.get(key, ())
+            if matches_namespace(namespace) and matches_group(group)
+        ]
 
 
 class _Rights:
     """The grants of one identity, with a cache of the matching data IDs for each namespace and group."""
 
-    __slots__ = ("_names", "grants")
+    __slots__ = ("_names", "_scopes", "_unlimited", "grants")
 
     def __init__(self, grants: tuple[EffectiveGrant, ...]) -> None:
         self.grants = grants
-        self._names: dict[tuple[str, str, str], _Names] = {}
+        self._unlimited = {
+            access
+            for grant, _ in grants
+            if grant.namespace == grant.group == grant.data_id == WILDCARD
+            for access in (READ, WRITE)
+            if grant.allows(access)
+        }
+        self._scopes: dict[str, _Scopes] = {}
+        self._names: dict[tuple[str, str, str], list[_Names]] = {}
 
     def allow(self, key: ConfigKey, access: str) -> bool:
+        if access in self._unlimited:
+            return True
         namespace, group, data_id = key
-        names = self._names.get((access, namespace, group))
-        if names is None:
-            names = self._find_names(access, namespace, group)
-        return names.match(data_id)
+        found = self._names.get((access, namespace, group))
+        if found is None:
+            found = self._find_names(access, namespace, group)
+        for names in found:  # noqa: SIM110  # any() would double the cost of a check
+            if names.match(data_id):
+                return True
+        return False
 
-    def _find_names(self, access: str, namespace: str, group: str) -> _Names:
+    def _find_names(self, access: str, namespace: str, group: str) -> list[_Names]:
         if len(self._names) >= MAX_CACHED_GROUPS:
             self._names.clear()
-        names = self._names[access, namespace, group] = _Names.from_patterns(
-            {
-                grant.data_id
-                for grant, _ in self.grants
-                if grant.allows(access)
-                and matches_wildcards(grant.namespace, namespace)
-                and matches_wildcards(grant.group, group)
-            }
-        )
-        return names
+        scopes = self._scopes.get(access)
+        if scopes is None:
+            scopes = self._scopes[access] = _Scopes(grant for grant, _ in self.grants if grant.allows(access))
+        found = self._names[access, namespace, group] = scopes.find_names(namespace, group)
+        return found
 
 
 class _RoleIndex:
@@ -205,6 +247,11 @@ class ConfigAccess:
         """Reject a client that has no grants, since an empty result would hide the lack of permission."""
         if not self.list_grants(identity):
             self._refuse(identity, READ, "any configuration")
+
+    def check_writes_any(self, identity: ClientIdentity) -> None:
+        """Reject a client that cannot write any configuration, so that its request need not be parsed."""
+        if not any(grant.allows(WRITE) for grant, _ in self.list_grants(identity)):
+            self._refuse(identity, WRITE, "any configuration")
 
     def _refuse(self, identity: ClientIdentity, access: str, what: str) -> NoReturn:
         # Return 503 if the roles have not been loaded, because a 403 makes clients stop using their cached

@@ -96,8 +96,8 @@ class RoleService:
         await self._record_service.confirm_current()
 
     def _check_role(self, role: RoleRecord, before: RoleRecord | None) -> None:
-        check_role(role)
         check_role_limits(role)
+        check_role(role)
         if before is None and len(self._records.roles) >= MAX_ROLES:
             raise Problem("limit_reached", f"cannot create more than {MAX_ROLES} roles", field="role")
         known = before or RoleRecord()

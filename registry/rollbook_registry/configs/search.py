@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING
 
-from rollbook.patterns import WILDCARD, matches_wildcards
+from rollbook.patterns import WILDCARD, compile_wildcards
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from rollbook_registry.configs.catalog import StoredConfig
 
 
-class ConfigFilter(NamedTuple):
+@dataclass(frozen=True)
+class ConfigFilter:
     """Search criteria. A field that is left at its default matches every configuration.
 
     Attributes:
@@ -31,12 +36,20 @@ class ConfigFilter(NamedTuple):
     source: str = ""
     text: bytes = b""
 
+    @cached_property
+    def _matches_group(self) -> Callable[[str], bool]:
+        return compile_wildcards(self.group)
+
+    @cached_property
+    def _matches_data_id(self) -> Callable[[str], bool]:
+        return compile_wildcards(self.data_id)
+
     def matches(self, config: StoredConfig) -> bool:
         key, record = config.key.config, config.record
         return (
             self.namespace in {None, key.namespace}
-            and matches_wildcards(self.data_id, key.data_id)
-            and matches_wildcards(self.group, key.group)
+            and self._matches_data_id(key.data_id)
+            and self._matches_group(key.group)
             and (not self.types or record.type in self.types)
             and self.tags.issubset(record.tags)
             and self.app in {"", record.app}

@@ -72,3 +72,31 @@ def test_pattern_that_cannot_match_is_refused(parts, field):
     with pytest.raises(Problem) as refused:
         patterns.make_pattern(**parts)
     assert (refused.value.code, refused.value.field) == ("bad_value", field)
+
+
+class CountingName(str):
+    """A name that counts how often it is searched."""
+
+    __slots__ = ("searches",)
+
+    def find(self, *arguments):
+        self.searches += 1
+        return super().find(*arguments)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "searches", "expected"),
+    [("*" * 100_000, 0, True), ("*" * 50_000 + "b" + "*" * 50_000, 1, True), ("*a" * 50_000 + "*", 0, False)],
+    ids=["only wildcards", "repeated wildcards", "longer than the name"],
+)
+def test_long_pattern_does_not_add_work_for_each_name(pattern, searches, expected):
+    name = CountingName("aba")
+    name.searches = 0
+    assert patterns.compile_wildcards(pattern)(name) is expected
+    assert name.searches == searches
+
+
+def test_pattern_that_is_too_long_to_match_a_name_is_rejected():
+    assert patterns.check_name_pattern("*a**b*c*", "search", 3) == "*a**b*c*"
+    with pytest.raises(Problem, match=r"invalid search \(4 characters\): must be at most 3 characters"):
+        patterns.check_name_pattern("ab*cd", "search", 3)

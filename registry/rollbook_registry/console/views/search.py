@@ -1,6 +1,6 @@
 """Searches services by name, and instances by address, ID, metadata, node, or Kubernetes namespace.
 
-There is no search index. Each search scans the whole catalog in small batches.
+There is no search index. Each search scans the whole catalog in small steps.
 """
 
 from __future__ import annotations
@@ -9,19 +9,19 @@ import ipaddress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_registry.console.views.publishers import find_operator_entry
+from rollbook_registry.steps import sort_in_steps
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
     from rollbook_registry.naming.state import CatalogState
+    from rollbook_registry.steps import Steps
 
 MAX_FOUND: Final = 50
 """Maximum number of results of each kind."""
 
 INSTANCES_PER_STEP: Final = 2000
-"""Batch size for catalog scans. Keeps each step to about a millisecond."""
+"""Batch size for scans that do little work per instance. Keeps each step to about a millisecond."""
 
 
 class FoundInstance(NamedTuple):
@@ -44,13 +44,12 @@ class Findings:
         self.more_services = 0
         self.more_instances = 0
 
-    def search_steps(self, catalog: CatalogState) -> Iterator[None]:
-        """Scan the catalog, yielding after each batch so that the caller can let other tasks run."""
+    def search_steps(self, catalog: CatalogState) -> Steps[None]:
+        """Scan the catalog, yielding after each item so that the caller can let other tasks run."""
         wanted = self.text.lower()
         if not wanted:
             return
         services = []
-        scanned = 0
         for service in list(catalog.services):
             if wanted in service.key.name.lower():
                 services.append(service.key)
@@ -60,11 +59,11 @@ class Findings:
                     self.instances.append(FoundInstance(service.key, instance, where))
                 elif where:
                     self.more_instances += 1
-            scanned += 1 + len(service.instances)
-            if scanned >= INSTANCES_PER_STEP:
-                scanned = 0
                 yield
-        services.sort(key=lambda key: (not key.name.lower().startswith(wanted), key.name, key))
+            yield
+        services = yield from sort_in_steps(
+            services, lambda key: (not key.name.lower().startswith(wanted), key.name, key)
+        )
         self.services = services[:MAX_FOUND]
         self.more_services = len(services) - len(self.services)
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model import is_protected
-from rollbook.patterns import WILDCARD, matches_wildcards
+from rollbook.patterns import compile_wildcards
+from rollbook_registry.configs.search import make_name_pattern
+from rollbook_registry.steps import finish_steps, sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -16,6 +18,7 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.services import Service
     from rollbook_registry.naming.state import CatalogState
     from rollbook_registry.records.durable_records import DurableRecords
+    from rollbook_registry.steps import Steps
 
 SERVICES_PER_PAGE: Final = 50
 
@@ -97,32 +100,37 @@ def make_service_row(service: Service, records: DurableRecords) -> ServiceRow:
     return ServiceRow(service.key, len(service.instances), healthy, protected, offline)
 
 
-def list_services(catalog: CatalogState, query: ServiceQuery) -> ServiceListing:
+def find_services(catalog: CatalogState, query: ServiceQuery) -> Steps[list[Service]]:
+    """Return the services that match a query, in its sort order."""
     index = catalog.services
-    services = index.services_in(query.namespace) if query.namespace else iter(index)
-    found = [
-        s
-        for s in services
-        if _matches_name(query.text, s.key.name)
-        and _matches_name(query.group, s.key.group)
-        and _has_health(s, query.health)
-        and (not query.kind or any(_has_kind(i, query.kind) for i in s.instances.values()))
-    ]
-    found.sort(key=_SORT_KEYS[query.sort])
+    matches_name = compile_wildcards(make_name_pattern(query.text).lower())
+    matches_group = compile_wildcards(make_name_pattern(query.group).lower())
+    found = []
+    for service in list(index.services_in(query.namespace) if query.namespace else index):
+        if (
+            (not query.text or matches_name(service.key.name.lower()))
+            and (not query.group or matches_group(service.key.group.lower()))
+            and (not query.health or _has_health(service, query.health))
+            and (not query.kind or any(_has_kind(i, query.kind) for i in service.instances.values()))
+        ):
+            found.append(service)
+        yield
+    return (yield from sort_in_steps(found, _SORT_KEYS[query.sort]))
+
+
+def list_services(
+    catalog: CatalogState, query: ServiceQuery, found: list[Service] | None = None
+) -> ServiceListing:
+    """Build one page of the list. ``found`` is the result of `find_services`, if the caller has it."""
+    if found is None:
+        found = finish_steps(find_services(catalog, query))
     pages = paginate(len(found), page=query.page, size=SERVICES_PER_PAGE)
     return ServiceListing(
         query=query._replace(page=pages.page),
-        namespaces=sorted(index.namespaces()),
+        namespaces=sorted(catalog.services.namespaces()),
         rows=[make_service_row(s, catalog.durable_records) for s in found[pages.slice()]],
         pages=pages,
     )
-
-
-def _matches_name(wanted: str, name: str) -> bool:
-    if not wanted:
-        return True
-    pattern = wanted if WILDCARD in wanted else f"{WILDCARD}{wanted}{WILDCARD}"
-    return matches_wildcards(pattern.lower(), name.lower())
 
 
 def _has_kind(instance: Instance, kind: str) -> bool:
@@ -132,7 +140,6 @@ def _has_kind(instance: Instance, kind: str) -> bool:
 def _has_health(service: Service, health: str) -> bool:
     instances, healthy = len(service.instances), service.healthy
     return {
-        "": True,
         "healthy": instances > 0 and healthy == instances,
         "unhealthy": healthy < instances,
         "down": instances > 0 and not healthy,
