@@ -8,13 +8,14 @@ all subsequent changes as a single delta, or the full list if it is too far behi
 
 A **notice** is a frame queued for one particular subscriber, such as its initial list. Subscribing to a
 **pattern** creates a subscription for every matching service, including services that are created later.
+``PatternWork`` spreads the matching over several event loop iterations if there is a lot of it.
 """
 
 from __future__ import annotations
 
 import enum
 import math
-from collections import Counter
+from collections import Counter, deque
 from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -23,7 +24,9 @@ from rollbook._session.digest import format_digest
 from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem
 from rollbook_registry.records.durable_records import DEFAULT_SUBSCRIBER_SETTINGS
+from rollbook_registry.steps import finish_steps, sort_in_steps
 from rollbook_registry.subscriptions.list_frames import NO_VERSION, EncodedList, ListFrames
+from rollbook_registry.subscriptions.pattern_work import SUBSCRIPTION_COST, PatternWork, estimate_match_cost
 from rollbook_registry.subscriptions.progress import (
     ClientSubscription,
     SubscriberProgress,
@@ -39,6 +42,7 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
     from rollbook_registry.naming.services import Service
     from rollbook_registry.records.durable_records import SubscriberSettings
+    from rollbook_registry.steps import Steps
     from rollbook_registry.subscriptions.list_frames import ListEncoding
     from rollbook_registry.subscriptions.progress import SubscriberReport
 
@@ -84,6 +88,12 @@ class Subscriber:
 
     def handle_ack_timeout(self, key: ServiceKey, seconds: float) -> None: ...
 
+    def hold_requests(self) -> None:
+        """Make the client's further subscription requests wait, because one has not finished yet."""
+
+    def release_requests(self) -> None:
+        """Continue with the requests that arrived after :meth:`hold_requests`."""
+
     def describe_client(self) -> tuple[str, str]:
         """Return the client's display name and IP address."""
         return "", ""
@@ -94,6 +104,13 @@ class Subscriber:
 
     def matches_any_pattern(self, key: ServiceKey) -> bool:
         return any(pattern.matches(key) for pattern in self.patterns)
+
+    def check_room_for_pattern(self, pattern: Pattern) -> None:
+        if len(self.patterns) >= self.max_patterns and pattern not in self.patterns:
+            raise Problem(
+                "limit_reached",
+                f"a session can subscribe to at most {self.max_patterns} patterns (--max-patterns)",
+            )
 
     def has_room_for(self, key: ServiceKey) -> bool:
         return key in self.subscriptions or len(self.subscriptions) < self.max_subscriptions
@@ -201,6 +218,13 @@ class Subscriptions(ListFrames):
         """Subscribers that have queued notices and are not blocked."""
         self._patterns: dict[str, dict[Pattern, dict[Subscriber, None]]] = {}
         """The subscribers to each pattern, grouped by namespace."""
+        self._pattern_work = PatternWork(self._request_flush)
+        self._new_services: deque[ServiceKey] = deque()
+        """Services that have not been compared with all patterns yet. A job is running unless it is empty."""
+        self._scans: dict[object, tuple[str, list[ServiceKey]]] = {}
+        """The namespace of each running scan, and the services that it has yet to compare."""
+        self._refilling: set[Subscriber] = set()
+        """Subscribers for which a job is subscribing to omitted services."""
         self._barriers: VersionBarriers[_Subscription] = VersionBarriers()
         self._unacknowledged: dict[_Subscription, float] = {}
         """The send time of each unacknowledged frame, oldest first."""
@@ -274,14 +298,54 @@ class Subscriptions(ListFrames):
             self._queue_notice(subscriber, key, _Notice.LIST)
         return subscription
 
+    def run_request(self, subscriber: Subscriber, request: Steps[None]) -> None:
+        """Run a request that matches patterns. If it has to pause, the subscriber's later requests wait."""
+        is_held = False
+
+        def run() -> Steps[None]:
+            yield from request
+            if is_held:
+                subscriber.release_requests()
+
+        if not self._pattern_work.start_job(subscriber, run()):
+            is_held = True
+            subscriber.hold_requests()
+
+    def find_matching_services(self, pattern: Pattern) -> Steps[list[ServiceKey]]:
+        """Return the services that match a pattern, including any that are created between the steps."""
+        spend, cost = self._pattern_work.spend, estimate_match_cost(pattern)
+        if spend(1):
+            yield
+        # Skip services at version 0, which have settings but have never had instances.
+        unchecked = [s.key for s in self._services_in(pattern.namespace) if s.version]
+        found: list[ServiceKey] = []
+        scan = object()
+        self._scans[scan] = pattern.namespace, unchecked
+        try:
+            while unchecked:
+                matching = []
+                while unchecked:
+                    if pattern.matches(key := unchecked.pop()):
+                        matching.append(key)
+                    if spend(cost):
+                        yield
+                found += yield from sort_in_steps(matching)
+        finally:
+            del self._scans[scan]
+        return found
+
     def subscribe_pattern(
-        self, subscriber: Subscriber, pattern: Pattern, known_lists: Mapping[ServiceKey, KnownList]
+        self,
+        subscriber: Subscriber,
+        pattern: Pattern,
+        known_lists: Mapping[ServiceKey, KnownList],
+        matching: list[ServiceKey] | None = None,
     ) -> tuple[list[ServiceKey], Problem | None]:
         """Subscribe to all current and future services that match a pattern.
 
         If the subscription limit does not allow all of them, the services in ``known_lists`` take priority.
         This prevents a reconnecting client from losing its lists to services that were created while it was
-        away.
+        away. ``matching`` is the result of :meth:`find_matching_services`, if the caller has just run it.
 
         Returns:
             The matching services that are now subscribed, and an error if any had to be omitted.
@@ -290,58 +354,96 @@ class Subscriptions(ListFrames):
             Problem: 429 ``limit_reached`` if the subscriber has too many patterns.
         """
         if pattern not in subscriber.patterns:
-            if len(subscriber.patterns) >= subscriber.max_patterns:
-                raise Problem(
-                    "limit_reached",
-                    f"a session can subscribe to at most {subscriber.max_patterns} patterns (--max-patterns)",
-                )
+            subscriber.check_room_for_pattern(pattern)
             subscriber.patterns = (*subscriber.patterns, pattern)
             self._patterns.setdefault(pattern.namespace, {}).setdefault(pattern, {})[subscriber] = None
             self.pattern_count += 1
-        matching = self._matching_services(pattern)
+        if matching is None:
+            matching = finish_steps(self.find_matching_services(pattern))
+        subscribed = subscriber.subscriptions
         omitted = 0
-        for key in dict.fromkeys((*known_lists, *matching)):
-            if not subscriber.has_room_for(key):
+        for key, known_list in known_lists.items():
+            if subscriber.has_room_for(key):
+                self._end_if_service_removed(self._start_subscription(subscriber, key, known_list))
+            else:
                 omitted += 1
-                self._omit_service(subscriber, key, notify=key in known_lists)
-            elif key in known_lists or key not in subscriber.subscriptions:
-                subscription = self._start_subscription(subscriber, key, known_lists.get(key, _NO_LIST))
-                self._end_if_service_removed(subscription)
+                self._omit_service(subscriber, key)
+        found = []
+        for key in matching:
+            if key in subscribed:
+                found.append(key)
+            elif key in known_lists:
+                continue
+            elif len(subscribed) < subscriber.max_subscriptions:
+                self._start_subscription(subscriber, key, _NO_LIST)
+                found.append(key)
+            else:
+                omitted += 1
+                subscriber.has_omitted_services = True
+        self._pattern_work.spend(SUBSCRIPTION_COST * (len(known_lists) + len(found)))
         problem = None
         if omitted:
             problem = _subscription_limit_error(
                 subscriber, f"cannot subscribe to {format_count(omitted, 'more service')} matching {pattern}"
             )
-        return [key for key in matching if key in subscriber.subscriptions], problem
+        return found, problem
 
-    def _omit_service(self, subscriber: Subscriber, key: ServiceKey, *, notify: bool) -> None:
+    def _omit_service(self, subscriber: Subscriber, key: ServiceKey) -> None:
         subscriber.has_omitted_services = True
-        if notify:
-            self._queue_notice(subscriber, key, _Notice.OMITTED)
-
-    def _matching_services(self, pattern: Pattern) -> list[ServiceKey]:
-        # Skip services at version 0, which have settings but have never had instances.
-        services = self._services_in(pattern.namespace)
-        return sorted(s.key for s in services if s.version and pattern.matches(s.key))
+        self._queue_notice(subscriber, key, _Notice.OMITTED)
 
     def _subscribe_omitted(self, subscriber: Subscriber) -> None:
         """Subscribe to previously omitted pattern matches, as far as the subscription limit now allows."""
-        if not subscriber.has_omitted_services:
-            return
-        for pattern in subscriber.patterns:
-            for key in self._matching_services(pattern):
-                if len(subscriber.subscriptions) >= subscriber.max_subscriptions:
-                    return
-                if key not in subscriber.subscriptions:
-                    self._start_subscription(subscriber, key, _NO_LIST)
-        subscriber.has_omitted_services = False
+        if subscriber.has_omitted_services and subscriber not in self._refilling:
+            self._pattern_work.start_job(subscriber, self._refill_subscriptions(subscriber))
+
+    def _refill_subscriptions(self, subscriber: Subscriber) -> Steps[None]:
+        self._refilling.add(subscriber)
+        try:
+            # More services can be omitted, and more room can become available, between the steps.
+            while (
+                subscriber.has_omitted_services
+                and len(subscriber.subscriptions) < subscriber.max_subscriptions
+            ):
+                subscriber.has_omitted_services = False
+                for pattern in subscriber.patterns:
+                    yield from self._refill_from_pattern(subscriber, pattern)
+                    if subscriber.has_omitted_services:
+                        break
+        finally:
+            self._refilling.remove(subscriber)
+
+    def _refill_from_pattern(self, subscriber: Subscriber, pattern: Pattern) -> Steps[None]:
+        for key in (yield from self.find_matching_services(pattern)):
+            if key in subscriber.subscriptions or self._get_service(key) is None:
+                continue
+            if self._pattern_work.spend(SUBSCRIPTION_COST):
+                yield
+            if subscriber not in self._patterns.get(pattern.namespace, {}).get(pattern, ()):
+                return
+            if not subscriber.has_room_for(key):
+                subscriber.has_omitted_services = True
+                return
+            if key not in subscriber.subscriptions:
+                self._start_subscription(subscriber, key, _NO_LIST)
 
     def unsubscribe_pattern(self, subscriber: Subscriber, pattern: Pattern) -> None:
-        if pattern not in subscriber.patterns:
-            return
-        self._remove_pattern(subscriber, pattern)
-        for key, subscription in list(subscriber.subscriptions.items()):
-            if not subscription.by_name and pattern.matches(key) and not subscriber.matches_any_pattern(key):
+        if pattern in subscriber.patterns:
+            self._remove_pattern(subscriber, pattern)
+            self.run_request(subscriber, self._end_unmatched(subscriber, pattern))
+
+    def _end_unmatched(self, subscriber: Subscriber, removed: Pattern) -> Steps[None]:
+        """End the subscriptions that existed only because of a pattern that has been removed."""
+        cost = SUBSCRIPTION_COST + sum(map(estimate_match_cost, (removed, *subscriber.patterns)))
+        for subscription in list(subscriber.subscriptions.values()):
+            if self._pattern_work.spend(cost):
+                yield
+            key = subscription.topic.key
+            if (
+                not (subscription.by_name or subscription.ended)
+                and removed.matches(key)
+                and not subscriber.matches_any_pattern(key)
+            ):
                 self._end_subscription(subscription)
         self._subscribe_omitted(subscriber)
 
@@ -390,6 +492,7 @@ class Subscriptions(ListFrames):
         self._barriers.stop_waiting(subscription)
 
     def remove_subscriber(self, subscriber: Subscriber) -> None:
+        self._pattern_work.cancel_jobs(subscriber)
         for pattern in subscriber.patterns:
             self._remove_pattern(subscriber, pattern)
         for subscription in list(subscriber.subscriptions.values()):
@@ -506,16 +609,36 @@ class Subscriptions(ListFrames):
             self._changed_topics.setdefault(topic, self._clock())
             self._request_flush()
         if not change.base_version:
-            self._subscribe_by_patterns(key)
+            self._add_new_service(key)
 
-    def _subscribe_by_patterns(self, key: ServiceKey) -> None:
-        for pattern, subscribers in self._patterns.get(key.namespace, {}).items():
-            if pattern.matches(key):
-                for subscriber in subscribers:
-                    if not subscriber.has_room_for(key):
-                        self._omit_service(subscriber, key, notify=True)
-                    elif key not in subscriber.subscriptions:
-                        self._start_subscription(subscriber, key, _NO_LIST).changed_at = self._clock()
+    def _add_new_service(self, key: ServiceKey) -> None:
+        for namespace, unchecked in self._scans.values():
+            if namespace == key.namespace:
+                unchecked.append(key)
+        if key.namespace in self._patterns:
+            self._new_services.append(key)
+            if len(self._new_services) == 1:
+                self._pattern_work.start_job(self, self._match_new_services())
+
+    def _match_new_services(self) -> Steps[None]:
+        while self._new_services:
+            yield from self._subscribe_by_patterns(self._new_services[0])
+            self._new_services.popleft()
+
+    def _subscribe_by_patterns(self, key: ServiceKey) -> Steps[None]:
+        spend, patterns = self._pattern_work.spend, self._patterns.get(key.namespace, {})
+        for pattern in list(patterns):
+            if spend(estimate_match_cost(pattern)):
+                yield
+            for subscriber in list(patterns.get(pattern, ())) if pattern.matches(key) else ():
+                if spend(SUBSCRIPTION_COST):
+                    yield
+                if subscriber not in patterns.get(pattern, ()) or self._get_service(key) is None:
+                    continue
+                if not subscriber.has_room_for(key):
+                    self._omit_service(subscriber, key)
+                elif key not in subscriber.subscriptions:
+                    self._start_subscription(subscriber, key, _NO_LIST).changed_at = self._clock()
 
     def handle_service_removal(self, event: ServiceRemoved) -> None:
         self._end_service(event.service)
@@ -564,6 +687,7 @@ class Subscriptions(ListFrames):
         """
         self._flush_requested = False
         try:
+            self._pattern_work.continue_jobs()
             self._send_notices(limit)
             self._send_changes(limit)
         finally:

@@ -19,6 +19,8 @@ from rollbook_registry.configs.records import FORMAL
 from rollbook_registry.configs.subscriptions import ConfigListener
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from rollbook_registry.api.sessions.messages import SessionTransport
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.configs.catalog import StoredConfig
@@ -72,7 +74,7 @@ class ConfigServices(NamedTuple):
 class SessionConfigs:
     """The configuration subscriptions of one session, grouped by gray release tag."""
 
-    __slots__ = ("_by_tag", "_identity", "_services", "_transport")
+    __slots__ = ("_by_tag", "_count", "_identity", "_services", "_transport")
 
     def __init__(
         self, services: ConfigServices, identity: ClientIdentity, transport: SessionTransport
@@ -81,6 +83,7 @@ class SessionConfigs:
         self._identity = identity
         self._transport = transport
         self._by_tag: dict[str, TaggedConfigs] = {}
+        self._count = 0
 
     def handle_subscribe(self, frame: protocol.SubscribeConfig) -> None:
         center = self._services.center
@@ -90,27 +93,29 @@ class SessionConfigs:
         subscriptions = self._by_tag.get(tag)
         if subscriptions is None or key not in subscriptions.configs:
             limit = self._transport.max_subscriptions
-            if sum(len(some.configs) for some in self._by_tag.values()) >= limit:
+            if self._count >= limit:
                 raise Problem(
                     "limit_reached",
                     f"cannot subscribe to {key}: a session can watch at most {limit} configurations "
                     "(--max-subscriptions)",
                 )
+            self._count += 1
         if subscriptions is None:
-            # Prune tags that were left empty when their last subscription was rejected.
-            self._by_tag = {name: some for name, some in self._by_tag.items() if some.configs}
             subscriptions = self._by_tag[tag] = TaggedConfigs(
-                self._services, self._identity, self._transport, tag
+                self._services, self._identity, self._transport, tag, on_ended=self._count_ended
             )
         subscriptions.request_config(key, frame.id, frame.md5)
+
+    def _count_ended(self, subscriptions: TaggedConfigs) -> None:
+        self._count -= 1
+        if not subscriptions.configs:
+            del self._by_tag[subscriptions.client.tag]
 
     def handle_unsubscribe(self, frame: protocol.UnsubscribeConfig) -> None:
         key, tag = _check_frame(frame)
         subscriptions = self._by_tag.get(tag)
         if subscriptions is not None:
             subscriptions.end_subscription(key)
-            if not subscriptions.configs:
-                del self._by_tag[tag]
 
     def handle_ack(self, frame: protocol.AckConfig) -> None:
         _check_md5(frame.md5)
@@ -124,7 +129,7 @@ class SessionConfigs:
 
     def send_delayed(self) -> None:
         """Send the changes that were held back while the client was not reading."""
-        for subscriptions in self._by_tag.values():
+        for subscriptions in list(self._by_tag.values()):
             subscriptions.send_delayed()
 
     def end_session(self) -> None:
@@ -142,15 +147,22 @@ class TaggedConfigs(ConfigListener):
             the content that the client has.
     """
 
-    __slots__ = ("_delayed", "_requests", "_services", "_transport")
+    __slots__ = ("_delayed", "_on_ended", "_requests", "_services", "_transport")
 
     def __init__(
-        self, services: ConfigServices, identity: ClientIdentity, transport: SessionTransport, tag: str
+        self,
+        services: ConfigServices,
+        identity: ClientIdentity,
+        transport: SessionTransport,
+        tag: str,
+        *,
+        on_ended: Callable[[TaggedConfigs], None],
     ) -> None:
         client = ConfigClient(transport.client_ip, tag)
         super().__init__(client, identity=identity, name=identity.name, protocol="session")
         self._services = services
         self._transport = transport
+        self._on_ended = on_ended
         self._requests: dict[ConfigKey, ConfigRequest] | None = None  # created lazily to save memory
         self._delayed: dict[ConfigKey, str] | None = None
 
@@ -171,7 +183,9 @@ class TaggedConfigs(ConfigListener):
         for waiting in (self._requests, self._delayed):
             if waiting:
                 waiting.pop(key, None)
-        self._services.center.subscriptions.unsubscribe(self, key)
+        if key in self.configs:
+            self._services.center.subscriptions.unsubscribe(self, key)
+            self._on_ended(self)
 
     def end_all_subscriptions(self) -> None:
         self._requests = self._delayed = None

@@ -411,9 +411,31 @@ class SessionConnection(SessionTransport):
         if self._unsent:
             unsent, self._unsent, self._unsent_bytes = self._unsent, [], 0
             self._socket.write_frame(b"".join(unsent))
-        self._socket.resume_messages()
+        self._resume_reading()
         self._registry.subscriptions.resume_subscriber(self)
         self.session.resume_configs()
+
+    def hold_requests(self) -> None:
+        self.session.hold_requests()
+
+    def release_requests(self) -> None:
+        # Use a separate callback, because the caller is in the middle of serving other subscribers.
+        asyncio.get_running_loop().call_soon(self._handle_held_requests)
+
+    def _handle_held_requests(self) -> None:
+        try:
+            if self.session.handle_held_requests():
+                self.release_requests()
+        except Exception as error:  # noqa: BLE001  # handled like an error in any other message
+            self._socket.handle_failure(error)
+        self._resume_reading()
+
+    def pause_reading(self) -> None:
+        self._socket.pause_messages()
+
+    def _resume_reading(self) -> None:
+        if self.session.can_read_more and len(self._unsent) <= MAX_UNSENT_RESPONSES:
+            self._socket.resume_messages()
 
     def websocket_closed(self) -> None:
         self._on_closed(self)

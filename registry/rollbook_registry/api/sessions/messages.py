@@ -25,6 +25,7 @@ from rollbook._shared.model.limits import MAX_ENTRIES_PER_FRAME, MAX_HELD_PER_FR
 from rollbook.errors import Problem, bad_value
 from rollbook.model import check_entry, check_entry_ref
 from rollbook_registry.api.sessions.configs import SessionConfigs
+from rollbook_registry.api.sessions.held_requests import ORDERED_FRAMES, HeldRequests
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.identity import Role
 from rollbook_registry.naming.leases import LeaseKind, is_client_lease_id
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.leases import Lease
     from rollbook_registry.registry import Registry
+    from rollbook_registry.steps import Steps
 
 log = structlog.get_logger("rollbook.session")
 
@@ -62,6 +64,9 @@ class SessionTransport(Subscriber):
 
     def send_response(self, frame: protocol.RegistryFrame) -> None:
         raise NotImplementedError
+
+    def pause_reading(self) -> None:
+        """Stop reading from the client until :attr:`RegistrySession.can_read_more` is true again."""
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
         raise NotImplementedError
@@ -92,6 +97,7 @@ class RegistrySession:
         "_configs",
         "_ended_pods_sent",
         "_heartbeat_counts",
+        "_held",
         "_identity",
         "_is_operator",
         "_operator_epoch",
@@ -119,6 +125,7 @@ class RegistrySession:
         self._barriers: set[_PendingBarrier] | None = None  # created lazily to save memory
         self._config_services = config_services
         self._configs: SessionConfigs | None = None  # most sessions use no configurations
+        self._held: HeldRequests | None = None
         self.lease: LeaseId | None = None
         self._heartbeat_counts = registry.metrics.heartbeats.counts
 
@@ -151,7 +158,7 @@ class RegistrySession:
         """Clean up the session. The lease remains until it expires, so that the client can resume it."""
         for barrier in self._barriers or ():
             barrier.cancel_barrier()
-        self._barriers = None
+        self._barriers = self._held = None
         self._registry.subscriptions.remove_subscriber(self._transport)
         if self._configs is not None:
             self._configs.end_session()
@@ -162,16 +169,49 @@ class RegistrySession:
         # Break the reference cycle between the session and its transport.
         del self._transport
 
+    @property
+    def can_read_more(self) -> bool:
+        return self._held is None or not self._held.is_full
+
+    def hold_requests(self) -> None:
+        """Make further subscription requests wait, because the current one takes several steps."""
+        if self._held is None:
+            self._held = HeldRequests()
+        self._held.is_blocked = True
+
+    def handle_held_requests(self) -> bool:
+        """Handle a batch of the waiting requests, and return whether another batch is ready."""
+        held = self._held
+        if held is None:
+            return False
+        held.is_blocked = False
+        for frame in held.take_frames():
+            try:
+                self._handle_request(frame)
+            except Problem as problem:
+                self._refuse(getattr(frame, "id", 0), problem)
+        if not held and not held.is_blocked:
+            self._held = None
+        return bool(held) and not held.is_blocked
+
     def handle_message(self, data: bytes | str) -> None:
         """Handle one message, validating it before it is applied. Any error is sent to the client."""
         id_ = 0
         try:
             frame = self._codec.decode_client_frame(data)
             id_ = getattr(frame, "id", 0)
-            self._handle_request(frame)
+            if self._held is None or not isinstance(frame, ORDERED_FRAMES):
+                self._handle_request(frame)
+                return
+            self._held.add_frame(frame, len(data))
+            if self._held.is_full:
+                self._transport.pause_reading()
         except Problem as problem:
-            self._registry.metrics.refusals.labels(problem.code).inc()
-            self._transport.send_response(protocol.Refused(id=id_, problem=problem.details()))
+            self._refuse(id_, problem)
+
+    def _refuse(self, frame_id: int, problem: Problem) -> None:
+        self._registry.metrics.refusals.labels(problem.code).inc()
+        self._transport.send_response(protocol.Refused(id=frame_id, problem=problem.details()))
 
     def _handle_request(self, frame: protocol.ClientFrame) -> None:  # noqa: C901, PLR0912  # one case for each message
         match frame:
@@ -332,8 +372,9 @@ class RegistrySession:
         lease = self._own_lease()
         try:
             entries = self._check_frame_entries(frame.entries)
-        except Problem:
-            self._deregister_forbidden(lease, frame.entries)
+        except Problem as problem:
+            if problem.code != "too_large":
+                self._deregister_forbidden(lease, frame.entries)
             raise
         known = self._registry.catalog.get_lease(lease)
         if known is not None:
@@ -447,11 +488,21 @@ class RegistrySession:
             if not pattern.matches(key):
                 raise bad_value(f"held[{n}]", str(key), f"a service that matches {pattern}")
             known_lists[key] = KnownList(known.revision, known.digest)
-        found, problem = self._registry.subscriptions.subscribe_pattern(self._transport, pattern, known_lists)
+        self._transport.check_room_for_pattern(pattern)
+        self._registry.subscriptions.run_request(
+            self._transport, self._subscribe_pattern(frame.id, pattern, known_lists)
+        )
+
+    def _subscribe_pattern(
+        self, frame_id: int, pattern: Pattern, known_lists: dict[ServiceKey, KnownList]
+    ) -> Steps[None]:
+        subscriptions = self._registry.subscriptions
+        matching = yield from subscriptions.find_matching_services(pattern)
+        found, problem = subscriptions.subscribe_pattern(self._transport, pattern, known_lists, matching)
         self._send_ended_pods()
         self._transport.send_response(
             protocol.Followed(
-                id=frame.id,
+                id=frame_id,
                 services=[(key.group, key.name) for key in found],
                 problem=problem.details() if problem else None,
             )

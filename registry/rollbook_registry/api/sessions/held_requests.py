@@ -1,0 +1,60 @@
+"""Keeps a session's subscription requests in order while one of them takes several event loop iterations.
+
+Only requests that change subscriptions to services have to wait. Heartbeats, registrations, and
+acknowledgments overtake them, so that a slow pattern cannot make the client's instances or session expire.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Final
+
+from rollbook._session import protocol
+from rollbook._shared.model.limits import MAX_FRAME_BYTES
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+ORDERED_FRAMES: Final = (protocol.Follow, protocol.Unfollow, protocol.Subscribe, protocol.Unsubscribe)
+
+RELEASED_BYTES_PER_ITERATION: Final = 64 * 1024
+"""Batch size for handling the waiting requests. Keeps each event loop iteration to a few milliseconds."""
+
+_FRAME_OVERHEAD_BYTES: Final = 256
+
+
+class HeldRequests:
+    """The requests that are waiting.
+
+    Attributes:
+        is_blocked: Whether an earlier request is still running.
+    """
+
+    __slots__ = ("_bytes", "_frames", "is_blocked")
+
+    def __init__(self) -> None:
+        self._frames: deque[tuple[protocol.ClientFrame, int]] = deque()
+        self._bytes = 0
+        self.is_blocked = True
+
+    def __len__(self) -> int:
+        return len(self._frames)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the registry must stop reading from the client."""
+        return self._bytes > MAX_FRAME_BYTES
+
+    def add_frame(self, frame: protocol.ClientFrame, size: int) -> None:
+        size += _FRAME_OVERHEAD_BYTES
+        self._frames.append((frame, size))
+        self._bytes += size
+
+    def take_frames(self) -> Iterator[protocol.ClientFrame]:
+        """Remove and yield one batch of requests, stopping early if one of them blocks the rest."""
+        left = RELEASED_BYTES_PER_ITERATION
+        while self._frames and left > 0 and not self.is_blocked:
+            frame, size = self._frames.popleft()
+            self._bytes -= size
+            left -= size
+            yield frame
