@@ -12,6 +12,7 @@ from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.requests import make_json_response
 from rollbook_registry.api.http.routes import ResponseSpec, Route
 from rollbook_registry.naming.diagnostics import MAX_EVENTS_PER_SERVICE, explain_instance, find_drifting_pods
+from rollbook_registry.pacing import paced
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     from rollbook_registry.records.stores.interface import RecordStore
     from rollbook_registry.registry import Registry
     from rollbook_registry.replication.replicator import Replication
+
+_DIGESTS_PER_STEP: Final = 100
 
 EVENT_LIMIT: Final = parameters.make_integer_parameter(
     "limit",
@@ -137,6 +140,11 @@ class DiagnosticsApi:
         The response includes replication progress, and digests that you can compare to check whether the
         replicas are in sync.
         """
+        # Digests are computed on demand, which takes most of a second if every service has changed.
+        services = self._registry.catalog.services
+        async for _step in paced(range(len(services) // _DIGESTS_PER_STEP + 1)):
+            if not services.update_digests(_DIGESTS_PER_STEP):
+                break
         if self._replication is not None:
             view = self._replication.describe_cluster()
         else:

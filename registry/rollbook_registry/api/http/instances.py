@@ -42,6 +42,7 @@ from rollbook_registry.api.http.requests import (
 from rollbook_registry.api.http.routes import HttpReply, RequestBody, ResponseSpec, Route
 from rollbook_registry.auth import permissions
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
+from rollbook_registry.pacing import select_paced
 
 if TYPE_CHECKING:
     from rollbook._shared.model.filters import InstanceFilter
@@ -303,7 +304,9 @@ class InstancesApi:
         """List the services in a namespace, with their instance counts."""
         group, page, size = values[parameters.GROUP_FILTER], values[PAGE], values[SERVICES_PER_PAGE]
         in_namespace = self._registry.catalog.services.services_in(values[parameters.NAMESPACE])
-        services = sorted((s for s in in_namespace if group in {None, s.key.group}), key=lambda s: s.key)
+        services = await select_paced(
+            in_namespace, lambda s: group in {None, s.key.group}, sort_key=lambda s: s.key
+        )
         counts = [
             ServiceCount(
                 namespace=s.key.namespace,

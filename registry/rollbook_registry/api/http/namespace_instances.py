@@ -11,6 +11,8 @@ from rollbook_registry.api.http.json_stream import send_json_array
 from rollbook_registry.api.http.list_cache import ServiceListCache
 from rollbook_registry.api.http.prometheus_targets import GROUP_PATTERN, SERVICE_PATTERN
 from rollbook_registry.api.http.routes import ResponseSpec, Route
+from rollbook_registry.pacing import run_paced, select_paced
+from rollbook_registry.steps import sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -18,6 +20,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook._shared.model.filters import InstanceFilter
+    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook_registry.api.http.routes import ParameterValues
     from rollbook_registry.registry import Registry
 
@@ -58,13 +61,14 @@ class NamespaceInstancesApi:
         instances are omitted.
         """
         pattern = Pattern(values[parameters.NAMESPACE], values[GROUP_PATTERN], values[SERVICE_PATTERN])
+        in_namespace = (service.key for service in self._services.services_in(pattern.namespace))
+        keys = await run_paced(sort_in_steps(await select_paced(in_namespace, pattern.matches)))
         return await send_json_array(
-            request, self._encode_lists(pattern, parameters.build_instance_filter(values))
+            request, self._encode_lists(keys, parameters.build_instance_filter(values))
         )
 
-    def _encode_lists(self, pattern: Pattern, filter_: InstanceFilter) -> Iterator[bytes]:
-        in_namespace = self._services.services_in(pattern.namespace)
-        for key in sorted(service.key for service in in_namespace if pattern.matches(service.key)):
+    def _encode_lists(self, keys: list[ServiceKey], filter_: InstanceFilter) -> Iterator[bytes]:
+        for key in keys:
             service = self._services.get(key)
-            if service is not None and filter_.filter_instances(service.instances.values()):
-                yield self._lists.encode_list(key, filter_)
+            is_listed = service is not None and filter_.filter_instances(service.instances.values())
+            yield self._lists.encode_list(key, filter_) if is_listed else b""

@@ -153,11 +153,12 @@ class PrometheusDiscoveryApi:
         encode = msgspec.json.Encoder().encode
         # The catalog can change while the response is streamed, so iterate over a copy of the keys and read
         # each service's instances in one step.
-        for key in [s.key for s in services.services_in(pattern.namespace) if pattern.matches(s.key)]:
-            service = services.get(key)
-            for instance in filter_.filter_instances(service.instances.values()) if service else ():
-                if instance.port != NO_PORT:
-                    yield encode(make_target_group(key, instance))
+        for key in [s.key for s in services.services_in(pattern.namespace)]:
+            service = services.get(key) if pattern.matches(key) else None
+            for instance in list(service.instances.values()) if service else ():
+                is_listed = instance.port != NO_PORT and filter_.filter_instances((instance,))
+                yield encode(make_target_group(key, instance)) if is_listed else b""
+            yield b""
 
 
 _EXAMPLE_TARGET_GROUP: Final = make_target_group(

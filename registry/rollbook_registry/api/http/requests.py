@@ -147,6 +147,7 @@ async def handle_errors(
         detail = {
             "not_found": f"no endpoint exists at {request.path}",
             "method_not_allowed": f"method {request.method} is not allowed for {request.path}",
+            "too_large": f"the request body exceeds the limit of {request.client_max_size} bytes",
         }.get(code, error.reason)
         response = _make_error_response(request, Problem(code, detail))
         if "Allow" in error.headers:
@@ -274,6 +275,8 @@ async def read_request_body(request: web.Request) -> bytes:
     # The body usually arrives with the headers. In that case, skip the timer, which costs more than the read.
     if request.content.is_eof():
         return await request.read()
+    if (request.content_length or 0) > request.client_max_size:
+        raise web.HTTPRequestEntityTooLarge(request.client_max_size, request.content_length or 0)
     limit = request.app[REGISTRY_KEY].settings.request_timeout
     try:
         async with asyncio.timeout(limit):

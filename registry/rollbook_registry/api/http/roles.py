@@ -19,11 +19,12 @@ from rollbook.errors import Problem
 from rollbook.patterns import WILDCARD
 from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.dry_run import allow_dry_run
+from rollbook_registry.api.http.json_stream import encode_in_parts, make_large_response
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response, read_json_body
 from rollbook_registry.api.http.routes import RequestBody, ResponseSpec, Route, RouteParameter
 from rollbook_registry.auth.identity import ClientIdentity, Role, make_user_identity
 from rollbook_registry.records import roles
-from rollbook_registry.records.roles import Grant, RoleRecord, check_role_name
+from rollbook_registry.records.roles import Grant, RoleRecord, check_role_limits, check_role_name
 from rollbook_registry.records.users import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
 
 if TYPE_CHECKING:
@@ -221,7 +222,8 @@ class RolesApi:
         Requires an administrator.
         """
         found = await self._role_service.list_roles(by=await authenticate_request(request))
-        return make_json_response(RoleList(roles=[_show_role(name, role) for name, role in found.items()]))
+        roles = (_show_role(name, role) for name, role in found.items())
+        return await make_large_response(encode_in_parts({"roles": roles}))
 
     async def get_role(self, request: web.Request, values: ParameterValues) -> web.Response:
         """Get a role.
@@ -245,6 +247,7 @@ class RolesApi:
         # error.
         self._role_service.check_can_manage_roles(identity)
         body = await read_json_body(request, RoleBody)
+        check_role_limits(RoleRecord(**msgspec.structs.asdict(body)))
         wanted = msgspec.convert(msgspec.to_builtins(body), RoleRecord)
 
         def replace(current: RoleRecord | None) -> RoleRecord:

@@ -20,14 +20,21 @@ import msgspec
 from msgspec import inspect
 
 from rollbook.errors import Problem, bad_value, prefix_problem_field
+from rollbook_registry.api.json_size import MAX_JSON_VALUES, MAX_UNCHECKED_BYTES, check_json_size
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
 
+    from rollbook_registry.steps import Steps
+
 T = TypeVar("T")
 
+MAX_COERCED_VALUES: Final = 10_000
+"""Maximum number of values that :func:`decode_lenient_json` converts. Each takes a few microseconds."""
+
 _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,20}")
-_DECIMAL: Final = re.compile(r"([+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]+)?)[dDfF]?")
+_DECIMAL: Final = re.compile(r"([+-]?(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:[eE][+-]?[0-9]++)?)[dDfF]?")
+"""The quantifiers are possessive, because backtracking would be quadratic in the number of digits."""
 _BOOLEANS: Final = {"true": True, "True": True, "TRUE": True, "false": False, "False": False, "FALSE": False}
 _ABSENT_TEXTS: Final = frozenset({"", "null"})
 
@@ -54,13 +61,37 @@ def decode_lenient_json(data: str | bytes, type_: type[T]) -> T:
     Raises:
         Problem: 400 ``bad_value``, with the name of the invalid field.
     """
+    if len(data) <= MAX_UNCHECKED_BYTES:
+        # Almost every message is small and well typed, and a generator would slow that case down.
+        try:
+            return msgspec.json.decode(data, type=type_)
+        except (msgspec.DecodeError, UnicodeError, RecursionError):
+            pass
+    steps = decode_in_steps(data, type_)
+    try:
+        for _ in range(MAX_COERCED_VALUES):
+            next(steps)
+    except StopIteration as end:
+        return cast("T", end.value)
+    accepted = f"JSON with at most {MAX_COERCED_VALUES} values, unless they all have the expected types"
+    raise Problem("bad_value", f"too many values: must be {accepted}", field="body", accepted=accepted)
+
+
+def decode_in_steps(data: str | bytes, type_: type[T], *, max_values: int = MAX_JSON_VALUES) -> Steps[T]:
+    """Decode like :func:`decode_lenient_json`, but in steps and therefore without `MAX_COERCED_VALUES`."""
+    if len(data) > MAX_UNCHECKED_BYTES:
+        yield from check_json_size(
+            data.encode(errors="replace") if isinstance(data, str) else data, max_values
+        )
     try:
         return msgspec.json.decode(data, type=type_)
     except (msgspec.DecodeError, UnicodeError, RecursionError):
         pass
+    yield
     # The most common mismatch is a number sent as a string, which msgspec can coerce quickly.
     with contextlib.suppress(msgspec.DecodeError, UnicodeError, RecursionError):
         return msgspec.json.decode(data, type=type_, strict=False)
+    yield
     try:
         text = data if isinstance(data, str) else data.decode("utf-8-sig")
         value, _ = _DECODER.raw_decode(text.lstrip(" \t\r\n"))
@@ -72,7 +103,7 @@ def decode_lenient_json(data: str | bytes, type_: type[T]) -> T:
         )
         raise Problem("bad_value", f"invalid JSON: {reason}", field="body", accepted="JSON") from None
     try:
-        return cast("T", _convert_required(value, _type_info(cast("Hashable", type_))))
+        return cast("T", (yield from _convert_required(value, _type_info(cast("Hashable", type_)))))
     except Problem as problem:
         raise (problem if problem.field else prefix_problem_field("body", problem)) from None
 
@@ -91,28 +122,29 @@ def _type_info(type_: Hashable) -> inspect.Type:
     return inspect.type_info(type_)
 
 
-def _convert_value(value: Any, type_: inspect.Type) -> Any:
+def _convert_value(value: Any, type_: inspect.Type) -> Steps[Any]:
     """Coerce a decoded value to ``type_``. A result of ``None`` means that the value is absent."""
     if value is None or isinstance(type_, inspect.AnyType):
         return value
     if isinstance(type_, inspect.UnionType):
         # The message types only use unions of the form `T | None`.
-        return _convert_value(value, next(t for t in type_.types if not isinstance(t, inspect.NoneType)))
+        type_ = next(t for t in type_.types if not isinstance(t, inspect.NoneType))
+    yield
     to_scalar = _SCALARS.get(type(type_))
     converted = _UNCONVERTIBLE if to_scalar is None else to_scalar(value)
     match type_:
         case inspect.DictType() if isinstance(value, dict):
-            converted = {
-                _convert_nested(name, name, type_.key_type): _convert_nested(name, inner, type_.value_type)
-                for name, inner in value.items()
-            }
+            converted = {}
+            for name, inner in value.items():
+                key = yield from _convert_nested(name, name, type_.key_type)
+                converted[key] = yield from _convert_nested(name, inner, type_.value_type)
         case inspect.ListType() if isinstance(value, list):
-            converted = [
-                _convert_nested(f"[{n}]", inner, type_.item_type, convert=_convert_required)
-                for n, inner in enumerate(value)
-            ]
+            converted = []
+            for n, inner in enumerate(value):
+                item = yield from _convert_nested(f"[{n}]", inner, type_.item_type, convert=_convert_required)
+                converted.append(item)
         case inspect.StructType() if isinstance(value, dict):
-            converted = _to_struct(value, type_)
+            converted = yield from _to_struct(value, type_)
     if converted is _UNCONVERTIBLE:
         raise bad_value("", value, _TYPE_DESCRIPTIONS[type(type_)])
     return converted
@@ -121,9 +153,9 @@ def _convert_value(value: Any, type_: inspect.Type) -> Any:
 _UNCONVERTIBLE: Final = object()
 
 
-def _convert_required(value: Any, type_: inspect.Type) -> Any:
+def _convert_required(value: Any, type_: inspect.Type) -> Steps[Any]:
     """Coerce a value that has no default, and therefore cannot be absent."""
-    converted = _convert_value(value, type_)
+    converted = yield from _convert_value(value, type_)
     if converted is None and not isinstance(type_, inspect.UnionType):
         raise bad_value("", value, _TYPE_DESCRIPTIONS[type(type_)])
     return converted
@@ -134,19 +166,19 @@ def _convert_nested(
     value: Any,
     type_: inspect.Type,
     *,
-    convert: Callable[[Any, inspect.Type], Any] = _convert_value,
-) -> Any:
+    convert: Callable[[Any, inspect.Type], Steps[Any]] = _convert_value,
+) -> Steps[Any]:
     try:
-        return convert(value, type_)
+        return (yield from convert(value, type_))
     except Problem as problem:
         dot = "." if problem.field and not problem.field.startswith("[") else ""
         raise prefix_problem_field(f"{path}{dot}", problem) from None
 
 
-def _to_struct(value: dict[str, Any], type_: inspect.StructType) -> Any:
+def _to_struct(value: dict[str, Any], type_: inspect.StructType) -> Steps[Any]:
     given = {}
     for field in type_.fields:
-        converted = _convert_nested(field.encode_name, value.get(field.encode_name), field.type)
+        converted = yield from _convert_nested(field.encode_name, value.get(field.encode_name), field.type)
         if converted is not None:
             given[field.name] = converted
         elif field.required:

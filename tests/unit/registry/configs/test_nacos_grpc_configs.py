@@ -474,6 +474,18 @@ async def test_watch_has_all_names_and_then_changes(connect):
     assert await hear_names(client) == ("FINISH_FUZZY_WATCH_INIT_NOTIFY", set())
 
 
+async def test_name_that_was_deleted_while_its_pattern_was_canceled_is_reported_again(connect):
+    client, writer = await connect(), await connect()
+    await writer.publish("x")
+    await watch(client, "public>>G>>other*", initializing=False)
+    await watch(client, known=["demo.yaml"], initializing=False)
+    await watch(client, watchType="CANCEL_WATCH")
+    await writer.remove()
+    await watch(client, initializing=False)
+    await writer.publish("x")
+    assert await hear_names(client) == ("ADD_CONFIG", {"demo.yaml+G+public"})
+
+
 async def test_unreadable_configuration_exists_for_watches(registry, connect):
     client = await connect()
     await client.publish("x")

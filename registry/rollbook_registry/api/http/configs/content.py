@@ -17,12 +17,18 @@ from rollbook._shared.configs.models import (
     CONFIG_TYPES,
     ENCRYPTED_DATA_KEY_HEADER,
     MAX_CONFIG_BYTES,
+    MAX_DATA_ID_LENGTH,
     make_config_key,
 )
 from rollbook._shared.configs.responses import ConfigInfo, ConfigPage
-from rollbook._shared.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, unmap_ipv4
-from rollbook.errors import Problem, bad_value
-from rollbook.patterns import WILDCARD
+from rollbook._shared.model.identifiers import (
+    DEFAULT_GROUP,
+    DEFAULT_NAMESPACE,
+    MAX_NAMESPACE_LENGTH,
+    unmap_ipv4,
+)
+from rollbook.errors import Problem, bad_size, bad_value
+from rollbook.patterns import WILDCARD, check_name_pattern
 from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.configs.requests import (
     DATA_ID,
@@ -48,6 +54,7 @@ from rollbook_registry.api.http.configs.requests import (
     split_names,
 )
 from rollbook_registry.api.http.dry_run import allow_dry_run
+from rollbook_registry.api.http.json_stream import encode_in_parts, make_large_response
 from rollbook_registry.api.http.requests import (
     authenticate_request,
     decode_json_body,
@@ -55,6 +62,7 @@ from rollbook_registry.api.http.requests import (
     make_json_response,
 )
 from rollbook_registry.api.http.routes import HttpReply, RequestBody, ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.json_size import MAX_UNCHECKED_BYTES, check_json_size
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.config_access import READ, WRITE
 from rollbook_registry.configs.catalog import ConfigClient
@@ -71,6 +79,7 @@ from rollbook_registry.configs.write_request import (
     ConfigWrite,
     require_md5,
 )
+from rollbook_registry.pacing import run_paced
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -151,13 +160,24 @@ def _make_filter_parameter(name: str, description: str) -> RouteParameter[str]:
     )
 
 
-SEARCH: Final = _make_filter_parameter(
+def _make_pattern_parameter(name: str, description: str, max_name_length: int) -> RouteParameter[str]:
+    return RouteParameter(
+        name=name,
+        description=f"{description} Accepts up to {max_name_length} characters, not counting `*`.",
+        schema={"type": "string", "pattern": rf"^\**(?:[^*]\**){{0,{max_name_length}}}$"},
+        parse_value=lambda text: check_name_pattern(text, name, max_name_length),
+        default="",
+    )
+
+
+SEARCH: Final = _make_pattern_parameter(
     "search",
     "Filters by a substring of the data ID. A value that contains the wildcard `*` must match the entire "
     "data ID instead.",
+    MAX_DATA_ID_LENGTH,
 )
-GROUP_PATTERN: Final = _make_filter_parameter(
-    "group", "Filters by group. `*` matches any sequence of characters."
+GROUP_PATTERN: Final = _make_pattern_parameter(
+    "group", "Filters by group. `*` matches any sequence of characters.", MAX_NAMESPACE_LENGTH
 )
 TYPES: Final = _make_filter_parameter(
     "type", f"Filters by a comma-separated list of types. Valid types are {', '.join(CONFIG_TYPES)}."
@@ -336,13 +356,14 @@ class ConfigsApi:
         after, size = tuple(values[AFTER].split("/")), values[CONFIGS_PER_PAGE]
         left = [config for config in found if config.key.config > after] if values[AFTER] else found
         page = left[:size]
-        return make_json_response(
+        # A page can be large, because each configuration can have a schema of 32,768 characters.
+        fields = msgspec.to_builtins(
             ConfigPage(
-                total=len(found),
-                next=str(page[-1].key.config) if len(left) > size else "",
-                configs=[make_config_info(config.key.config, config.record) for config in page],
+                total=len(found), next=str(page[-1].key.config) if len(left) > size else "", configs=[]
             )
         )
+        configs = (make_config_info(config.key.config, config.record) for config in page)
+        return await make_large_response(encode_in_parts(fields | {"configs": configs}))
 
     async def get_config(self, request: web.Request, values: ParameterValues) -> web.Response:
         """Get a configuration's content.
@@ -465,10 +486,25 @@ class ConfigsApi:
     async def write_configs(self, request: web.Request, _: ParameterValues) -> web.Response:
         """Publish or delete several configurations atomically."""
         self._center.check_enabled()
-        await authenticate_request(request)
-        body = decode_json_body(await read_limited_body(request, MAX_WRITES_BYTES), ConfigWritesBody)
+        identity = await authenticate_request(request)
+        data = await read_limited_body(request, MAX_WRITES_BYTES)
+        if len(data) > MAX_UNCHECKED_BYTES:
+            # A small batch is parsed in any case, so that the error can name the forbidden configuration.
+            await self._center.confirm_current()
+            self._center.access.check_writes_any(identity)
+        try:
+            await run_paced(check_json_size(data))
+        except Problem:
+            # Name the limits that a batch of this size must be exceeding.
+            accepted = f"a list of at most {MAX_WRITES} configurations with at most {MAX_TAGS} tags each"
+            raise bad_size("configs", "too many values", accepted) from None
+        body = decode_json_body(data, ConfigWritesBody)
         if not body.configs:
             raise bad_value("configs", 0, "a list of at least one configuration")
+        if len(body.configs) > MAX_WRITES:
+            raise bad_value(
+                "configs", len(body.configs), f"a list of at most {MAX_WRITES} distinct configurations"
+            )
         writes = []
         for config in body.configs:
             key = make_config_key(config.data_id, namespace=config.namespace, group=config.group)

@@ -5,7 +5,6 @@ They correspond to the handlers in ``com.alibaba.nacos.config.server.remote``.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Final
 
@@ -15,6 +14,7 @@ from rollbook_registry.api.nacos.grpc import messages
 from rollbook_registry.api.nacos.grpc.config_watches import ConfigWatcher, ConfigWatches
 from rollbook_registry.auth.config_access import READ, WRITE
 from rollbook_registry.configs.records import BETA
+from rollbook_registry.pacing import paced
 
 if TYPE_CHECKING:
     from rollbook._shared.configs.models import ConfigKey
@@ -26,8 +26,7 @@ if TYPE_CHECKING:
 
 CANCEL_WATCH: Final = "CANCEL_WATCH"
 
-LISTENS_PER_ITERATION: Final = 512
-"""Batch size for listen requests. Keeps each event loop iteration to a few milliseconds."""
+_MAX_MD5_LENGTH: Final = 64
 
 
 class ConfigRequestHandlers:
@@ -121,37 +120,40 @@ class ConfigRequestHandlers:
         This must be cheap, because some clients repeat it every 5 seconds for each nonexistent configuration.
         """
         listener = connection.config_listener
-        contexts = _parse_contexts(request)
+        if request.listen is not False:
+            self._check_subscription_count(len(request.config_listen_contexts or ()))
+        contexts = await _parse_contexts(request)
         if request.listen is False:
-            for key in contexts:
+            async for key in paced(contexts):
                 listener.stop_listening(key)
             return messages.ConfigChangeBatchListenResponse()
         # Skip the comparison while the store is unavailable, because the client's content may be newer than
         # this replica's.
         is_current = not self._center.needs_confirmation or await self._center.confirm_current()
         can_read = self._center.access.can_read
-        readable = {key for key in contexts if can_read(identity, key)}
+        readable = {key async for key in paced(contexts) if can_read(identity, key)}
         if contexts and not readable:
             self._center.access.check_access(identity, next(iter(contexts)), READ)
-        if len(listener.configs.keys() | contexts.keys()) > self._max_subscriptions:
+        self._check_subscription_count(len(listener.configs.keys() | contexts.keys()))
+        listener.identity = identity
+        listener.name = config_parameters.get_client_name(identity, connection.peer.app)
+        changed = []
+        async for key, context in paced(contexts.items()):
+            tenant = context.tenant or ""
+            # Subscribe even without read permission, so that the client is notified if it gains access.
+            may_compare = is_current and key in readable
+            if listener.listen(key, (context.md5 or "")[:_MAX_MD5_LENGTH], tenant, compare=may_compare):
+                group = context.group or key.group
+                changed.append(messages.ChangedConfig(group=group, data_id=key.data_id, tenant=tenant))
+        return messages.ConfigChangeBatchListenResponse(changed_configs=changed)
+
+    def _check_subscription_count(self, count: int) -> None:
+        if count > self._max_subscriptions:
             raise Problem(
                 "limit_reached",
                 f"a connection can listen to at most {self._max_subscriptions} configurations "
                 "(--max-subscriptions)",
             )
-        listener.identity = identity
-        listener.name = config_parameters.get_client_name(identity, connection.peer.app)
-        changed = []
-        for number, (key, context) in enumerate(contexts.items(), 1):
-            tenant = context.tenant or ""
-            # Subscribe even without read permission, so that the client is notified if it gains access.
-            may_compare = is_current and key in readable
-            if listener.listen(key, context.md5 or "", tenant, compare=may_compare):
-                group = context.group or key.group
-                changed.append(messages.ChangedConfig(group=group, data_id=key.data_id, tenant=tenant))
-            if number % LISTENS_PER_ITERATION == 0:
-                await asyncio.sleep(0)
-        return messages.ConfigChangeBatchListenResponse(changed_configs=changed)
 
     async def handle_fuzzy_watch(
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.ConfigFuzzyWatchRequest
@@ -165,7 +167,7 @@ class ConfigRequestHandlers:
         if self._center.needs_confirmation and not await self._center.confirm_current():
             # The client retries after 5 seconds.
             raise Problem("store_unavailable", "cannot list configurations because the store is unavailable")
-        if connection.config_listener.is_closed:
+        if connection.is_closed:
             return messages.ConfigFuzzyWatchResponse()
         if connection.config_watcher is None:
             connection.config_watcher = ConfigWatcher(self._watches, connection.stream.send_payload)
@@ -185,11 +187,11 @@ def _read_key(request: messages.ConfigRequest) -> ConfigKey:
     )
 
 
-def _parse_contexts(
+async def _parse_contexts(
     request: messages.ConfigBatchListenRequest,
 ) -> dict[ConfigKey, messages.ConfigListenContext]:
     contexts = {}
-    for context in request.config_listen_contexts or ():
+    async for context in paced(request.config_listen_contexts or ()):
         # Skip invalid names, which cannot exist anyway, so that the client's other listeners keep working.
         with contextlib.suppress(Problem):
             key = config_parameters.parse_config_key(

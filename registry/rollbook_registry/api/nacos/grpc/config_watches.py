@@ -7,17 +7,19 @@ that it already knows. Acknowledgments are not tracked, because the client does 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+import time
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook._shared.configs.models import ConfigKey
-from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
-from rollbook.errors import Problem, bad_value
-from rollbook.patterns import matches_wildcards
+from rollbook._shared.configs.models import MAX_DATA_ID_LENGTH, ConfigKey
+from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE, MAX_NAMESPACE_LENGTH
+from rollbook.errors import Problem, bad_size, bad_value
+from rollbook.patterns import check_name_pattern, compile_wildcards
 from rollbook_registry.api.nacos.grpc import messages
 from rollbook_registry.configs.records import VersionKey
+from rollbook_registry.pacing import SLICE_SECONDS, paced, select_paced
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
 
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
@@ -32,8 +34,23 @@ _PATTERN_SEPARATOR: Final = ">>"
 _KEY_SEPARATOR: Final = "+"
 
 NAMES_PER_PUSH: Final = 500
-COMPARISONS_PER_ITERATION: Final = 2048
-"""Batch size for pattern matching. Keeps each event loop iteration to a few milliseconds."""
+
+MAX_PATTERN_LENGTH: Final = 1024
+"""Maximum length of a pattern as the client sends it. This allows for the longest names and their wildcards.
+"""
+
+
+class _WatchPattern(NamedTuple):
+    namespace: str
+    matches_group: Callable[[str], bool]
+    matches_data_id: Callable[[str], bool]
+
+    def matches(self, key: ConfigKey) -> bool:
+        return (
+            self.namespace == key.namespace
+            and self.matches_data_id(key.data_id)
+            and self.matches_group(key.group)
+        )
 
 
 class ConfigWatcher:
@@ -47,43 +64,54 @@ class ConfigWatcher:
         self._watches = watches
         self._send = send
         self.identity: ClientIdentity
-        self.patterns: dict[str, ConfigKey] = {}
+        self.patterns: dict[str, _WatchPattern] = {}
         self._known: set[ConfigKey] = set()
 
     def close(self) -> None:
         self.patterns.clear()
+        self._known.clear()
         self._watches.remove_watcher(self)
 
     def remove_pattern(self, text: str) -> None:
         self.patterns.pop(text, None)
-        self._known = {key for key in self._known if self._is_matched(key)}
         if not self.patterns:
             self.close()
 
-    def _is_matched(self, key: ConfigKey) -> bool:
-        return any(_matches(pattern, key) for pattern in self.patterns.values())
-
     def push_change(self, key: ConfigKey, *, exists: bool) -> None:
-        if exists == (key in self._known) or not self._is_matched(key):
+        if exists == (key in self._known):
             return
-        (self._known.add if exists else self._known.remove)(key)
+        # A known name may belong to a pattern that has since been canceled. It is forgotten here, because
+        # canceling would otherwise have to compare every known name with every remaining pattern.
+        self._known.discard(key)
+        if not any(pattern.matches(key) for pattern in self.patterns.values()):
+            return
+        if exists:
+            self._known.add(key)
         change = ADDED if exists else DELETED
         self._push(messages.ConfigFuzzyWatchChangeNotify(group_key=_format_key(key), change_type=change))
 
-    def push_differences(
-        self, text: str, existing: set[ConfigKey], received: set[ConfigKey], *, is_initial: bool
+    async def push_differences(
+        self, text: str, matching: list[ConfigKey], received: set[ConfigKey], *, is_initial: bool
     ) -> None:
         """Push the difference between a pattern's current matches and the names that the client has."""
-        if text not in self.patterns:
-            return  # the connection closed during the search
-        self._known |= existing
-        changes = [(key, ADDED) for key in existing - received]
-        changes += [(key, DELETED) for key in received - existing]
-        starts = range(0, len(changes), NAMES_PER_PUSH)
-        for number, start in enumerate(starts, 1):
+        differing = []
+        async for key in paced(matching):
+            if key not in received:
+                differing.append(key)
+            elif self._update_known(key):
+                received.remove(key)
+        differing += received
+        starts = range(0, len(differing), NAMES_PER_PUSH)
+        async for number, start in paced(enumerate(starts, 1)):
+            if text not in self.patterns:
+                return  # the watch was canceled, or the connection has closed
+            # Look the names up again, so that this push cannot undo a change that was pushed in the meantime.
             contexts = [
-                messages.FuzzyWatchContext(group_key=_format_key(key), changed_type=change)
-                for key, change in changes[start : start + NAMES_PER_PUSH]
+                messages.FuzzyWatchContext(
+                    group_key=_format_key(key),
+                    changed_type=ADDED if self._update_known(key, self.patterns[text]) else DELETED,
+                )
+                for key in differing[start : start + NAMES_PER_PUSH]
             ]
             self._push(
                 messages.ConfigFuzzyWatchSync(
@@ -94,8 +122,15 @@ class ConfigWatcher:
                     current_batch=number,
                 )
             )
-        if is_initial:
+        if is_initial and text in self.patterns:
             self._push(messages.ConfigFuzzyWatchSync(group_key_pattern=text, sync_type=INITIAL_SYNC_FINISHED))
+
+    def _update_known(self, key: ConfigKey, pattern: _WatchPattern | None = None) -> bool:
+        """Return whether the client should have a name now, and if so, remember that it does."""
+        is_visible = self._watches.can_see(self.identity, key) and (pattern is None or pattern.matches(key))
+        if is_visible and self.patterns:
+            self._known.add(key)
+        return is_visible
 
     def _push(self, message: messages.FuzzyWatchPush) -> None:
         message.request_id = self._watches.next_push_id()
@@ -110,6 +145,7 @@ class ConfigWatches:
         self._max_patterns = max_patterns
         self._watchers: dict[ConfigWatcher, None] = {}
         self._changed: dict[ConfigKey, None] = {}
+        self._pushes: Iterator[None] | None = None
         self._last_push_id = 0
         center.change_listeners.append(self._note_changes)
 
@@ -146,20 +182,15 @@ class ConfigWatches:
         watcher.patterns[text] = pattern
         # Register the watcher first. The search yields to the event loop, so changes could be missed.
         self._watchers[watcher] = None
-        found = []
-        for number, config in enumerate(list(self._center.catalog.iter_configs(pattern.namespace)), 1):
-            if _matches(pattern, config.key.config):
-                found.append(config.key.config)
-            if number % COMPARISONS_PER_ITERATION == 0:
-                await asyncio.sleep(0)
-        watcher.push_differences(
-            text,
-            {key for key in found if self._can_see(identity, key)},
-            {key for key in map(_parse_key, received) if key is not None},
-            is_initial=is_initial,
+        can_read = self._center.access.can_read
+        matching = await select_paced(
+            (config.key.config for config in self._center.catalog.iter_configs(pattern.namespace)),
+            lambda key: can_read(identity, key) and pattern.matches(key),
         )
+        received_keys = {key async for name in paced(received) if (key := _parse_key(name)) is not None}
+        await watcher.push_differences(text, matching, received_keys, is_initial=is_initial)
 
-    def _can_see(self, identity: ClientIdentity, key: ConfigKey) -> bool:
+    def can_see(self, identity: ClientIdentity, key: ConfigKey) -> bool:
         return self._exists(key) and self._center.access.can_read(identity, key)
 
     def _exists(self, key: ConfigKey) -> bool:
@@ -172,32 +203,36 @@ class ConfigWatches:
     def _note_changes(self, keys: Iterable[ConfigKey]) -> None:
         if not self._watchers:
             return
-        was_idle = not self._changed
         self._changed.update(dict.fromkeys(keys))
-        if was_idle and self._changed:
-            asyncio.get_running_loop().call_soon(self._push_some)
+        if self._pushes is None and self._changed:
+            self._pushes = self._push_changes()
+            asyncio.get_running_loop().call_soon(self._push_some, self._pushes)
 
-    def _push_some(self) -> None:
-        left = COMPARISONS_PER_ITERATION
-        while self._changed and left > 0:
-            left -= len(self._watchers) + 1
-            key = next(iter(self._changed))
-            del self._changed[key]
-            for watcher in self._watchers:
-                watcher.push_change(key, exists=self._can_see(watcher.identity, key))
-        if self._changed:
-            asyncio.get_running_loop().call_soon(self._push_some)
+    def _push_changes(self) -> Iterator[None]:
+        """Offer each change to each watcher. One step compares one name with one connection's patterns."""
+        try:
+            while self._changed:
+                changed, self._changed = self._changed, {}
+                for key in changed:
+                    for watcher in list(self._watchers):
+                        watcher.push_change(key, exists=self.can_see(watcher.identity, key))
+                        yield
+        finally:
+            self._pushes = None
+
+    def _push_some(self, pushes: Iterator[None]) -> None:
+        deadline = time.perf_counter() + SLICE_SECONDS
+        for _ in pushes:
+            if time.perf_counter() >= deadline:
+                asyncio.get_running_loop().call_soon(self._push_some, pushes)
+                return
 
 
-def _matches(pattern: ConfigKey, key: ConfigKey) -> bool:
-    return (
-        pattern.namespace == key.namespace
-        and matches_wildcards(pattern.data_id, key.data_id)
-        and matches_wildcards(pattern.group, key.group)
-    )
-
-
-def _parse_pattern(text: str) -> ConfigKey:
+def _parse_pattern(text: str) -> _WatchPattern:
+    if len(text) > MAX_PATTERN_LENGTH:
+        raise bad_size(
+            "groupKeyPattern", f"{len(text)} characters", f"at most {MAX_PATTERN_LENGTH} characters"
+        )
     parts = text.split(_PATTERN_SEPARATOR)
     if len(parts) != len(ConfigKey._fields) or not all(parts[1:]):
         raise bad_value(
@@ -205,7 +240,11 @@ def _parse_pattern(text: str) -> ConfigKey:
             text,
             "of the form NAMESPACE>>GROUP>>DATAID, where GROUP and DATAID can contain '*'",
         )
-    return ConfigKey(parts[0].strip() or DEFAULT_NAMESPACE, parts[1], parts[2])
+    return _WatchPattern(
+        parts[0].strip() or DEFAULT_NAMESPACE,
+        compile_wildcards(check_name_pattern(parts[1], "GROUP in groupKeyPattern", MAX_NAMESPACE_LENGTH)),
+        compile_wildcards(check_name_pattern(parts[2], "DATAID in groupKeyPattern", MAX_DATA_ID_LENGTH)),
+    )
 
 
 def _format_key(key: ConfigKey) -> str:

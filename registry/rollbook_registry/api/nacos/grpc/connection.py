@@ -208,6 +208,11 @@ class NacosConnection:
             clock=clock,
         )
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether the client has left. A request that has paused must not add any state after that."""
+        return self.config_listener.is_closed
+
     def iter_subscriptions(self) -> Iterator[NacosSubscription]:
         peer = self.peer
         for subscriber in self._subscribers.values():

@@ -17,6 +17,8 @@ from rollbook_registry.api.nacos.common import page_slice
 from rollbook_registry.api.nacos.grpc import messages
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.auth import permissions
+from rollbook_registry.pacing import paced, run_paced
+from rollbook_registry.steps import sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -106,9 +108,12 @@ class NamingRequestHandlers:
         instances = request.instances or ()
         # Check the limit first to avoid validating every instance of an oversized batch.
         connection.check_entry_limit(key, len(instances))
-        entries = [i.to_instance_input(ephemeral=True).to_checked_entry(key) for i in instances]
         # If the batch contains the same instance twice, the last occurrence wins.
-        entries = list({entry.ref: entry for entry in entries}.values())
+        by_ref = {}
+        async for instance in paced(instances):
+            entry = instance.to_instance_input(ephemeral=True).to_checked_entry(key)
+            by_ref[entry.ref] = entry
+        entries = [] if connection.is_closed else list(by_ref.values())
         if entries:
             self._context.service_persistence.claim_service(key, ephemeral=True)
         connection.publish_service_entries(key, entries)
@@ -127,7 +132,7 @@ class NamingRequestHandlers:
         """Return one page of the service names in a group."""
         wanted = service_names.parse_service_key("-", request.group_name or "", request.namespace or "")
         services = self._context.registry.catalog.services.services_in(wanted.namespace)
-        names = sorted(s.key.name for s in services if s.key.group == wanted.group)
+        names = await run_paced(sort_in_steps([s.key.name for s in services if s.key.group == wanted.group]))
         page = page_slice(request.page_no or 1, request.page_size or 0)
         return messages.ServiceListResponse(count=len(names), service_names=names[page])
 

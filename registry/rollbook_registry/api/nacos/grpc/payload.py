@@ -12,6 +12,9 @@ import msgspec
 PROTO_MODULE: Final = "rollbook_registry.api.nacos.grpc.proto"
 """Imported lazily, because protobuf adds 2 MiB to the memory footprint."""
 
+MAX_ENVELOPE_BYTES: Final = 64 * 1024
+"""Size limit for everything but the body. Decoding a message that consists of headers would take seconds."""
+
 
 class InvalidPayload(ValueError):  # noqa: N818  # named after the input that it rejects
     pass
@@ -40,6 +43,12 @@ def _load_proto() -> Any:
 def decode_payload(data: bytes) -> Payload:
     proto = _load_proto()
     try:
+        if len(data) > MAX_ENVELOPE_BYTES and (
+            len(data) - len(proto.PayloadBodyMessage.FromString(data).body.value) > MAX_ENVELOPE_BYTES
+        ):
+            raise InvalidPayload(
+                f"metadata must be at most {MAX_ENVELOPE_BYTES} bytes, including the headers"
+            )
         message = proto.PayloadMessage.FromString(data)
     except proto.DecodeError:
         raise InvalidPayload("the message is not a valid protobuf Payload") from None

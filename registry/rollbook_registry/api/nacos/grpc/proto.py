@@ -12,7 +12,7 @@ from typing import Any, Final
 from google.protobuf import any_pb2, descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 
-__all__ = ["DecodeError", "PayloadMessage", "describe_proto_file"]
+__all__ = ["DecodeError", "PayloadBodyMessage", "PayloadMessage", "describe_proto_file"]
 
 PROTO_FILE: Final = "nacos.proto"
 
@@ -45,11 +45,20 @@ def describe_proto_file() -> descriptor_pb2.FileDescriptorProto:
     return file
 
 
-def _create_payload_class() -> Any:
+def _describe_body_only() -> descriptor_pb2.FileDescriptorProto:
+    file = describe_proto_file()
+    del file.message_type[-1].field[0]
+    return file
+
+
+def _create_payload_class(file: descriptor_pb2.FileDescriptorProto) -> Any:
     pool = descriptor_pool.DescriptorPool()
     pool.AddSerializedFile(any_pb2.DESCRIPTOR.serialized_pb)
-    pool.AddSerializedFile(describe_proto_file().SerializeToString())
+    pool.AddSerializedFile(file.SerializeToString())
     return message_factory.GetMessageClass(pool.FindMessageTypeByName("Payload"))
 
 
-PayloadMessage: Final = _create_payload_class()
+PayloadMessage: Final = _create_payload_class(describe_proto_file())
+
+PayloadBodyMessage: Final = _create_payload_class(_describe_body_only())
+"""A ``Payload`` without its ``metadata`` field, which the parser therefore skips instead of decoding it."""

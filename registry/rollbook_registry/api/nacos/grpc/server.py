@@ -20,6 +20,7 @@ import msgspec
 import structlog
 
 from rollbook.errors import Problem
+from rollbook_registry.api.json_size import MAX_JSON_VALUES, MAX_UNCHECKED_BYTES
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.common import ConnectedClient
 from rollbook_registry.api.nacos.config_parameters import make_config_client
@@ -31,6 +32,7 @@ from rollbook_registry.api.nacos.grpc.messages import ErrorCode
 from rollbook_registry.api.nacos.grpc.payload import PROTO_MODULE, InvalidPayload, Payload, decode_payload
 from rollbook_registry.auth.identity import CURRENT_IDENTITY, Role
 from rollbook_registry.metrics import StaticCounter
+from rollbook_registry.pacing import run_paced
 from rollbook_registry.transport.grpc.methods import GrpcMethods, GrpcStatus
 from rollbook_registry.transport.grpc.port import GrpcPort
 
@@ -79,6 +81,21 @@ CONFIG_TAG_LABEL: Final = "app_Vipserver-Tag"
 OTHER_REQUEST_TYPE: Final = "other"
 
 REQUEST_RESULTS: Final = ("ok", "refused", "failed")
+
+MAX_STREAM_MESSAGE_BYTES: Final = 256 * 1024
+"""Size limit for setup requests and acknowledgments, which need no login and are usually below 1 KiB."""
+
+MAX_CLIENT_NAME_LENGTH: Final = 256
+"""Longer application names and versions are truncated, because they are repeated in lists of clients."""
+
+MAX_BATCH_VALUES: Final = 500_000
+"""Limit on the JSON values in a batch. It allows for 20,000 instances with ten metadata pairs each."""
+
+_BATCH_REQUESTS: Final = (
+    messages.BatchInstanceRequest,
+    messages.ConfigBatchListenRequest,
+    messages.ConfigFuzzyWatchRequest,
+)
 
 _SHOWN_TYPE_LENGTH: Final = 80
 
@@ -160,7 +177,7 @@ class NacosStream:
     @staticmethod
     def _handle_response(data: bytes, connection: NacosConnection) -> None:
         try:
-            message = decode_payload(data)
+            message = _decode_stream_message(data)
             # The Go and Python clients also use NotifySubscriberResponse for configuration pushes.
             if message.type in {"NotifySubscriberResponse", "ConfigChangeNotifyResponse"}:
                 connection.handle_push_response(
@@ -384,9 +401,19 @@ class NacosGrpcServer:
         request_type, handler = found
         request_id = None
         try:
-            body = _decode_request_body(request, request_type)
-            request_id = body.request_id
-            identity = self._identify(request.headers)
+            if len(request.body) <= MAX_UNCHECKED_BYTES:
+                # Decode a small request first, so that a login error can include the request ID.
+                body = _decode_request_body(request, request_type)
+                request_id = body.request_id
+                identity = self._identify(request.headers)
+            else:
+                identity = self._identify(request.headers)
+                body = await _decode_large_body(request, request_type)
+                request_id = body.request_id
+                if connection.is_closed:
+                    return self._reject_request(
+                        "not_set_up", ErrorCode.UNREGISTERED, "Connection is unregistered."
+                    )
             is_anonymous = identity.role is Role.NACOS_ANONYMOUS
             CURRENT_IDENTITY.set(identity._replace(name=connection.peer.ip) if is_anonymous else identity)
             response = await handler(connection, identity, body)
@@ -483,7 +510,7 @@ class NacosGrpcServer:
     def _decode_connection_setup(peer: str, data: bytes) -> tuple[messages.ConnectionSetup, str] | None:
         """Return the setup request and the client's self-reported address, or ``None`` if it is invalid."""
         try:
-            request = decode_payload(data)
+            request = _decode_stream_message(data)
             setup: messages.ConnectionSetup = _decode_request_body(request, messages.ConnectionSetup)
         except (InvalidPayload, Problem) as error:
             log.info("nacos_setup_invalid", peer=peer, reason=str(error))
@@ -527,18 +554,36 @@ class NacosGrpcServer:
             self._all_disconnected.set()
 
 
+def _decode_stream_message(data: bytes) -> Payload:
+    if len(data) > MAX_STREAM_MESSAGE_BYTES:
+        raise InvalidPayload(f"a message on the stream must be at most {MAX_STREAM_MESSAGE_BYTES} bytes")
+    return decode_payload(data)
+
+
 def _decode_request_body(request: Payload, request_type: type[messages.NacosRequest]) -> Any:
     if not request.body:
         return request_type()
     try:
         return lenient_json.decode_lenient_json(request.body, request_type)
     except Problem as problem:
-        if problem.field == "content":
-            # The original error quotes the content, which may contain secrets.
-            raise Problem(
-                "bad_value", "invalid content: must be a string", field="content", accepted="a string"
-            ) from None
-        raise
+        raise _hide_content(problem) from None
+
+
+async def _decode_large_body(request: Payload, request_type: type[messages.NacosRequest]) -> Any:
+    max_values = MAX_BATCH_VALUES if request_type in _BATCH_REQUESTS else MAX_JSON_VALUES
+    try:
+        return await run_paced(
+            lenient_json.decode_in_steps(request.body, request_type, max_values=max_values)
+        )
+    except Problem as problem:
+        raise _hide_content(problem) from None
+
+
+def _hide_content(problem: Problem) -> Problem:
+    """Replace an error that quotes a configuration's content, which may contain secrets."""
+    if problem.field != "content":
+        return problem
+    return Problem("bad_value", "invalid content: must be a string", field="content", accepted="a string")
 
 
 def _read_grpc_peer(
@@ -547,5 +592,6 @@ def _read_grpc_peer(
     ip = transport.peer
     labels = setup.labels or {}
     config_client = make_config_client(client_ip or ip, labels.get(CONFIG_TAG_LABEL) or "")
-    app = labels.get("AppName") or ""
-    return GrpcPeer(ip, transport.peer_port, setup.client_version or "", app, config_client)
+    app = (labels.get("AppName") or "")[:MAX_CLIENT_NAME_LENGTH]
+    user_agent = (setup.client_version or "")[:MAX_CLIENT_NAME_LENGTH]
+    return GrpcPeer(ip, transport.peer_port, user_agent, app, config_client)

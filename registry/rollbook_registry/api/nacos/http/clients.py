@@ -6,15 +6,15 @@ registered or subscribed with.
 
 from __future__ import annotations
 
-import asyncio
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook._shared.model.identifiers import format_url_host
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.naming.leases import HTTP_LEASE_PREFIX
+from rollbook_registry.pacing import paced
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import AsyncIterator, Callable, Iterable
 
     from rollbook._shared.model.identifiers import LeaseId, ServiceKey
     from rollbook.model import EntryRef
@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.api.nacos.http.parameters import Parameters
 
-LEASES_PER_SLICE: Final = 1000
-"""Number of leases to scan before yielding to the event loop."""
 
 EPHEMERAL_SUFFIX: Final = "#true"
 PERSISTENT_SUFFIX: Final = "#false"
@@ -40,7 +38,7 @@ class ClientHandlers:
         async for lease_id in self._iter_http_leases():
             for ref in self._lease_refs(lease_id):
                 found[_endpoint_id(ref, EPHEMERAL_SUFFIX)] = None
-        for ref in self._registry.catalog.durable_records.persistent_instances:
+        async for ref in paced(list(self._registry.catalog.durable_records.persistent_instances)):
             found[_endpoint_id(ref, PERSISTENT_SUFFIX)] = None
         found.update(dict.fromkeys(s.client_id for s in self._context.iter_subscriptions()))
         found.update(dict.fromkeys(c.id for c in self._context.iter_clients()))
@@ -129,18 +127,20 @@ class ClientHandlers:
         """List the clients that registered an endpoint. As in Nacos 2.5.1, both IP and port must match."""
         key, ip, port = _read_endpoint(request.parameters)
         found: list[tuple[EntryRef, str]] = []
+
+        def select(refs: Iterable[EntryRef]) -> list[EntryRef]:
+            return [ref for ref in refs if ref.ip == ip and ref.service_key == key and str(ref.port) == port]
+
         if request.parameters.get_boolean("ephemeral", default=True):
             async for lease_id in self._iter_http_leases():
-                found += [(ref, _endpoint_id(ref, EPHEMERAL_SUFFIX)) for ref in self._lease_refs(lease_id)]
-            for client in self._context.iter_clients():
-                found += [(ref, client.id) for ref in self._lease_refs(client.lease_id)]
+                found += [(r, _endpoint_id(r, EPHEMERAL_SUFFIX)) for r in select(self._lease_refs(lease_id))]
+            async for client in paced(list(self._context.iter_clients())):
+                found += [(ref, client.id) for ref in select(self._lease_refs(client.lease_id))]
         else:
             persistent = self._registry.catalog.durable_records.persistent_instances
-            found += [(ref, _endpoint_id(ref, PERSISTENT_SUFFIX)) for ref in persistent]
+            found += [(ref, _endpoint_id(ref, PERSISTENT_SUFFIX)) for ref in select(persistent)]
         return [
-            {"ip": ref.ip, "port": ref.port, "cluster": ref.cluster, "clientId": id_}
-            for ref, id_ in found
-            if ref.service_key == key and ref.ip == ip and str(ref.port) == port
+            {"ip": ref.ip, "port": ref.port, "cluster": ref.cluster, "clientId": id_} for ref, id_ in found
         ]
 
     def list_service_subscribers(self, request: RequestContext) -> list[dict[str, Any]]:
@@ -176,11 +176,9 @@ class ClientHandlers:
 
     async def _iter_http_leases(self) -> AsyncIterator[LeaseId]:
         """Yield the lease IDs of HTTP clients. A lease may have ended by the time its ID is yielded."""
-        ids = [id_ for id_ in self._registry.catalog.own_lease_ids() if id_.startswith(HTTP_LEASE_PREFIX)]
-        for number, id_ in enumerate(ids, 1):
-            yield id_
-            if number % LEASES_PER_SLICE == 0:
-                await asyncio.sleep(0)
+        async for id_ in paced(list(self._registry.catalog.own_lease_ids())):
+            if id_.startswith(HTTP_LEASE_PREFIX):
+                yield id_
 
     def _lease_refs(self, id_: LeaseId | None) -> list[EntryRef]:
         lease = self._registry.catalog.get_lease(id_) if id_ is not None else None

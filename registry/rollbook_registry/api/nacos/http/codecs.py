@@ -8,10 +8,12 @@ differences, so that one handler can serve all versions.
 from __future__ import annotations
 
 import html
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from rollbook_registry.api.http.json_stream import encode_in_parts, make_large_response
 from rollbook_registry.api.http.routes import JSON, HttpReply
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 
@@ -37,6 +39,14 @@ class V1Codec:
 
     def encode_result(self, result: Any) -> HttpReply:
         return self.ok if result is None else self.wrap_json(encode_json(result))
+
+    async def encode_large_result(self, result: Any) -> web.Response:
+        """Encode a result whose long lists are iterators, which are consumed while the response is sent."""
+        placeholder = b"\0"
+        wrapped = self.wrap_json(placeholder)
+        before, after = wrapped.body.split(placeholder)
+        parts = chain([before], encode_in_parts(result), [after])
+        return await make_large_response(parts, wrapped.content_type)
 
     def encode_error(self, error: NacosError) -> HttpReply:
         if error.from_parameter_filter:

@@ -15,6 +15,10 @@ if TYPE_CHECKING:
     from rollbook.errors import Problem
 
 
+MAX_ERROR_LENGTH: Final = 2048
+"""Longer messages are truncated. Many Nacos messages quote the input, which can be several MiB long."""
+
+
 class NacosErrorCode(enum.Enum):
     """The error codes and summaries from ``com.alibaba.nacos.api.model.v2.ErrorCode``."""
 
@@ -52,6 +56,8 @@ class NacosError(Exception):
         code: NacosErrorCode = NacosErrorCode.FAILED,
         from_parameter_filter: bool = False,
     ) -> None:
+        if len(text) > MAX_ERROR_LENGTH:
+            text = f"{text[:MAX_ERROR_LENGTH]}…"
         super().__init__(text)
         self.text = text
         self.status = status

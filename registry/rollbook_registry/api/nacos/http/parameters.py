@@ -8,6 +8,7 @@ ignored.
 from __future__ import annotations
 
 import contextlib
+import json
 import math
 import re
 from functools import lru_cache
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 import msgspec
 
 from rollbook._shared.model.identifiers import MAX_PORT, NO_PORT
+from rollbook._shared.model.limits import MAX_METADATA_BYTES
 from rollbook.errors import Problem
 from rollbook_registry.api.nacos import lenient_json, service_names
 from rollbook_registry.api.nacos.common import page_slice
@@ -38,13 +40,19 @@ Spring treats 1 as true and rejects unrecognized values, whereas v1 treats both 
 
 _TRUE_WORDS: Final = frozenset({"true", "t", "yes", "y", "on"})
 _FALSE_WORDS: Final = frozenset({"false", "f", "no", "n", "off", "0"})
-_INVALID_IN_JSON = re.compile(r'[\x00-\x1f"\\]')
 _JSON_ESCAPE: Final = r"\u00"
 _decode_json_string: Final = msgspec.json.Decoder(str).decode
+_decode_loose_json: Final = json.JSONDecoder(strict=False).decode
 _INTEGER_PATTERN = re.compile(r"[+-]?[0-9]{1,10}")
 
 MAX_CACHED_LENGTH: Final = 512
 """Maximum length of a string whose parsed form is cached."""
+
+MAX_PARAMETERS: Final = 10_000
+"""Maximum number of parameters in a form. Tomcat, which Nacos runs on, has the same limit."""
+
+MAX_METADATA_LENGTH: Final = 8 * MAX_METADATA_BYTES
+"""Maximum length of encoded metadata. JSON can escape a byte as six characters, and adds punctuation."""
 
 
 @lru_cache(maxsize=1024)
@@ -80,6 +88,10 @@ class Parameters:
                 self._parse_pairs(text)
 
     def _parse_pairs(self, text: str) -> None:
+        if len(text) > MAX_PARAMETERS and text.count("&") >= MAX_PARAMETERS:
+            raise NacosError(
+                f"the form exceeds the limit of {MAX_PARAMETERS} parameters", code=NacosErrorCode.INVALID
+            )
         values = self._values
         for pair in text.split("&"):
             name, _, value = pair.partition("=")
@@ -209,6 +221,12 @@ def parse_nacos_metadata(text: str) -> dict[str, str]:
 def _parse_metadata_text(text: str) -> dict[str, str]:
     if not text:
         return {}
+    if len(text) > MAX_METADATA_LENGTH:
+        raise NacosError(
+            f"invalid metadata ({len(text)} characters): must be at most {MAX_METADATA_BYTES} bytes of keys "
+            f"and values, encoded in at most {MAX_METADATA_LENGTH} characters",
+            code=NacosErrorCode.INVALID,
+        )
     metadata = _parse_metadata_json(text)
     if metadata is not None:
         return metadata
@@ -258,7 +276,7 @@ def _decode_percent(text: str) -> str:
     text = text.replace("+", " ")
     try:
         return _decode_escapes(text).encode("latin-1").decode()
-    except msgspec.DecodeError:
+    except json.JSONDecodeError:
         raise NacosError(
             "invalid percent-encoding in a parameter: encode a literal '%' as %25",
             code=NacosErrorCode.INVALID,
@@ -271,14 +289,14 @@ def _decode_escapes(text: str) -> str:
     """Decode percent escapes by rewriting them as JSON escapes, which is ten times faster than urllib.
 
     Raises:
-        DecodeError: If a percent sign does not start a valid escape.
+        JSONDecodeError: If a percent sign does not start a valid escape.
     """
-    if "\\" not in text:
+    if "\\" not in text and '"' not in text:
         with contextlib.suppress(msgspec.DecodeError):
             return _decode_json_string(f'"{text.replace("%", _JSON_ESCAPE)}"')
-    for character in set(_INVALID_IN_JSON.findall(text)):
-        text = text.replace(character, f"%{ord(character):02X}")
-    return _decode_json_string(f'"{text.replace("%", _JSON_ESCAPE)}"')
+    # Unlike msgspec, this decoder accepts control characters, so they do not have to be escaped first.
+    escaped = text.replace("\\", "\\\\").replace('"', '\\"').replace("%", _JSON_ESCAPE)
+    return str(_decode_loose_json(f'"{escaped}"'))
 
 
 _cached_decode_percent: Final = lru_cache(maxsize=4096)(_decode_percent)

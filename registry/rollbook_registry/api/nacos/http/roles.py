@@ -7,23 +7,29 @@ which can also contain subjects that have no Nacos equivalent.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+import functools
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
 from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.errors import Problem
-from rollbook.patterns import WILDCARD, matches_wildcards
+from rollbook.patterns import WILDCARD, compile_wildcards
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.users import make_page, make_success, translate_login_problems
+from rollbook_registry.pacing import paced
 from rollbook_registry.records.roles import READ, WRITE, WRITE_ONLY, Grant, RoleRecord, check_grant
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterator, Sequence
+
+    from aiohttp import web
 
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.auth.roles import RoleService
+
+T = TypeVar("T")
 
 ADMINISTRATOR_ROLE: Final = "ROLE_ADMIN"
 """A virtual role with no record of its own. Its members are the users who have the administrator flag."""
@@ -42,19 +48,23 @@ class RoleHandlers:
 
     # --- role bindings ---------------------------------------------------------------------------------
 
-    async def list_nacos_roles(self, request: RequestContext) -> dict[str, Any]:
+    async def list_nacos_roles(self, request: RequestContext) -> web.Response:
         """Return one page of role bindings, each consisting of a role and a user."""
-        parameters = request.parameters
-        username, role = parameters.get_text("username"), parameters.get_text("role")
-        matches = _choose_comparison(request)
         with translate_login_problems():
-            pairs = await self._list_pairs(request)
-        found = [
-            {"role": name, "username": user}
-            for name, user in pairs
-            if (not role or matches(role, name)) and (not username or matches(username, user))
+            roles = await self._roles.list_roles(by=request.identity)
+            users = self._logins.list_users(by=request.identity)
+        members: list[tuple[str, Sequence[str]]] = [
+            (ADMINISTRATOR_ROLE, [user.username for user in users if user.global_admin]),
+            *((name, role.users) for name, role in roles.items()),
         ]
-        return make_page(found, parameters)
+        matches_role = _make_filter(request, "role")
+        matches_user = functools.cache(_make_filter(request, "username"))
+        found = [
+            (name, list(filter(matches_user, usernames)))
+            async for name, usernames in paced(members)
+            if matches_role(name)
+        ]
+        return await _send_page(request, found, lambda name, user: {"role": name, "username": user})
 
     async def search_nacos_roles(self, request: RequestContext) -> list[str]:
         """List the role names that contain the search string."""
@@ -103,33 +113,27 @@ class RoleHandlers:
                 raise NacosError(f"role '{name}' is not permitted to delete!")
         return make_success(request, f"delete role of user {username} ok!")
 
-    async def _list_pairs(self, request: RequestContext) -> Iterable[tuple[str, str]]:
-        roles = await self._roles.list_roles(by=request.identity)
-        users = self._logins.list_users(by=request.identity)
-        return [
-            *((ADMINISTRATOR_ROLE, user.username) for user in users if user.global_admin),
-            *((name, user) for name, role in roles.items() for user in role.users),
-        ]
-
     # --- permissions -----------------------------------------------------------------------------------
 
-    async def show_nacos_permissions(self, request: RequestContext) -> dict[str, Any]:
+    async def show_nacos_permissions(self, request: RequestContext) -> web.Response | dict[str, Any]:
         """List permissions or check a single one. In v1, a check has ``resource`` but no ``search``."""
         if "search" in request.parameters or "resource" not in request.parameters:
             return await self.list_nacos_permissions(request)
         return {"code": 0, "message": "success", "data": await self.has_nacos_permission(request)}
 
-    async def list_nacos_permissions(self, request: RequestContext) -> dict[str, Any]:
-        wanted, matches = request.parameters.get_text("role"), _choose_comparison(request)
+    async def list_nacos_permissions(self, request: RequestContext) -> web.Response:
         with translate_login_problems():
             roles = await self._roles.list_roles(by=request.identity)
-        found = [
-            {"role": name, "resource": _format_resource(grant), "action": _ACTIONS[grant.access]}
-            for name, role in roles.items()
-            if not wanted or matches(wanted, name)
-            for grant in role.grants
-        ]
-        return make_page(found, request.parameters)
+        matches = _make_filter(request, "role")
+        return await _send_page(
+            request,
+            [(name, role.grants) for name, role in roles.items() if matches(name)],
+            lambda name, grant: {
+                "role": name,
+                "resource": _format_resource(grant),
+                "action": _ACTIONS[grant.access],
+            },
+        )
 
     async def has_nacos_permission(self, request: RequestContext) -> bool:
         name, grant = _read_permission(request)
@@ -214,7 +218,28 @@ def _drop_if_empty(role: RoleRecord) -> RoleRecord | None:
     return None if role == RoleRecord() else role
 
 
-def _choose_comparison(request: RequestContext) -> Callable[[str, str], bool]:
-    if request.parameters.get_text("search").lower() == "blur":
-        return matches_wildcards
-    return str.__eq__
+def _make_filter(request: RequestContext, parameter: str) -> Callable[[str], bool]:
+    """Return the name filter in a parameter. It is a wildcard pattern only with ``search=blur``."""
+    text = request.parameters.get_text(parameter)
+    if text and request.parameters.get_text("search").lower() != "blur":
+        return text.__eq__
+    return compile_wildcards(text or WILDCARD)
+
+
+async def _send_page(
+    request: RequestContext,
+    roles: Sequence[tuple[str, Sequence[T]]],
+    describe: Callable[[str, T], dict[str, str]],
+) -> web.Response:
+    """Send one page of the roles' users or grants, without building the up to one million other rows."""
+    page = make_page(range(sum(len(items) for _, items in roles)), request.parameters)
+    shown: range = page["pageItems"]
+
+    def iter_rows() -> Iterator[dict[str, str]]:
+        offset = 0
+        for name, items in roles:
+            for item in items[max(0, shown.start - offset) : max(0, shown.stop - offset)]:
+                yield describe(name, item)
+            offset += len(items)
+
+    return await request.codec.encode_large_result(page | {"pageItems": iter_rows()})

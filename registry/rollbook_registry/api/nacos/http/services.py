@@ -6,7 +6,6 @@ implements the Nacos endpoint for Prometheus service discovery.
 
 from __future__ import annotations
 
-import asyncio
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote_plus
 
@@ -23,15 +22,17 @@ from rollbook._shared.model.record_models import (
 from rollbook.errors import Problem
 from rollbook.model import check_metadata
 from rollbook_registry.api.http.prometheus_targets import TargetGroup, make_metadata_labels
-from rollbook_registry.api.http.routes import HttpReply
 from rollbook_registry.api.nacos import lenient_json
-from rollbook_registry.api.nacos.http.codecs import V1, encode_json
+from rollbook_registry.api.nacos.http.codecs import V1
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.parameters import parse_nacos_boolean
 from rollbook_registry.api.nacos.service_names import grouped_service_name, parse_cluster_name
+from rollbook_registry.pacing import select_paced
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    from aiohttp import web
 
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook._shared.model.record_models import Check
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.common import NacosContext
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.api.nacos.http.parameters import Parameters
+    from rollbook_registry.api.nacos.service_info import HostInfo
     from rollbook_registry.naming.services import Service
 
 NO_SELECTOR: Final = {"type": "none", "contextType": "NONE"}
@@ -48,8 +50,8 @@ MAX_PAGE_SIZE: Final = 500
 HEALTH_CHECK_TYPES: Final = ("tcp", "http", "none")
 """The supported health check types. The Nacos ``MYSQL`` type is not supported."""
 
-TARGETS_PER_SLICE: Final = 500
-"""Number of Prometheus targets to encode before yielding to the event loop."""
+MAX_SELECTOR_LENGTH: Final = 65_536
+"""Maximum length of a Nacos selector, which is JSON and unrelated to a Rollbook selector."""
 
 
 class HealthChecker(msgspec.Struct, rename="camel"):
@@ -277,12 +279,12 @@ class ServiceHandlers:
 
     # --- lists of services -----------------------------------------------------------------------------
 
-    def list_service_names_v1(self, request: RequestContext) -> dict[str, Any]:
+    async def list_service_names_v1(self, request: RequestContext) -> web.Response:
         request.parameters.require_text("pageNo")
         request.parameters.require_text("pageSize")
         page = request.parameters.get_page(1)
         names = self._find_service_names(request.parameters)
-        return {"count": len(names), "doms": names[page]}
+        return await request.codec.encode_large_result({"count": len(names), "doms": iter(names[page])})
 
     def list_service_names_v2(self, request: RequestContext) -> dict[str, Any]:
         page = request.parameters.get_page(20, MAX_PAGE_SIZE)
@@ -299,20 +301,20 @@ class ServiceHandlers:
         )
         return self._registry.catalog.services.services_in(namespace)
 
-    def list_service_catalog(self, request: RequestContext) -> Any:
-        parameters = request.parameters
+    async def list_service_catalog(self, request: RequestContext) -> web.Response:
+        parameters, encode = request.parameters, request.codec.encode_large_result
         group, name = parameters.get_text("groupNameParam"), parameters.get_text("serviceNameParam")
-        found = [
-            s
-            for s in self._iter_namespace_services(parameters)
-            if group in s.key.group and name in s.key.name
-        ]
+        found = await select_paced(
+            self._iter_namespace_services(parameters), lambda s: group in s.key.group and name in s.key.name
+        )
         if parameters.get_boolean("withInstances", default=False):
-            return [self._describe_with_instances(s) for s in found[parameters.get_page(20, MAX_PAGE_SIZE)]]
+            return await encode(
+                map(self._describe_with_instances, found[parameters.get_page(20, MAX_PAGE_SIZE)])
+            )
         if parameters.get_boolean("hasIpCount", default=False):
             found = [s for s in found if s.instances]
         page = found[parameters.get_page(20)]
-        return {"count": len(found), "serviceList": [self._summarize_service(s) for s in page]}
+        return await encode({"count": len(found), "serviceList": map(self._summarize_service, page)})
 
     def _summarize_service(self, service: Service) -> dict[str, Any]:
         key, total = service.key, len(service.instances)
@@ -327,18 +329,10 @@ class ServiceHandlers:
         }
 
     def _describe_with_instances(self, service: Service) -> dict[str, Any]:
-        hosts: dict[str, list[dict[str, Any]]] = {name: [] for name in _cluster_names(service)}
-        for i in service.instances.values():
-            hosts[i.cluster or DEFAULT_CLUSTER].append(
-                {
-                    "valid": i.healthy,
-                    "weight": i.weight,
-                    "ip": i.ip,
-                    "port": i.port,
-                    "metadata": i.metadata,
-                    "enabled": i.enabled,
-                }
-            )
+        clusters: dict[str, list[Instance]] = {}
+        for instance in service.instances.values():
+            clusters.setdefault(instance.cluster or DEFAULT_CLUSTER, []).append(instance)
+        hosts = {name: map(_describe_catalog_host, instances) for name, instances in clusters.items()}
         settings = self._service_settings(service.key)
         return {
             "namespace": None,
@@ -356,7 +350,7 @@ class ServiceHandlers:
 
     # --- instances and subscribers of a service --------------------------------------------------------
 
-    def list_cluster_instances(self, request: RequestContext) -> dict[str, Any]:
+    async def list_cluster_instances(self, request: RequestContext) -> web.Response:
         parameters = request.parameters
         key = parameters.get_target_service()
         cluster = parameters.require_spring("clusterName")
@@ -366,9 +360,10 @@ class ServiceHandlers:
         found = [i for i in service.instances.values() if (i.cluster or DEFAULT_CLUSTER) == cluster]
         parameters.require_spring("pageNo")
         parameters.require_spring("pageSize")
-        return {"list": self._build_hosts(key, found[parameters.get_page(1)]), "count": len(found)}
+        hosts = self._build_hosts(key, found[parameters.get_page(1)])
+        return await request.codec.encode_large_result({"list": hosts, "count": len(found)})
 
-    def list_filtered_instances(self, request: RequestContext) -> dict[str, Any]:
+    async def list_filtered_instances(self, request: RequestContext) -> web.Response:
         parameters = request.parameters
         parameters.require_typed("serviceName")
         key = parameters.get_target_service()
@@ -380,10 +375,11 @@ class ServiceHandlers:
         if "enabledOnly" in parameters:
             enabled = parameters.get_boolean("enabledOnly", default=True)
             found = [i for i in found if i.enabled == enabled]
-        return {"instances": self._build_hosts(key, found[parameters.get_page(20)]), "count": len(found)}
+        hosts = self._build_hosts(key, found[parameters.get_page(20)])
+        return await request.codec.encode_large_result({"instances": hosts, "count": len(found)})
 
-    def _build_hosts(self, key: ServiceKey, instances: list[Instance]) -> list[Any]:
-        return [self._context.service_info_cache.build_host(key, i) for i in instances]
+    def _build_hosts(self, key: ServiceKey, instances: list[Instance]) -> Iterator[HostInfo]:
+        return (self._context.service_info_cache.build_host(key, i) for i in instances)
 
     def list_subscribers(self, request: RequestContext) -> dict[str, Any]:
         """List the distinct subscribers of all services whose names contain the requested name."""
@@ -414,7 +410,7 @@ class ServiceHandlers:
 
     # --- Prometheus ------------------------------------------------------------------------------------
 
-    async def list_prometheus_targets(self, request: RequestContext) -> HttpReply:
+    async def list_prometheus_targets(self, request: RequestContext) -> web.Response:
         """List instances for Prometheus ``http_sd_configs``.
 
         The request fails during initial sync, so that Prometheus keeps its previous targets instead of
@@ -425,16 +421,27 @@ class ServiceHandlers:
         namespace, name = request.parameters.get_namespace_id(), request.parameters.get_text("service")
         services = self._registry.catalog.services
         found = services.services_in(namespace) if namespace else services
-        groups = []
-        for key in [s.key for s in found if name in {"", s.key.name}]:
-            # Look the service up again, because it may have changed while this task was suspended.
+        keys = [s.key for s in found if name in {"", s.key.name}]
+        return await V1.encode_large_result(self._iter_target_groups(keys))
+
+    def _iter_target_groups(self, keys: list[ServiceKey]) -> Iterator[TargetGroup]:
+        for key in keys:
+            # Look the service up again, because it may have changed while the response was being sent.
             service = self._registry.catalog.get_service(key)
             for instance in list(service.instances.values()) if service is not None else ():
                 if instance.port != NO_PORT:
-                    groups.append(encode_json(_make_target_group(instance)))
-                    if len(groups) % TARGETS_PER_SLICE == 0:
-                        await asyncio.sleep(0)
-        return HttpReply(200, b"[%b]" % b",".join(groups))
+                    yield _make_target_group(instance)
+
+
+def _describe_catalog_host(instance: Instance) -> dict[str, Any]:
+    return {
+        "valid": instance.healthy,
+        "weight": instance.weight,
+        "ip": instance.ip,
+        "port": instance.port,
+        "metadata": instance.metadata,
+        "enabled": instance.enabled,
+    }
 
 
 def _make_target_group(instance: Instance) -> TargetGroup:
@@ -451,9 +458,15 @@ def _cluster_names(service: Service) -> list[str]:
 
 def _check_selector(parameters: Parameters) -> None:
     """Validate a Nacos selector. Selectors have no effect, because the registry has no client labels."""
-    text = unquote_plus(parameters.get_text("selector"))
+    text = parameters.get_text("selector")
     if not text:
         return
+    if len(text) > MAX_SELECTOR_LENGTH:
+        raise NacosError(
+            f"invalid selector ({len(text)} characters): must be at most {MAX_SELECTOR_LENGTH} characters",
+            code=NacosErrorCode.SELECTOR,
+        )
+    text = unquote_plus(text)
     try:
         selector_type = msgspec.json.decode(text, type=dict[str, Any]).get("type")
     except (msgspec.DecodeError, UnicodeError, RecursionError):

@@ -18,7 +18,7 @@ from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.auth.token_extraction import format_nacos_auth_error
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.api.nacos.http.parameters import Parameters
@@ -97,7 +97,7 @@ class UserHandlers:
             return [user.username for user in self._logins.list_users(by=request.identity, like=like)]
 
 
-def make_page(items: list[dict[str, str]], parameters: Parameters) -> dict[str, Any]:
+def make_page(items: Sequence[object], parameters: Parameters) -> dict[str, Any]:
     size = max(1, parameters.get_integer("pageSize", 10))
     number = parameters.get_integer("pageNo", 1)
     start = max(0, (number - 1) * size)

@@ -20,6 +20,7 @@ from rollbook_registry.api.nacos.http.configs.pages import EMPTY_REPLY
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.auth.identity import REFUSED_NACOS_CLIENT
 from rollbook_registry.configs.subscriptions import ConfigListener
+from rollbook_registry.pacing import paced
 
 if TYPE_CHECKING:
     from rollbook._shared.configs.models import ConfigKey
@@ -37,9 +38,6 @@ MIN_POLL_TIME: Final = 10.0
 MAX_POLL_TIME: Final = 120.0
 RESPONSE_TIME: Final = 0.5
 """Safety margin in seconds, so that the response arrives before the client times out."""
-
-COMPARISONS_PER_ITERATION: Final = 512
-"""Batch size for hash comparisons. Keeps each event loop iteration to a few milliseconds."""
 
 _FIELD_END: Final = "\x02"
 _ENTRY_END: Final = "\x01"
@@ -65,7 +63,7 @@ class ListenedConfig(NamedTuple):
 def parse_listened_configs(text: str) -> list[ListenedConfig]:
     """Parse ``Listening-Configs``. Each entry has 3 or 4 fields separated by U+0002 and ends with U+0001."""
     *entries, rest = text.split(_ENTRY_END)
-    fields = [entry.split(_FIELD_END) for entry in entries]
+    fields = [entry.split(_FIELD_END, len(ListenedConfig._fields)) for entry in entries]
     if not entries or rest.strip() or not all(3 <= len(entry) <= 4 for entry in fields):  # noqa: PLR2004
         raise NacosError(
             f"invalid probeModify: {LISTENED_CONFIGS} must be {_ACCEPTED_ENTRIES}",
@@ -113,7 +111,7 @@ class ConfigPollHandlers:
             )
         # Never report changes to a client whose login was rejected. It could not fetch the new content, so it
         # would poll in a tight loop.
-        listened = {} if request.identity is REFUSED_NACOS_CLIENT else self._parse_keys(request)
+        listened = {} if request.identity is REFUSED_NACOS_CLIENT else await self._parse_keys(request)
         headers = request.http_request.headers
         name = headers.get("Client-AppName", "")
         listener = PollingListener(
@@ -130,21 +128,22 @@ class ConfigPollHandlers:
                 differing = [listened[key] for key in listened if key in listener.changed_keys]
         finally:
             self._center.subscriptions.remove_listener(listener)
-        return _make_reply(differing, in_headers=not timeout)
+        return await _make_reply(differing, in_headers=not timeout)
 
-    def _parse_keys(self, request: RequestContext) -> dict[ConfigKey, ListenedConfig]:
+    async def _parse_keys(self, request: RequestContext) -> dict[ConfigKey, ListenedConfig]:
+        text = request.parameters.get_untrimmed(LISTENED_CONFIGS)
+        if text.count(_ENTRY_END) > self._max_configs:
+            raise NacosError(
+                f"a request can listen to at most {self._max_configs} configurations (--max-subscriptions)",
+                status=503,
+            )
         listened = {}
-        for entry in parse_listened_configs(request.parameters.get_untrimmed(LISTENED_CONFIGS)):
+        async for entry in paced(parse_listened_configs(text)):
             try:
                 key = config_parameters.parse_config_key(entry.data_id, entry.group, entry.tenant)
             except Problem:
                 continue  # this name cannot exist, and an error would break the client's other listeners
             listened[key] = entry._replace(md5=entry.md5[:_MAX_MD5_LENGTH])
-        if len(listened) > self._max_configs:
-            raise NacosError(
-                f"a request can listen to at most {self._max_configs} configurations (--max-subscriptions)",
-                status=503,
-            )
         return listened
 
     async def _compare_configs(
@@ -158,15 +157,13 @@ class ConfigPollHandlers:
         center = self._center
         is_current = not center.needs_confirmation or await center.confirm_current()
         differing = []
-        for number, (key, entry) in enumerate(listened.items(), 1):
+        async for key, entry in paced(listened.items()):
             if is_current and center.access.can_read(listener.identity, key):
                 current = self._find_md5(key, listener.client, entry.md5)
                 if current != entry.md5:
                     differing.append(entry)
             if not differing:
                 center.subscriptions.subscribe(listener, key, entry.md5)
-            if number % COMPARISONS_PER_ITERATION == 0:
-                await asyncio.sleep(0)
         return differing
 
     def _find_md5(self, key: ConfigKey, client: ConfigClient, known: str) -> str:
@@ -194,10 +191,10 @@ def _parse_timeout(text: str) -> float:
     return min(max(MIN_POLL_TIME, int(text[:9]) / 1000 - RESPONSE_TIME), MAX_POLL_TIME)
 
 
-def _make_reply(differing: list[ListenedConfig], *, in_headers: bool) -> HttpReply:
+async def _make_reply(differing: list[ListenedConfig], *, in_headers: bool) -> HttpReply:
     if not differing and not in_headers:
         return EMPTY_REPLY
-    names = quote("".join(entry.format_name() for entry in differing), safe="*")
+    names = "".join([quote(entry.format_name(), safe="*") async for entry in paced(differing)])
     if not in_headers:
         return HttpReply(200, f"{names}\n".encode(), content_type=JSON_UTF8, headers=NOT_CACHED)
     old_names = quote("".join(f"{entry.data_id}:{entry.group};" for entry in differing), safe=":;")

@@ -10,6 +10,8 @@ from rollbook_registry.api.nacos.http.codecs import JSON_UTF8
 from rollbook_registry.api.nacos.http.errors import illegal_parameter
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from rollbook_registry.api.nacos.http.codecs import RequestContext
 
 DEFAULT_PAGE_SIZE: Final = 100
@@ -37,7 +39,7 @@ def read_page(request: RequestContext) -> RequestedPage:
     return RequestedPage(number, min(size, MAX_PAGE_SIZE))
 
 
-def make_page(total: int, page: RequestedPage, items: list[Any]) -> dict[str, Any]:
+def make_page(total: int, page: RequestedPage, items: Iterable[Any]) -> dict[str, Any]:
     return {
         "totalCount": total,
         "pageNumber": page.number,

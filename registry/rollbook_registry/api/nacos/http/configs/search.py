@@ -6,12 +6,12 @@ client is allowed to read.
 
 from __future__ import annotations
 
-import asyncio
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
-from rollbook.errors import Problem
-from rollbook.patterns import WILDCARD, matches_wildcards
+from rollbook._shared.configs.models import MAX_DATA_ID_LENGTH
+from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE, MAX_NAMESPACE_LENGTH
+from rollbook.errors import Problem, bad_size
+from rollbook.patterns import WILDCARD, check_name_pattern, compile_wildcards
 from rollbook_registry.api.http.configs.requests import split_names
 from rollbook_registry.api.nacos.http.codecs import V1, V1_CONFIGS
 from rollbook_registry.api.nacos.http.configs.content import get_tenant, read_config_key
@@ -20,11 +20,13 @@ from rollbook_registry.api.nacos.http.configs.pages import EMPTY_REPLY, make_pag
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, illegal_parameter
 from rollbook_registry.configs.records import BETA, VersionKey
 from rollbook_registry.configs.search import ConfigFilter
+from rollbook_registry.pacing import select_paced
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from rollbook_registry.api.http.routes import HttpReply
+    from aiohttp import web
+
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
@@ -32,8 +34,8 @@ if TYPE_CHECKING:
 MAX_PAGE_BYTES: Final = 16 * 1024 * 1024
 """Maximum total size of the configuration content on one page."""
 
-TEXTS_PER_ITERATION: Final = 64
-"""Number of configurations to match against a content pattern before yielding to the event loop."""
+MAX_FILTER_LENGTH: Final = 8192
+"""Maximum length of each search parameter. Only a multipart body could carry a longer one."""
 
 
 class ConfigSearchHandlers:
@@ -90,7 +92,7 @@ class ConfigSearchHandlers:
 
     # --- searching -------------------------------------------------------------------------------------
 
-    async def search_configs(self, request: RequestContext) -> HttpReply:
+    async def search_configs(self, request: RequestContext) -> web.Response:
         """Return one page of search results. As in Nacos, the response has no envelope even in v2."""
         parameters, page = request.parameters, read_page(request)
         is_exact = parameters.get_text("search") != "blur"
@@ -113,9 +115,9 @@ class ConfigSearchHandlers:
                 accepted=f"a pageSize below {len(shown)}",
             )
         tenant = get_tenant(parameters)
-        items = [_describe_config(config, tenant) | {"md5": None} for config in shown]
+        items = (_describe_config(config, tenant) | {"md5": None} for config in shown)
         codec = V1_CONFIGS if request.codec is V1_CONFIGS else V1
-        return codec.encode_result(make_page(len(found), page, items))
+        return await codec.encode_large_result(make_page(len(found), page, items))
 
     async def list_configs_v3(self, request: RequestContext) -> dict[str, Any]:
         """Return one page of search results, without the content."""
@@ -138,15 +140,26 @@ class ConfigSearchHandlers:
         """
         parameters = request.parameters
         tags = parameters.get_text("config_tags") or parameters.get_text("configTags")
+        types = parameters.get_text("types") or parameters.get_text("type")
+        filters = {
+            "dataId": data_id,
+            "group": group,
+            "config_detail": text,
+            "config_tags": tags,
+            "types": types,
+        }
+        for name, value in filters.items():
+            if len(value) > MAX_FILTER_LENGTH:
+                raise bad_size(
+                    f"{name} filter", f"{len(value)} characters", f"at most {MAX_FILTER_LENGTH} characters"
+                )
         # Filter by the pattern's longest literal substring first, which is cheaper than a full match.
         piece = max(text.split(WILDCARD), key=len)
         wanted = ConfigFilter(
             namespace=get_tenant(parameters) or DEFAULT_NAMESPACE,
-            group=group or WILDCARD,
-            data_id=data_id or WILDCARD,
-            types=frozenset(
-                split_names((parameters.get_text("types") or parameters.get_text("type")).lower())
-            ),
+            group=check_name_pattern(group, "group filter", MAX_NAMESPACE_LENGTH) or WILDCARD,
+            data_id=check_name_pattern(data_id, "dataId filter", MAX_DATA_ID_LENGTH) or WILDCARD,
+            types=frozenset(split_names(types.lower())),
             tags=frozenset(split_names(tags)),
             app=parameters.get_text("appName"),
             text=piece.encode(),
@@ -154,22 +167,18 @@ class ConfigSearchHandlers:
         found = await self._center.search_configs(wanted, request.identity)
         if not text or text == f"{WILDCARD}{piece}{WILDCARD}":
             return found
-        matching = []
-        for number, config in enumerate(found, 1):
-            if matches_wildcards(text, config.content.decode()):
-                matching.append(config)
-            if number % TEXTS_PER_ITERATION == 0:
-                await asyncio.sleep(0)
-        return matching
+        matches = compile_wildcards(text)
+        return await select_paced(found, lambda config: matches(config.content.decode()))
 
-    async def list_namespace(self, request: RequestContext) -> list[dict[str, Any]]:
+    async def list_namespace(self, request: RequestContext) -> web.Response:
         """List all configurations in a namespace, without their content."""
         tenant = get_tenant(request.parameters)
-        return [
+        found = await self.find_configs(request)
+        return await request.codec.encode_large_result(
             _describe_config(config, tenant, with_text=False)
             | {"md5": config.record.md5, "lastModified": _to_milliseconds(config)}
-            for config in await self.find_configs(request)
-        ]
+            for config in found
+        )
 
     # --- listeners -------------------------------------------------------------------------------------
 
