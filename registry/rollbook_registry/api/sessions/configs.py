@@ -74,7 +74,7 @@ class ConfigServices(NamedTuple):
 class SessionConfigs:
     """The configuration subscriptions of one session, grouped by gray release tag."""
 
-    __slots__ = ("_by_tag", "_count", "_identity", "_services", "_transport")
+    __slots__ = ("_by_tag", "_count", "_emptied_tags", "_identity", "_services", "_transport")
 
     def __init__(
         self, services: ConfigServices, identity: ClientIdentity, transport: SessionTransport
@@ -84,6 +84,7 @@ class SessionConfigs:
         self._transport = transport
         self._by_tag: dict[str, TaggedConfigs] = {}
         self._count = 0
+        self._emptied_tags: dict[str, None] = {}
 
     def handle_subscribe(self, frame: protocol.SubscribeConfig) -> None:
         center = self._services.center
@@ -101,6 +102,7 @@ class SessionConfigs:
                 )
             self._count += 1
         if subscriptions is None:
+            self._remove_empty_tags()
             subscriptions = self._by_tag[tag] = TaggedConfigs(
                 self._services, self._identity, self._transport, tag, on_ended=self._count_ended
             )
@@ -109,13 +111,21 @@ class SessionConfigs:
     def _count_ended(self, subscriptions: TaggedConfigs) -> None:
         self._count -= 1
         if not subscriptions.configs:
-            del self._by_tag[subscriptions.client.tag]
+            self._emptied_tags[subscriptions.client.tag] = None
+
+    def _remove_empty_tags(self) -> None:
+        """Prune separately, because a subscription can end while `send_delayed` iterates over the tags."""
+        for tag in self._emptied_tags:
+            if not self._by_tag[tag].configs:
+                del self._by_tag[tag]
+        self._emptied_tags.clear()
 
     def handle_unsubscribe(self, frame: protocol.UnsubscribeConfig) -> None:
         key, tag = _check_frame(frame)
         subscriptions = self._by_tag.get(tag)
         if subscriptions is not None:
             subscriptions.end_subscription(key)
+            self._remove_empty_tags()
 
     def handle_ack(self, frame: protocol.AckConfig) -> None:
         _check_md5(frame.md5)
@@ -129,7 +139,7 @@ class SessionConfigs:
 
     def send_delayed(self) -> None:
         """Send the changes that were held back while the client was not reading."""
-        for subscriptions in list(self._by_tag.values()):
+        for subscriptions in self._by_tag.values():
             subscriptions.send_delayed()
 
     def end_session(self) -> None:
