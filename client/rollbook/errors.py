@@ -150,7 +150,7 @@ def unknown_query_parameter(name: str, supported: Iterable[str]) -> Problem:
 
 
 def _quote(value: object) -> str:
-    shown = repr(value)
+    shown = repr(value[: 2 * _SHOWN_VALUE_LENGTH] if isinstance(value, (str, bytes, list)) else value)
     return f"{shown[:_SHOWN_VALUE_LENGTH]}…" if len(shown) > _SHOWN_VALUE_LENGTH else shown
 
 
@@ -197,7 +197,8 @@ def problem_from_validation(
         return prefix_problem_field(f"{path}." if path else "", problem)
     field = path or "body"
     if found := _WRONG_FIELD_MESSAGE.match(message):
-        field = f"{path}.{found[2]}" if path else found[2]
+        name = found[2][:_SHOWN_VALUE_LENGTH]
+        field = f"{path}.{name}" if path else name
         if found[1] == "missing required":
             return Problem("bad_value", f"{field} is required", field=field, accepted="a value")
         accepted = _format_choices(_accepted_values(type_, path))
@@ -212,7 +213,7 @@ def problem_from_validation(
         return Problem("bad_value", detail, field=field, accepted=accepted)
     accepted = _format_choices(_accepted_values(type_, path)) if path else "a complete, well-formed document"
     choice = _WRONG_CHOICE_MESSAGE.fullmatch(message)
-    given = choice[1] if choice else f"({message})"
+    given = choice[1][:_SHOWN_VALUE_LENGTH] if choice else f"({message[: 4 * _SHOWN_VALUE_LENGTH]})"
     detail = f"invalid {field} {given}: must be {accepted}" if accepted else f"invalid {field}: {message}"
     return Problem("bad_value", detail, field=field, accepted=accepted)
 

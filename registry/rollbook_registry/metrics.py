@@ -379,14 +379,19 @@ def _count_instances(services: ServiceIndex) -> dict[tuple[str, ...], float]:
     Beyond ``MAX_NAMESPACES``, the smallest namespaces are combined under ``OTHER_NAMESPACES``.
     """
     counts: dict[str, collections.Counter[tuple[str, str]]] = {}
-    for service in services:
-        count = counts.setdefault(service.key.namespace, collections.Counter())
-        unhealthy = len(service.instances) - service.healthy
-        persistent_unhealthy = service.persistent - service.persistent_healthy
-        count["false", "true"] += service.persistent_healthy
-        count["false", "false"] += persistent_unhealthy
-        count["true", "true"] += service.healthy - service.persistent_healthy
-        count["true", "false"] += unhealthy - persistent_unhealthy
+    for namespace in services.namespaces():
+        healthy = persistent = persistent_healthy = 0
+        for service in services.services_in(namespace):
+            healthy += service.healthy
+            persistent += service.persistent
+            persistent_healthy += service.persistent_healthy
+        unhealthy = services.namespace_usage(namespace).instances - healthy
+        persistent_unhealthy = persistent - persistent_healthy
+        count = counts[namespace] = collections.Counter()
+        count["false", "true"] = persistent_healthy
+        count["false", "false"] = persistent_unhealthy
+        count["true", "true"] = healthy - persistent_healthy
+        count["true", "false"] = unhealthy - persistent_unhealthy
     if len(counts) > MAX_NAMESPACES:
         order = sorted(counts, key=lambda name: (name != DEFAULT_NAMESPACE, -counts[name].total(), name))
         others = sum((counts[name] for name in order[MAX_NAMESPACES:]), collections.Counter())

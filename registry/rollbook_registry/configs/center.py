@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
 from rollbook_registry.auth.config_access import READ, ConfigAccess
@@ -19,6 +19,7 @@ from rollbook_registry.configs.metrics import ConfigCollector, make_rollout_hist
 from rollbook_registry.configs.records import FORMAL, find_unreadable_configs
 from rollbook_registry.configs.subscriptions import ConfigSubscriptions
 from rollbook_registry.configs.writer import ConfigWriter
+from rollbook_registry.pacing import select_paced
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -33,12 +34,6 @@ if TYPE_CHECKING:
     from rollbook_registry.records.record_kind import RecordChange
     from rollbook_registry.records.service import RecordService
     from rollbook_registry.settings import RegistrySettings
-
-
-SCANNED_BYTES_PER_ITERATION: Final = 8 * 1024 * 1024
-"""Bytes that a search scans before it yields. Keeps each event loop iteration to a few milliseconds."""
-SCANNED_BYTES_OF_RECORD: Final = 8 * 1024
-"""The cost of matching one configuration's metadata, expressed as a number of scanned bytes."""
 
 
 class ConfigCenter:
@@ -163,30 +158,23 @@ class ConfigCenter:
         """Return the matching regular versions that the client can read, sorted by key."""
         if self.needs_confirmation:
             await self.confirm_current()
-        found, scanned = [], 0
-        for config in list(self.catalog.iter_configs(wanted.namespace)):
-            if self.access.can_read(identity, config.key.config) and wanted.matches(config):
-                found.append(config)
-            scanned += SCANNED_BYTES_OF_RECORD + (len(config.content) if wanted.text else 0)
-            if scanned > SCANNED_BYTES_PER_ITERATION:
-                scanned = 0
-                await asyncio.sleep(0)
-        return sorted(found, key=lambda config: config.key)
+        return await select_paced(
+            self.catalog.iter_configs(wanted.namespace),
+            lambda config: self.access.can_read(identity, config.key.config) and wanted.matches(config),
+            sort_key=lambda config: config.key,
+        )
 
-    def search_deleted(self, wanted: ConfigFilter, identity: ClientIdentity) -> list[StoredConfig]:
+    async def search_deleted(self, wanted: ConfigFilter, identity: ClientIdentity) -> list[StoredConfig]:
         """Return the matching deleted configurations that the client can read, most recently deleted first.
 
         The results have no content and only minimal metadata.
         """
         deleted = (StoredConfig(key, record, b"") for key, record in self.catalog.iter_deleted())
-        found = [
-            config
-            for config in deleted
-            if config.key.gray == FORMAL
-            and wanted.matches(config)
-            and self.access.can_read(identity, config.key.config)
-        ]
-        return sorted(found, key=lambda config: -config.record.changed_at)
+        return await select_paced(
+            (config for config in deleted if config.key.gray == FORMAL),
+            lambda config: self.access.can_read(identity, config.key.config) and wanted.matches(config),
+            sort_key=lambda config: -config.record.changed_at,
+        )
 
     def count_readable(self, identity: ClientIdentity) -> Counter[str]:
         """Count the regular versions that the client can read in each namespace."""

@@ -37,9 +37,11 @@ from rollbook_registry.console.views.service_list import (
     KIND_CHOICES,
     SORT_CHOICES,
     ServiceQuery,
+    find_services,
     list_services,
 )
 from rollbook_registry.console.views.subscribers import MAX_SUBSCRIBERS
+from rollbook_registry.pacing import run_paced
 from rollbook_registry.replication.client_reports import collect_reports
 
 if TYPE_CHECKING:
@@ -98,7 +100,8 @@ class ServicePages:
             sort=request.get_choice("sort", SORT_CHOICES),
             page=request.get_page_number(),
         )
-        view = list_services(self._registry.catalog, query)
+        catalog = self._registry.catalog
+        view = list_services(catalog, query, await run_paced(find_services(catalog, query)))
         return self._renderer.render_page(
             "services.html", view, viewer=request.viewer, path="/console/services"
         )
@@ -170,13 +173,12 @@ class ServicePages:
 
     async def show_search(self, request: PageRequest) -> web.Response:
         found = Findings(request.get_text("q"))
-        for _ in found.search_steps(self._registry.catalog):
-            await asyncio.sleep(0)
+        await run_paced(found.search_steps(self._registry.catalog))
         configs: list[tuple[ConfigKey, bool]] = []
         if found.text:
             wanted = ConfigFilter(data_id=make_name_pattern(found.text))
             present = await self._configs.search_configs(wanted, request.viewer)
-            deleted = self._configs.search_deleted(wanted, request.viewer)
+            deleted = await self._configs.search_deleted(wanted, request.viewer)
             configs = [(c.key.config, False) for c in present] + [(c.key.config, True) for c in deleted]
         view = SearchResults(found, configs[:MAX_FOUND], max(0, len(configs) - MAX_FOUND))
         return self._renderer.render_page("search.html", view, viewer=request.viewer, path="/console/search")

@@ -14,7 +14,7 @@ from rollbook._shared.configs.models import (
     make_config_key,
 )
 from rollbook._shared.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_ip, unmap_ipv4
-from rollbook.errors import Problem
+from rollbook.errors import Problem, bad_size
 from rollbook_registry.auth.identity import ANONYMOUS_ROLES
 from rollbook_registry.configs.catalog import ConfigClient
 from rollbook_registry.configs.records import BETA, FORMAL, TAG_PREFIX, GrayRule
@@ -31,6 +31,9 @@ CAS_CONFLICT: Final = "Cas publish fail, server md5 may have changed."
 """Copied verbatim from Nacos, because clients match on this message."""
 
 MAX_CLAIMED_NAME: Final = 128
+
+MAX_LIST_ITEMS: Final = 10_000
+"""Maximum number of items in a comma-separated parameter, counted before duplicates are removed."""
 
 
 def parse_config_key(data_id: str, group: str, tenant: str) -> ConfigKey:
@@ -53,7 +56,7 @@ def parse_config_details(parameters: Mapping[str, str | None]) -> ConfigDetails:
     given = {name: text for name, text in parameters.items() if text and text.strip()}
     type_ = given.get("type", "").strip().lower()
     type_ = {"yml": "yaml", "htm": "html"}.get(type_, type_)
-    tags = [tag.strip() for tag in given.get("config_tags", given.get("configTags", "")).split(",")]
+    tags = [tag.strip() for tag in _split_list(given.get("config_tags", given.get("configTags", "")), "tags")]
     return ConfigDetails(
         type=type_ if type_ in CONFIG_TYPES and type_ != DEFAULT_CONFIG_TYPE else None,
         description=given.get("desc"),
@@ -66,10 +69,16 @@ def parse_config_details(parameters: Mapping[str, str | None]) -> ConfigDetails:
     )
 
 
+def _split_list(text: str, field: str) -> list[str]:
+    if (count := text.count(",") + 1) > MAX_LIST_ITEMS:
+        raise bad_size(field, f"{count} items", f"a comma-separated list of at most {MAX_LIST_ITEMS} items")
+    return text.split(",")
+
+
 def parse_gray_rule(*, beta_ips: str, tag: str) -> tuple[str, GrayRule | None]:
     """Return the name and rule of the gray release to publish, or ``(FORMAL, None)`` if there is no rule."""
     if beta_ips.strip():
-        ips = (_parse_ip(ip, "betaIps") for ip in beta_ips.split(",") if ip.strip())
+        ips = (_parse_ip(ip, "betaIps") for ip in _split_list(beta_ips, "betaIps") if ip.strip())
         return BETA, GrayRule(ips=tuple(dict.fromkeys(ips)))
     if tag.strip():
         name = check_config_tag(tag.strip())

@@ -153,7 +153,7 @@ class ConfigPages:
         wanted = _make_filter(query)
         if request.get_choice("state", ("", DELETED)):
             await self._center.confirm_current()
-            found = self._center.search_deleted(wanted, request.viewer)
+            found = await self._center.search_deleted(wanted, request.viewer)
         else:
             found = await self._center.search_configs(wanted, request.viewer)
         if not found:
