@@ -26,6 +26,7 @@ from rollbook._shared.model.limits import MAX_WEIGHT
 from rollbook._shared.net.tls import make_tls_context_factory
 from rollbook._shared.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
 from rollbook._shared.program.settings import setting
+from rollbook._shared.program.toml_values import TomlForm, format_file_mode, format_list, format_string_table
 from rollbook.balance import DEFAULT_STRATEGY, STRATEGIES, Rules, check_strategy
 from rollbook.errors import bad_size, bad_value, missing_value
 from rollbook.model import MAX_TIMING_MS
@@ -78,7 +79,10 @@ class SidecarSettings:
         also="--register",
     )
     ports: str = setting(
-        "", "Port to register, such as 8080, or a list such as http=8080,grpc=9090.", also="--port"
+        "",
+        "Port to register, such as 8080, or a list such as http=8080,grpc=9090.",
+        also="--port",
+        toml=TomlForm(format_list, "a port such as 8080, or a table such as {http = 8080, grpc = 9090}"),
     )
     namespace: str = setting(DEFAULT_NAMESPACE, "Rollbook namespace to register the application in.")
     group: str = setting(DEFAULT_GROUP, "Group to register the application in.")
@@ -91,7 +95,14 @@ class SidecarSettings:
         minimum=0,
         maximum=MAX_WEIGHT,
     )
-    metadata: str = setting("", "Instance metadata, as a JSON object of strings or as k=v,k2=v2.")
+    metadata: str = setting(
+        "",
+        "Instance metadata, as a JSON object of strings or as k=v,k2=v2.",
+        toml=TomlForm(
+            format_string_table,
+            'a table of strings, numbers or booleans with unique keys, such as {version = "2", zone = "a"}',
+        ),
+    )
     instance_id: str = setting(
         registration.DEFAULT_INSTANCE_ID,
         "Template for the human-readable instance ID. It can contain the placeholders "
@@ -238,6 +249,7 @@ class SidecarSettings:
         "Permissions of the configuration files. If the directory has the setgid bit, the files inherit its "
         "group.",
         choices=_FILE_MODES,
+        toml=TomlForm(format_file_mode, "600, 640 or 644, optionally with the prefix 0o"),
         danger="With 644, every user on the machine can read the files. In Kubernetes, they are still "
         "visible only inside the pod.",
     )

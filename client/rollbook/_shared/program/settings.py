@@ -33,6 +33,7 @@ from rollbook._shared.program.parsing import (
     parse_number,
 )
 from rollbook._shared.program.text_files import read_text
+from rollbook._shared.program.toml_values import TomlForm, parse_toml
 from rollbook.errors import Problem
 
 if TYPE_CHECKING:
@@ -87,6 +88,7 @@ class SettingMetadata:
         danger: What a poor choice can break, shown under the label "Warning".
         secret: Whether to hide the value in error messages and in the output of ``--print-config``.
         also: An alias for the flag. It also defines an alias for the environment variable and the file key.
+        toml: The TOML types that the settings file accepts in place of the flag's text.
     """
 
     help: str
@@ -98,6 +100,7 @@ class SettingMetadata:
     maximum: float | None = None
     secret: bool = False
     also: str = ""
+    toml: TomlForm | None = None
 
 
 def setting(default: Any, help: str, **meta: Any) -> Any:  # noqa: A002  # same name as in click and argparse
@@ -187,7 +190,13 @@ class SettingDefinition:
         return self.type is float and self.meta.unit == "s"
 
     @property
+    def is_path(self) -> bool:
+        return self.type in {Path, Path | None}
+
+    @property
     def accepted_values(self) -> str:
+        if self.is_path:
+            return "a string that contains a path; omit the setting instead of leaving it empty"
         if self.meta.choices:
             *others, last = self.meta.choices
             return f"{', '.join(others)} or {last}"
@@ -225,25 +234,34 @@ class SettingDefinition:
             ValueError: The value is invalid. The message is meant to follow ``invalid NAME``.
         """
         low, high = self.meta.minimum, self.meta.maximum
-        with contextlib.suppress(ValueError):
+        is_native = isinstance(value, str) or (isinstance(value, list | tuple) and self.type is not str)
+        form = None if is_native else self.meta.toml
+        with contextlib.suppress(ValueError, OverflowError, RecursionError):
+            given = value if form is None else form.convert(value)
             found = (
-                self._parse_setting_text(value)
-                if isinstance(value, str)
-                else self._convert_typed_value(value)
+                self._parse_setting_text(given)
+                if isinstance(given, str)
+                else self._convert_typed_value(given)
             )
             # Comparisons with NaN are false, so any bound rejects it.
             if (low is None or found >= low) and (high is None or found <= high):
                 return found
         shown = "(not shown)" if self.meta.secret else repr(value)
-        raise ValueError(f"{shown}: must be {self.accepted_values}")
+        raise ValueError(f"{shown}: must be {self.accepted_values if form is None else form.accepted}")
 
     def _parse_setting_text(self, text: str) -> Any:
-        if self.type in {Path, Path | None}:
+        if self.is_path:
+            # Path("") is the current directory. Treating an empty path as unset is no safer, because a
+            # shell variable that is empty by mistake could then turn off TLS.
+            if not text.strip() or "\0" in text:
+                raise ValueError
             return Path(text)
         # An environment file written on Windows leaves a carriage return at the end of each value.
         text = text.strip()
         if self.meta.choices:
             choices = {choice.lower(): choice for choice in self.meta.choices}
+            # File modes are commonly written as 0640 or 0o640.
+            text = re.sub(r"^0o?(?=[0-7]{3}$)", "", text)
             if text.lower() not in choices:
                 raise ValueError
             return choices[text.lower()]
@@ -265,9 +283,9 @@ class SettingDefinition:
             case int() if self.type in {int, float} and not isinstance(value, bool):
                 return self.type(value)
             case float() if self.type is float:
-                return value
+                return float(value)
             case list() | tuple() if self.type == tuple[str, ...] and all(isinstance(v, str) for v in value):
-                return tuple(value)
+                return tuple(item.strip() for item in value if item.strip())
             case Path():
                 return value
             case _:
@@ -291,12 +309,12 @@ def list_settings(settings: type[Any]) -> list[SettingDefinition]:
 
 
 class _SettingOption(click.Option):
-    """An option that ignores its environment variable if the value is a Kubernetes service link."""
+    """An option that ignores its environment variable if the value is blank or a Kubernetes service link."""
 
     def resolve_envvar_value(self, ctx: click.Context) -> str | None:
         del ctx
         values = {name: os.environ.get(name, "") for name in self.envvar or ()}
-        return next((v for name, v in values.items() if v and not is_service_link(name, v)), None)
+        return next((v for name, v in values.items() if v.strip() and not is_service_link(name, v)), None)
 
 
 def is_service_link(name: str, value: str) -> bool:
@@ -339,10 +357,8 @@ def check_environment_variables(environment: Mapping[str, str], known_variables:
 
 
 def read_settings_file(path: Path, keys: Collection[str]) -> dict[str, object]:
-    import tomllib  # noqa: PLC0415  # most programs have no file, so a lazy import saves memory
-
     try:
-        found = tomllib.loads(read_text(path))
+        found = parse_toml(read_text(path))
     except OSError as error:
         raise Problem("bad_value", f"cannot read {path}: {error.strerror}", field="--config") from None
     except ValueError as error:
@@ -421,6 +437,22 @@ def _describe_value_source(
         if source and source != item.flag:
             return f"{problem.detail} ({item.flag} is set by {source})"
     return problem.detail
+
+
+def _warn_of_empty_variables(context: click.Context, definitions: list[SettingDefinition]) -> None:
+    """Warn about each empty variable whose setting ends up with a value that is not empty.
+
+    An empty variable counts as unset, because templates and Compose files commonly define variables that they
+    have no value for. However, the value may also have been lost by mistake.
+    """
+    for item in definitions:
+        source, value = context.get_parameter_source(item.field), context.params[item.field]
+        if source in {ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT} or not value:
+            continue
+        origin = context.params["config"] if source is ParameterSource.DEFAULT_MAP else "its default"
+        for name in item.variables:
+            if name in os.environ and not os.environ[name].strip():
+                click.echo(f"Warning: {name} is empty, so {item.flag} is taken from {origin}", err=True)
 
 
 def _note_flag(key: str) -> Callable[[click.Context, click.Parameter, bool], None]:
@@ -504,6 +536,7 @@ def settings_command(
         @click.pass_context
         def cli(context: click.Context, /, **values: Any) -> None:
             del values["config"]
+            _warn_of_empty_variables(context, items)
             only_checks, only_prints = (context.meta.get(key, False) for key in (_CHECKS_KEY, _PRINTS_KEY))
             try:
                 chosen = settings(**values)
@@ -527,7 +560,7 @@ def settings_command(
             click.option(flag, is_flag=True, expose_value=False, callback=_note_flag(key), help=text)(cli)
         click.option(
             "--config",
-            type=click.Path(path_type=Path),
+            type=option_type(Path),
             envvar=f"{VARIABLE_PREFIX}CONFIG",
             show_envvar=True,
             is_eager=True,
