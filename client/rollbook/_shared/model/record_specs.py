@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from rollbook._shared.model.balancing_settings import Balancing, check_balancing
+from rollbook._shared.model.balancing_settings import MAX_SLOW_START_SECONDS, Balancing, check_balancing
 from rollbook._shared.model.identifiers import (
     DEFAULT_CLUSTER,
     DEFAULT_GROUP,
@@ -60,7 +60,7 @@ def parse_policy_spec(spec: Mapping[str, Any]) -> tuple[ServiceKey, ServiceSetti
     metadata = spec.get("metadata", {})
     check_metadata(metadata, "spec.metadata")
     return key, ServiceSettings(
-        protect_threshold=_to_float(spec.get("protectThreshold")),
+        protect_threshold=_parse_fraction("spec.protectThreshold", spec.get("protectThreshold")),
         metadata=metadata,
         balancing=_parse_balancing_spec(spec.get("balancing")),
         check=parse_check_spec(spec.get("check")),
@@ -85,11 +85,15 @@ def parse_check_spec(spec: Mapping[str, Any] | None, field: str = "spec.check") 
 def _parse_balancing_spec(spec: Mapping[str, Any] | None) -> Balancing | None:
     if spec is None:
         return None
-    slow_start = spec.get("slowStart")
+    # Check the ranges here, because check_balancing() would use the API's field names in its errors.
+    field, text = "spec.balancing.slowStart", spec.get("slowStart")
+    slow_start = None if text is None else _parse_duration(field, text)
+    if slow_start is not None and slow_start > MAX_SLOW_START_SECONDS:
+        raise bad_value(field, text, f"a duration between 0s and {MAX_SLOW_START_SECONDS:g}s")
     balancing = Balancing(
         strategy=spec.get("strategy"),
-        prefer_zone=_to_float(spec.get("preferZone")),
-        slow_start=None if slow_start is None else _parse_duration("spec.balancing.slowStart", slow_start),
+        prefer_zone=_parse_fraction("spec.balancing.preferZone", spec.get("preferZone")),
+        slow_start=slow_start,
     )
     return check_balancing(balancing, "spec.balancing.")
 
@@ -101,5 +105,7 @@ def _parse_duration(field: str, text: str) -> float:
         raise bad_value(field, text, str(error)) from None
 
 
-def _to_float(value: float | None) -> float | None:
+def _parse_fraction(field: str, value: float | None) -> float | None:
+    if value is not None and not 0 <= value <= 1:
+        raise bad_value(field, value, "a number between 0 and 1")
     return None if value is None else float(value)

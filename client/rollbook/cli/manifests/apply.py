@@ -1,62 +1,57 @@
-"""The ``rollbook apply`` and ``rollbook export`` commands.
+"""The ``rollbook apply`` command.
 
 The registry has no transactions that span several kinds of records. To make partial results unlikely,
 ``apply`` validates every change with a dry run and checks the quotas before it writes anything. It writes
 only the records that differ, so an interrupted run can be completed by running the command again.
 
-For ``--prune``, the IDs of the applied records are stored in a configuration called the inventory. Records
-that are in the inventory but no longer in the manifests are deleted.
+For ``--prune``, the IDs of the applied records are stored in an inventory (see ``inventory``). Records that
+are in the inventory but no longer in the manifests are deleted.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import click
 import msgspec
 
-from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
-from rollbook._shared.model.record_models import NACOS_OVERRIDE_REASON
+from rollbook._shared.model.identifiers import check_group, check_namespace
 from rollbook._shared.program.wording import format_count
 from rollbook.cli.api_client import RefusedError
 from rollbook.cli.command import api_command
-from rollbook.cli.configs.commands import PresentText, fetch_formal_text, publish_text
+from rollbook.cli.configs.commands import warn_of_syntax_error
 from rollbook.cli.configs.diff import format_text_diff
-from rollbook.cli.manifests.files import read_manifests
-from rollbook.cli.manifests.records import StoredRecord, delete_record, fetch_records, write_record
+from rollbook.cli.manifests.files import escape_unprintable, read_manifests
+from rollbook.cli.manifests.inventory import SET_NAME, PruneSet
+from rollbook.cli.manifests.records import (
+    StoredRecord,
+    delete_record,
+    fetch_records,
+    map_in_parallel,
+    write_record,
+)
 from rollbook.cli.manifests.schema import (
     KINDS,
     Configuration,
     ExternalInstance,
-    InstanceOverride,
+    GrayRelease,
     Namespace,
     Record,
-    Role,
     ServicePolicy,
-    make_manifest,
-    make_resource_name,
     make_spec,
     record_id,
 )
-from rollbook.cli.output.formats import JSON, YAML
 from rollbook.cli.output.yaml_output import format_yaml
+from rollbook.errors import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from rollbook.cli.api_client import ApiClient
 
-INVENTORY_GROUP: Final = "rollbook-apply"
-"""The configuration group in which ``apply --prune`` stores its inventories."""
-
-MAX_PARALLEL_REQUESTS: Final = 16
-
 _PLANNED_FIELDS: Final = ("service", "namespace", "group", "ip", "port", "cluster", "metadata")
 """The instance fields that the quota check needs."""
-
-_SET_NAME: Final = re.compile(r"[0-9A-Za-z][0-9A-Za-z_.-]{0,99}")
 
 files_option = click.option(
     "--file",
@@ -85,13 +80,6 @@ class Change(NamedTuple):
         return "deleted" if self.new is None else "created" if self.present is None else "changed"
 
 
-class Inventory(NamedTuple):
-    """The IDs of the records that a set of manifests contained when it was last applied."""
-
-    identities: frozenset[str]
-    stored: PresentText
-
-
 @api_command("apply")
 @files_option
 @click.option(
@@ -101,7 +89,8 @@ class Inventory(NamedTuple):
     "--prune",
     metavar="NAME",
     help="Delete records that were included in the previous `apply --prune NAME` but are no longer in the "
-    "manifests. Choose a NAME that distinguishes your manifests from those of other teams.",
+    "manifests. Each combination of NAME, --namespace and --group is a separate set, and records that "
+    "another set also contains are kept.",
 )
 async def apply_manifests(
     api: ApiClient, files: tuple[str, ...], prune: str | None, *, dry_run: bool
@@ -116,40 +105,107 @@ async def apply_manifests(
     """
     if not files:
         raise click.UsageError("no manifests specified; pass a file or directory with -f PATH")
-    if prune is not None and not _SET_NAME.fullmatch(prune):
+    if prune is not None:
+        _check_prune_options(prune, **api.scope)
+    wanted, places = read_manifests(files, **api.scope)
+    prune_set = PruneSet(api, prune, wanted) if prune is not None else None
+    if prune_set is not None:
+        await prune_set.load()
+    changes = await plan_changes(api, wanted, prune_set.gone if prune_set is not None else frozenset())
+    writes = [change for change in changes if change.new is not None]
+    deletions = [change for change in changes if change.new is None]
+    if prune_set is not None and (deletions := await _skip_foreign_records(prune_set, deletions)):
+        await prune_set.check_can_prune([change.identity for change in deletions])
+    _warn_of_syntax_errors(writes, wanted)
+    await _validate_changes(api, [*writes, *deletions], places, prints_plan=dry_run)
+    if dry_run:
+        click.echo(_summarize(len(wanted), len(writes) + len(deletions), "would change"))
+        return
+    if prune_set is not None:
+        # A record that was up to date may have been pruned by its previous set before this set claimed it.
+        unchecked = await prune_set.add_wanted() - {change.identity for change in writes}
+        writes += await plan_changes(api, {each: wanted[each] for each in sorted(unchecked)}, frozenset())
+    await _write_changes(api, writes, later=deletions)
+    deleted = await _prune(api, prune_set, deletions) if prune_set is not None else 0
+    click.echo(_summarize(len(wanted), len(writes) + deleted, "changed"))
+
+
+def _check_prune_options(name: str, *, namespace: str, group: str) -> None:
+    if not SET_NAME.fullmatch(name):
         raise click.UsageError(
-            f"invalid --prune {prune!r}: must be 1 to 100 letters, digits, '_', '.' or '-', starting with a "
+            f"invalid --prune {name!r}: must be 1 to 100 letters, digits, '_', '.' or '-', starting with a "
             "letter or digit"
         )
-    wanted = read_manifests(files, **api.scope)
-    inventory = await _fetch_inventory(api, prune) if prune is not None else None
-    gone = inventory.identities - wanted.keys() if inventory is not None else frozenset[str]()
-    changes = await plan_changes(api, wanted, gone)
+    try:
+        check_namespace(namespace, "--namespace")
+        check_group(group, "--group")
+    except Problem as problem:
+        raise click.UsageError(problem.detail) from None
+
+
+async def _skip_foreign_records(prune_set: PruneSet, deletions: list[Change]) -> list[Change]:
+    """Return the deletions, except for records that another set or the operator has taken over."""
+    owners = await prune_set.find_other_owners() if deletions else {}
+    remaining = []
+    for change in deletions:
+        if change.present is not None and change.present.source:
+            click.echo(f"{change.identity} kept: it is managed by {change.present.source} in Kubernetes")
+        elif change.identity in owners:
+            click.echo(f"{change.identity} kept: it also belongs to the set {owners[change.identity]}")
+        else:
+            remaining.append(change)
+    return remaining
+
+
+async def _prune(api: ApiClient, prune_set: PruneSet, deletions: list[Change]) -> int:
+    """Delete records and remove them from the inventory. Return the number of records that were deleted.
+
+    Another set can claim a record at any time, and the registry cannot make a deletion conditional on that.
+    The other inventories are therefore checked both before and after, and a record that was claimed in
+    between is restored. A set that claims it any later finds it missing and writes it again.
+    """
+    deletions = await _skip_foreign_records(prune_set, deletions)
+    await _write_changes(api, deletions)
+    owners = await prune_set.find_other_owners() if deletions else {}
+    claimed = {
+        each.identity: each.present.record for each in deletions if each.present and each.identity in owners
+    }
+    for change in await plan_changes(api, claimed, frozenset()):
+        if change.present is None:
+            await _write(api, change)
+            click.echo(
+                f"{change.identity} restored: the set {owners[change.identity]} has just taken it over"
+            )
+    await prune_set.remove_gone()
+    return len(deletions) - len(claimed)
+
+
+def _warn_of_syntax_errors(writes: Sequence[Change], wanted: dict[str, Record]) -> None:
+    for record in (change.new for change in writes):
+        if isinstance(record, Configuration):
+            warn_of_syntax_error(record.data_id, record.text.encode(), record.effective_type)
+        elif isinstance(record, GrayRelease):
+            # A gray release has the type of its regular version.
+            default = Configuration(namespace=record.namespace, group=record.group, data_id=record.data_id)
+            regular = wanted.get(record_id(default), default)
+            if isinstance(regular, Configuration):
+                warn_of_syntax_error(record.data_id, record.text.encode(), regular.effective_type)
+
+
+async def _validate_changes(
+    api: ApiClient, changes: Sequence[Change], places: dict[str, str], *, prints_plan: bool
+) -> None:
     refusals = await _find_refusals(api, changes)
-    if dry_run:
+    if prints_plan:
         for change in changes:
             if change.identity not in refusals:
                 click.echo(f"{change.identity} would be {change.result}")
-    _report_refusals(refusals)
-    await _check_quotas(api, changes)
-    if dry_run:
-        click.echo(_summarize(len(wanted), len(changes), "would change"))
-        return
-    if prune is not None and inventory is not None:
-        # Add the new records to the inventory before writing them, so that they can still be pruned later if
-        # this run is interrupted.
-        inventory = await _store_inventory(api, prune, inventory, inventory.identities | wanted.keys())
-    await _write_changes(api, changes)
-    if prune is not None and inventory is not None:
-        await _store_inventory(api, prune, inventory, {*wanted})
-    click.echo(_summarize(len(wanted), len(changes), "changed"))
-
-
-def _report_refusals(refusals: dict[str, str]) -> None:
     for identity, reason in refusals.items():
-        click.echo(f"cannot apply {identity}: {reason}", err=True)
+        place = f" (defined at {places[identity]})" if identity in places else ""
+        click.echo(escape_unprintable(f"cannot apply {identity}: {reason}{place}"), err=True)
     if refusals:
         raise click.ClickException("validation failed, so nothing was written")
+    await _check_quotas(api, changes)
 
 
 def _summarize(total: int, changed: int, verb: str) -> str:
@@ -166,8 +222,9 @@ async def plan_changes(api: ApiClient, wanted: dict[str, Record], gone: frozense
         identities = {i.partition("/")[2] for i in {*wanted, *gone} if i.startswith(f"{name}/")}
         if not identities:
             continue
-        namespaces = {i.partition("/")[0] for i in identities} if kind is Configuration else None
-        stored = await fetch_records(api, kind, namespaces=namespaces, identities=identities)
+        namespaces = {i.partition("/")[0] for i in identities}
+        namespace = namespaces.pop() if len(namespaces) == 1 else None
+        stored = await fetch_records(api, kind, namespace=namespace, identities=identities)
         present = {record_id(each.record): each for each in stored}
         for identity, record in wanted.items():
             found = present.get(identity)
@@ -193,15 +250,14 @@ def _keep_details(record: Record, present: Record) -> Record:
 
 async def _find_refusals(api: ApiClient, changes: Sequence[Change]) -> dict[str, str]:
     """Send each change as a dry run, and return the reasons for any rejections, keyed by record ID."""
-    trial, limit = api.for_dry_run(), asyncio.Semaphore(MAX_PARALLEL_REQUESTS)
+    trial = api.for_dry_run()
     new_quotas = {change.new.name for change in changes if isinstance(change.new, Namespace)}
 
     async def find_refusal(change: Change) -> str:
         if change.present is not None and change.present.source:
             return f"it is managed by {change.present.source} in Kubernetes; edit that resource instead"
         try:
-            async with limit:
-                await _write(trial, change)
+            await _write(trial, change)
         except RefusedError as error:
             # Ignore a quota error if this run also updates the namespace. Namespaces are written first,
             # so the quota may be higher by the time this record is written.
@@ -210,7 +266,7 @@ async def _find_refusals(api: ApiClient, changes: Sequence[Change]) -> dict[str,
             return "" if is_raised or error.field == "query" else error.message
         return ""
 
-    reasons = await asyncio.gather(*map(find_refusal, changes))
+    reasons = await map_in_parallel(find_refusal, changes)
     return {change.identity: reason for change, reason in zip(changes, reasons, strict=True) if reason}
 
 
@@ -243,13 +299,19 @@ async def _check_quotas(api: ApiClient, changes: Sequence[Change]) -> None:
             raise click.ClickException(
                 f"applying these records would exceed a quota: {error.message}"
             ) from None
+        if error.code == "too_large":
+            click.echo(
+                "Warning: there are too many records to check the quotas in advance; each write is still "
+                "checked",
+                err=True,
+            )
         # Older registries do not have this endpoint.
-        if error.code not in {"not_found", "method_not_allowed"}:
+        elif error.code not in {"not_found", "method_not_allowed"}:
             raise
 
 
-async def _write_changes(api: ApiClient, changes: Sequence[Change]) -> None:
-    """Apply the changes in order. If one fails, report the changes that were not applied.
+async def _write_changes(api: ApiClient, changes: Sequence[Change], *, later: Sequence[Change] = ()) -> None:
+    """Apply the changes in order. If one fails, report those that were not applied, including ``later``.
 
     Raises:
         ClickException: the registry rejected a change despite the dry run, or became unreachable.
@@ -262,7 +324,7 @@ async def _write_changes(api: ApiClient, changes: Sequence[Change]) -> None:
                 "was not applied" if isinstance(error, RefusedError) else "may or may not have been applied"
             )
             click.echo(f"{change.identity} {state}", err=True)
-            for missing in changes[n + 1 :]:
+            for missing in (*changes[n + 1 :], *later):
                 click.echo(f"{missing.identity} was not applied", err=True)
             click.echo("Run the same command again to apply the remaining changes.", err=True)
             raise
@@ -276,38 +338,9 @@ async def _write(api: ApiClient, change: Change) -> None:
         await delete_record(api, change.present.record)
 
 
-async def _fetch_inventory(api: ApiClient, name: str) -> Inventory:
-    stored = await fetch_formal_text(api, f"{name}.json", namespace=DEFAULT_NAMESPACE, group=INVENTORY_GROUP)
-    try:
-        identities = msgspec.json.decode(stored.text or b"[]", type=frozenset[str])
-    except msgspec.DecodeError:
-        raise click.ClickException(
-            f"the configuration {INVENTORY_GROUP}/{name}.json is not a valid inventory for `apply --prune`; "
-            "restore an earlier version with `rollbook config rollback`"
-        ) from None
-    return Inventory(identities, stored)
-
-
-async def _store_inventory(
-    api: ApiClient, name: str, inventory: Inventory, identities: frozenset[str] | set[str]
-) -> Inventory:
-    if inventory.identities == identities:
-        return inventory
-    text = msgspec.json.format(msgspec.json.encode(sorted(identities)))
-    details = {
-        "namespace": DEFAULT_NAMESPACE,
-        "group": INVENTORY_GROUP,
-        "description": f"Records managed by `rollbook apply --prune {name}`",
-    }
-    published = await publish_text(
-        api, f"{name}.json", text, expected_md5=inventory.stored.md5, details=details
-    )
-    return Inventory(frozenset(identities), PresentText(text, published.md5))
-
-
 async def print_differences(api: ApiClient, files: Sequence[str]) -> bool:
     """Print a diff between the registry and the manifests, and return whether they differ."""
-    changes = await plan_changes(api, read_manifests(files, **api.scope), frozenset())
+    changes = await plan_changes(api, read_manifests(files, **api.scope).records, frozenset())
     for change in changes:
         old, new = (
             b"" if record is None else format_yaml(make_spec(record)).encode()
@@ -316,64 +349,3 @@ async def print_differences(api: ApiClient, files: Sequence[str]) -> bool:
         name = change.identity
         click.echo(format_text_diff(old, new, old_name=f"{name} in the registry", new_name=name), nl=False)
     return bool(changes)
-
-
-@api_command("export")
-@click.option(
-    "--all-namespaces",
-    "-A",
-    is_flag=True,
-    help="Export records from all Rollbook namespaces, as well as Namespace and Role records.",
-)
-@click.option(
-    "--kind",
-    "kinds",
-    multiple=True,
-    type=click.Choice([*KINDS]),
-    help="Export only records of this kind. Can be repeated.",
-)
-@click.option("--configs", is_flag=True, help="Include configurations. Their content may contain secrets.")
-@click.option(
-    "--output", "-o", type=click.Choice([YAML, JSON]), default=YAML, show_default=True, help="Output format."
-)
-async def export_manifests(
-    api: ApiClient, kinds: tuple[str, ...], output: str, *, all_namespaces: bool, configs: bool
-) -> None:
-    """Print a namespace's records as manifests.
-
-    You can pass the output to `rollbook apply`. It omits ephemeral instances, overrides that apply to pods,
-    overrides set by Nacos clients, and records managed by custom resources or ConfigMaps.
-    """
-    chosen = [kind for name, kind in KINDS.items() if name in kinds] or [
-        kind
-        for kind in KINDS.values()
-        if (kind is not Configuration or configs) and (kind not in {Namespace, Role} or all_namespaces)
-    ]
-    namespaces = None if all_namespaces else {api.scope["namespace"]}
-    found: list[StoredRecord] = []
-    for kind in chosen:
-        try:
-            found += await fetch_records(api, kind, namespaces=namespaces)
-        except RefusedError as error:
-            if kind is not Role or kinds:
-                raise
-            if error.code != "conflict":  # A conflict means that logins are disabled, so no roles exist.
-                click.echo(f"Warning: roles were not exported: {error.message}", err=True)
-    taken: set[str] = set()
-    manifests = [
-        make_manifest(each.record, make_resource_name(each.record, taken))
-        for each in found
-        if not each.source and _is_user_managed(each.record)
-    ]
-    if output == JSON:
-        whole = {"apiVersion": "v1", "kind": "List", "items": manifests}
-        click.echo(msgspec.json.format(msgspec.json.encode(whole)))
-    else:
-        click.echo("---\n".join(map(format_yaml, manifests)), nl=False)
-
-
-def _is_user_managed(record: Record) -> bool:
-    if isinstance(record, InstanceOverride):
-        has_pod = record.instance.rpartition("]")[2].count(":") > 2  # noqa: PLR2004  # ip:port:cluster:owner
-        return not has_pod and record.reason != NACOS_OVERRIDE_REASON
-    return not (isinstance(record, Configuration) and record.group == INVENTORY_GROUP)

@@ -1,25 +1,27 @@
-"""Reads manifests from YAML and JSON files.
+"""Finds manifest files and reads their records.
 
-Manifests are written by hand, so the reader accepts UTF-16 and CRLF line endings, and it explains common
-mistakes such as tabs and non-breaking spaces. For YAML, it records the line number of every field so that
-validation errors can point to the right line.
+With ``--prune``, a manifest that is overlooked gets its record deleted. Anything that cannot be read is
+therefore an error, and is never skipped.
 """
 
 from __future__ import annotations
 
 import json
-import re
+import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 import click
 import msgspec
 
-from rollbook._shared.configs.models import check_config_content
+from rollbook._shared.configs.models import MAX_CONFIG_BYTES, check_config_content
 from rollbook._shared.program.text_files import convert_to_utf8, decode_text
-from rollbook.cli.manifests.schema import Configuration, Record, parse_manifest, record_id
-from rollbook.errors import Problem
+from rollbook.cli.manifests.documents import Document, DocumentError, parse_json
+from rollbook.cli.manifests.schema import Configuration, GrayRelease, Record, ServicePolicy, record_id
+from rollbook.cli.manifests.validation import parse_manifest
+from rollbook.cli.services.strategy_names import describe_unknown_strategy
+from rollbook.errors import Problem, bad_value
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -27,174 +29,191 @@ if TYPE_CHECKING:
 STANDARD_INPUT: Final = "-"
 SUFFIXES: Final = (".yaml", ".yml", ".json")
 
-_NON_BREAKING_SPACE: Final = re.compile(r"[ -]*\xa0|[^:]*:\xa0")
-"""Matches a non-breaking space in the indentation or after a key, where YAML requires a regular space."""
+_MAX_CONTENT_FILE_BYTES: Final = 4 * (MAX_CONFIG_BYTES + 1)
+"""The size of the largest configuration in UTF-32, with a byte order mark."""
 
 
-class _Document(NamedTuple):
-    """A parsed manifest and the line number of each field, such as ``{"spec.port": 7}``."""
+class Manifests(NamedTuple):
+    """The records in a set of files and their positions as ``FILE:LINE``, both keyed by record ID."""
 
-    value: Any
-    lines: dict[str, int]
+    records: dict[str, Record]
+    places: dict[str, str]
 
 
-def read_manifests(paths: Sequence[str], *, namespace: str, group: str) -> dict[str, Record]:
-    """Read manifests from files and directories, and return their records keyed by record ID."""
+class ManifestError(click.ClickException):
+    """An error that may quote the contents of a file, and so must not pass control characters through."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(escape_unprintable(message))
+
+
+def escape_unprintable(text: str) -> str:
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+
+
+def read_manifests(paths: Sequence[str], *, namespace: str, group: str) -> Manifests:
+    """Read manifests from files and directories, and warn about strategy names that may be misspelled."""
     records: dict[str, Record] = {}
     places: dict[str, str] = {}
-    texts: set[Path] = set()
-    documents = []
-    for path in _list_files(paths):
-        name = "standard input" if str(path) == STANDARD_INPUT else str(path)
-        found = list(_read_documents(path, name))
-        documents += [(path, name, document) for document in found]
-        texts |= {path.parent / text for each in found if (text := _get_text_file(each.value))}
-    for path, name, document in documents:
-        if path in texts:
-            continue  # This file holds the content of a Configuration and is not a manifest.
-        place = f"{name}:{document.lines.get('', 1)}"
-        try:
-            record = parse_manifest(document.value, namespace=namespace, group=group)
-            if isinstance(record, Configuration):
-                record = _read_configuration(record, path.parent)
-        except Problem as problem:
-            line = _find_line(document.lines, problem.field)
-            raise click.ClickException(f"{name}:{line}: {problem.detail}") from None
-        identity = record_id(record)
-        if identity in records:
-            raise click.ClickException(f"{place}: {identity} is already defined at {places[identity]}")
-        records[identity], places[identity] = record, place
+    for path, documents in _parse_files(_list_files(paths)).items():
+        name = _describe_file(path)
+        for document in documents:
+            try:
+                record = parse_manifest(document.value, namespace=namespace, group=group)
+                if isinstance(record, Configuration | GrayRelease):
+                    record = msgspec.structs.replace(record, text=_read_content(record, path.parent), file="")
+            except Problem as problem:
+                item = f" (in {document.path})" if document.path else ""
+                line = document.find_line(problem.field)
+                raise ManifestError(f"{name}:{line}: {problem.detail}{item}") from None
+            identity, place = record_id(record), f"{name}:{document.find_line()}"
+            if identity in records:
+                raise ManifestError(f"{place}: {identity} is already defined at {places[identity]}")
+            records[identity], places[identity] = record, place
+            balancing = record.balancing if isinstance(record, ServicePolicy) else None
+            if balancing is not None and (warning := describe_unknown_strategy(balancing.strategy)):
+                line = document.find_line("spec.balancing.strategy")
+                click.echo(f"Warning: {name}:{line}: {warning}", err=True)
     if not records:
         raise click.ClickException(
             f"no manifests found in {', '.join(paths)} (supported file extensions: {', '.join(SUFFIXES)})"
         )
-    return records
+    return Manifests(records, places)
 
 
-def _list_files(paths: Sequence[str]) -> Iterator[Path]:
-    for text in dict.fromkeys(paths):
-        path = Path(text)
-        if text != STANDARD_INPUT and not path.exists():
+def _list_files(paths: Sequence[str]) -> dict[str, Path]:
+    """Return the files keyed by their real path, so that each is read once however it was named."""
+    files: dict[str, Path] = {}
+    for text in paths:
+        if not text:
+            raise click.UsageError("invalid -f '': must be a file, a directory, or '-' for standard input")
+        if text != STANDARD_INPUT and not os.path.exists(text):  # noqa: PTH110  # never raises
             raise click.UsageError(f"-f {text}: no such file or directory")
-        if text == STANDARD_INPUT or not path.is_dir():
-            yield path
-            continue
-        for file in sorted(path.rglob("*")):
-            is_hidden = any(part.startswith(".") for part in file.relative_to(path).parts)
-            if file.suffix.lower() in SUFFIXES and file.is_file() and not is_hidden:
+        path = Path(text)
+        for file in sorted(_walk(path)) if text != STANDARD_INPUT and path.is_dir() else [path]:
+            files.setdefault(os.path.realpath(file), file)
+    return files
+
+
+def _walk(directory: Path) -> Iterator[Path]:
+    def fail(error: OSError) -> NoReturn:
+        raise ManifestError(f"{error.filename}: {error.strerror}")
+
+    for parent, directories, names in os.walk(directory, onerror=fail):
+        directories[:] = [name for name in directories if not name.startswith(".")]
+        files = (Path(parent, name) for name in names if not name.startswith("."))
+        for file in (file for file in files if file.suffix.lower() in SUFFIXES):
+            # Skip pipes and sockets, but keep broken links so that reading them reports an error.
+            if os.path.isfile(file) or not os.path.exists(file):  # noqa: PTH110, PTH113  # never raise
                 yield file
 
 
-def _read_documents(path: Path, name: str) -> Iterator[_Document]:
+def _parse_files(files: dict[str, Path]) -> dict[Path, list[Document]]:
+    """Parse the files, except for those that a manifest names in ``spec.file``.
+
+    Such a file can contain anything, including templates and other manifests. Errors are therefore held back
+    until it is known which files are configuration content.
+    """
+    parsed: dict[str, list[Document]] = {}
+    errors: dict[str, ManifestError] = {}
+    for real, path in files.items():
+        try:
+            text = _read_file(path)
+            # Most content files can be ruled out as manifests without the cost of parsing them.
+            if "apiVersion" in text or str(path) == STANDARD_INPUT or not path.is_file():
+                parsed[real] = _parse_text(text, path)
+        except ManifestError as error:
+            errors[real] = error
+    references = {real: {*_find_references(found, files[real].parent)} for real, found in parsed.items()}
+    referenced = set[str]().union(*references.values())
+    content = {target for real, targets in references.items() if real not in referenced for target in targets}
+    # Report these errors first, because a broken manifest makes its content files look like manifests too.
+    for real, held_back in errors.items():
+        if real not in content:
+            raise held_back
+    return {
+        path: parsed[real] if real in parsed else _parse_text(_read_file(path), path)
+        for real, path in files.items()
+        if real not in content
+    }
+
+
+def _find_references(documents: list[Document], directory: Path) -> Iterator[str]:
+    for document in documents:
+        match document.value:
+            case {"kind": "Configuration" | "GrayRelease", "spec": {"file": str(file)}} if file:
+                try:
+                    yield os.path.realpath(directory / file)
+                except ValueError:
+                    continue  # The invalid path is reported when the manifest is validated.
+
+
+def _describe_file(path: Path) -> str:
+    return "standard input" if str(path) == STANDARD_INPUT else str(path)
+
+
+def _read_file(path: Path) -> str:
     try:
         data = sys.stdin.buffer.read() if str(path) == STANDARD_INPUT else path.read_bytes()
-        text = decode_text(data).replace("\r\n", "\n")
+        return decode_text(data).replace("\r\n", "\n")
     except OSError as error:
-        raise click.ClickException(f"{name}: {error.strerror}") from None
+        raise ManifestError(f"{_describe_file(path)}: {error.strerror}") from None
     except ValueError as error:
-        raise click.ClickException(f"{name}: {error}") from None
-    documents = _parse_json(text, name) if path.suffix.lower() == ".json" else _parse_yaml(text, name)
-    for document in documents:
-        if isinstance(document.value, dict) and document.value.get("kind") == "List":
-            # `kubectl get -o yaml` wraps multiple resources in a List.
-            for n, item in enumerate(document.value.get("items") or []):
-                prefix = f"items[{n}]"
-                lines = {
-                    field[len(prefix) :].lstrip("."): line
-                    for field, line in document.lines.items()
-                    if field.startswith(prefix)
-                }
-                yield _Document(item, lines)
-        elif document.value is not None:
-            yield document
+        raise ManifestError(f"{_describe_file(path)}: {error}") from None
 
 
-def _parse_json(text: str, name: str) -> Iterator[_Document]:
+def _parse_text(text: str, path: Path) -> list[Document]:
     try:
-        yield _Document(json.loads(text), {})
+        documents = _parse_documents(text, is_json=path.suffix.lower() == ".json")
+        return [item for document in documents for item in _unwrap_list(document)]
+    except DocumentError as error:
+        raise ManifestError(f"{_describe_file(path)}:{error.line}: {error.reason}") from None
+
+
+def _parse_documents(text: str, *, is_json: bool) -> list[Document]:
+    # Try JSON whatever the file's name, as for `export -o json | apply -f -`. PyYAML rejects or alters some
+    # characters that JSON allows.
+    try:
+        return [parse_json(text)]
     except json.JSONDecodeError as error:
-        raise click.ClickException(f"{name}:{error.lineno}: invalid JSON: {error.msg}") from None
-
-
-def _parse_yaml(text: str, name: str) -> Iterator[_Document]:
+        if is_json:
+            raise DocumentError(error.lineno, f"invalid JSON at column {error.colno}: {error.msg}") from None
     try:
-        import yaml  # noqa: PLC0415  # optional dependency
+        from rollbook.cli.manifests.yaml_documents import parse_yaml  # noqa: PLC0415  # optional dependency
     except ImportError:
         raise click.ClickException(
             "reading YAML requires PyYAML; install it with `pip install pyyaml`, or use JSON manifests"
         ) from None
-    loader = yaml.SafeLoader(text)
-    try:
-        while loader.check_node():
-            node = loader.get_node()
-            fields: dict[str, int] = {}
-            _collect_lines(node, "", fields, name)
-            yield _Document(loader.construct_document(node), fields)
-    except yaml.MarkedYAMLError as error:
-        mark = error.problem_mark or error.context_mark
-        number = mark.line + 1 if mark is not None else 1
-        lines = text.split("\n")[:number]
-        line = lines[-1]
-        has_tab = "\t" in line[: len(line) - len(line.lstrip())] or "'\\t'" in str(error.problem)
-        if has_tab:
-            reason = "invalid YAML: found a tab character; indent with spaces instead"
-        elif found := [n for n, each in enumerate(lines, 1) if _NON_BREAKING_SPACE.match(each)]:
-            number = found[-1]
-            reason = (
-                "invalid YAML: found a non-breaking space, possibly copied from a web page; replace it with "
-                "a regular space"
-            )
-        else:
-            reason = f"invalid YAML: {error.problem}"
-        raise click.ClickException(f"{name}:{number}: {reason}") from None
-    except yaml.YAMLError as error:
-        raise click.ClickException(f"{name}: invalid YAML: {error}") from None
-    except (ValueError, RecursionError) as error:
-        raise click.ClickException(f"{name}: invalid value in YAML: {error}") from None
-    finally:
-        loader.dispose()
+    return parse_yaml(text)
 
 
-def _collect_lines(node: Any, path: str, lines: dict[str, int], name: str) -> None:
-    """Record the line number of each field. Reject duplicate keys, which PyYAML would silently overwrite."""
-    lines[path] = node.start_mark.line + 1
-    if node.id == "sequence":
-        for n, item in enumerate(node.value):
-            _collect_lines(item, f"{path}[{n}]", lines, name)
-    if node.id == "mapping":
-        for key, value in node.value:
-            field = f"{path}.{key.value}".removeprefix(".")
-            number = key.start_mark.line + 1
-            if field in lines:
-                raise click.ClickException(
-                    f"{name}:{number}: duplicate key {field} (first defined at line {lines[field]})"
-                )
-            _collect_lines(value, field, lines, name)
-            lines[field] = number
+def _unwrap_list(document: Document) -> list[Document]:
+    """Return the manifests in a document. ``kubectl get -o yaml`` wraps multiple resources in a List."""
+    value: Any = document.value
+    if not isinstance(value, dict) or value.get("kind") != "List":
+        return [] if value is None else [document]
+    if "items" not in value or not isinstance(value["items"], list | None):
+        raise DocumentError(document.find_line("items"), "invalid items: must be a list of manifests")
+    return [Document(item, document.lines, f"items[{n}]") for n, item in enumerate(value["items"] or [])]
 
 
-def _find_line(lines: dict[str, int], field: str) -> int:
-    """Return the line number of a field, or of its closest ancestor if the field is missing."""
-    while field and field not in lines:
-        field = field[: max(field.rfind("."), field.rfind("["), 0)]
-    return lines.get(field, 1)
-
-
-def _get_text_file(value: Any) -> str:
-    spec = value.get("spec") if isinstance(value, dict) and value.get("kind") == "Configuration" else None
-    return str(spec.get("file") or "") if isinstance(spec, dict) else ""
-
-
-def _read_configuration(record: Configuration, directory: Path) -> Configuration:
-    text = record.text.encode()
+def _read_content(record: Configuration | GrayRelease, directory: Path) -> str:
     if bool(record.text) == bool(record.file):
         raise Problem("bad_value", "spec must set exactly one of text and file", field="spec")
-    if record.file:
-        try:
-            text = convert_to_utf8((directory / record.file).read_bytes())
-        except OSError as error:
-            raise Problem("bad_value", f"{record.file}: {error.strerror}", field="spec.file") from None
-        except ValueError as error:
-            raise Problem("bad_value", f"{record.file}: {error}", field="spec.file") from None
-    text = check_config_content(text, "spec.file" if record.file else "spec.text")
-    return msgspec.structs.replace(record, text=text.decode(), file="")
+    if record.text:
+        check_config_content(record.text.encode(), "spec.text")
+        return record.text
+    if "\0" in record.file:
+        raise bad_value("spec.file", record.file, "a path without null characters")
+    try:
+        with (directory / record.file).open("rb") as file:
+            data = file.read(_MAX_CONTENT_FILE_BYTES + 1)
+        if len(data) > _MAX_CONTENT_FILE_BYTES:
+            reason = f"the file exceeds the limit of {MAX_CONFIG_BYTES} bytes"
+        else:
+            return check_config_content(convert_to_utf8(data), "spec.file").decode()
+    except OSError as error:
+        reason = f"{error.strerror} (spec.file must name a readable file, relative to the manifest)"
+    except ValueError as error:
+        reason = str(error)
+    raise Problem("bad_value", f"{record.file}: {reason}", field="spec.file")

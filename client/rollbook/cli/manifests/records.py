@@ -6,11 +6,19 @@ manifests. Data that a manifest cannot express is kept separately in :class:`Sto
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+import asyncio
+import functools
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
+from urllib.parse import quote
 
 import msgspec
 
-from rollbook._shared.configs.models import guess_config_type
+from rollbook._shared.configs.models import (
+    ENCRYPTED_DATA_KEY_HEADER,
+    compute_md5,
+    guess_config_type,
+    make_precondition,
+)
 from rollbook._shared.model.record_models import (
     RESOURCE_METADATA_KEY,
     AllSettings,
@@ -21,7 +29,8 @@ from rollbook._shared.model.record_specs import parse_instance_spec
 from rollbook._shared.net.http_client import config_url_path, instance_url_path, service_url_path
 from rollbook.cli.admin.namespaces import fetch_namespaces, namespace_url_path
 from rollbook.cli.admin.roles import fetch_roles, role_url_path
-from rollbook.cli.configs.commands import fetch_config_pages, fetch_formal_text, write_config
+from rollbook.cli.api_client import RefusedError
+from rollbook.cli.configs.commands import fetch_formal_text, write_config
 from rollbook.cli.manifests.schema import (
     BalancingSpec,
     CheckSpec,
@@ -29,6 +38,7 @@ from rollbook.cli.manifests.schema import (
     Configuration,
     ExternalInstance,
     GrantSpec,
+    GrayRelease,
     InstanceOverride,
     Namespace,
     Record,
@@ -39,14 +49,21 @@ from rollbook.cli.manifests.schema import (
 )
 from rollbook.cli.output.formats import select_fields
 from rollbook.cli.services.overrides import fetch_overrides
+from rollbook.patterns import WILDCARD, matches_wildcards
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Collection
+    from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 
     from rollbook._shared.configs.responses import ConfigInfo
     from rollbook.cli.api_client import ApiClient
 
-ANY_GROUP: Final = "*"
+T = TypeVar("T")
+R = TypeVar("R")
+
+MAX_PARALLEL_REQUESTS: Final = 16
+
+_MAX_QUERY_LENGTH: Final = 4000
+"""Leaves room for the data ID, namespace and group within the registry's limit on the request line."""
 
 _NAMESPACE_FIELDS: Final = ("title", "description", "max_services", "max_instances")
 
@@ -65,11 +82,65 @@ class StoredRecord(NamedTuple):
     md5: str = ""
 
 
+class _Grant(msgspec.Struct):
+    access: str
+    namespace: str
+    group: str
+    data_id: str
+
+
+class _Permissions(msgspec.Struct):
+    configs: list[_Grant]
+
+
+class _GrayIndex(msgspec.Struct):
+    configs: list[str]
+
+
+class _GrayRule(msgspec.Struct):
+    gray: str
+    ips: list[str]
+    tag: str
+
+
+class _GrayRules(msgspec.Struct):
+    gray: list[_GrayRule]
+
+
+async def map_in_parallel(function: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
+    """Call a function for each item with limited concurrency. The first error cancels the other calls."""
+    results: dict[int, R] = {}
+    pending = enumerate(items)
+
+    async def work() -> None:
+        for n, item in pending:
+            results[n] = await function(item)
+
+    workers = [asyncio.create_task(work()) for _ in range(MAX_PARALLEL_REQUESTS)]
+    try:
+        await asyncio.gather(*workers)
+    finally:
+        for worker in workers:
+            worker.cancel()
+    return [results[n] for n in range(len(items))]
+
+
+async def can_read_all_configs(api: ApiClient, *, namespace: str, group: str) -> bool:
+    """Return whether a list of configurations is complete for this client. A name can be ``*`` for all."""
+    return any(
+        grant.access != "write-only"
+        and matches_wildcards(grant.namespace, namespace)
+        and matches_wildcards(grant.group, group)
+        and matches_wildcards(grant.data_id, WILDCARD)
+        for grant in (await api.get("/permissions", _Permissions)).configs
+    )
+
+
 async def fetch_records(
     api: ApiClient,
     kind: type[Record],
     *,
-    namespaces: Collection[str] | None = None,
+    namespace: str | None = None,
     identities: Collection[str] | None = None,
 ) -> list[StoredRecord]:
     """Fetch the records of one kind.
@@ -77,16 +148,17 @@ async def fetch_records(
     Args:
         api: a client that is connected to a registry.
         kind: one of the types in ``schema.KINDS``.
-        namespaces: the Rollbook namespaces to read, or ``None`` for all. This filter does not apply to
+        namespace: the Rollbook namespace to read, or ``None`` for all. This filter does not apply to
             Namespace and Role records.
         identities: the records that the caller needs. This is only a hint, so the result may contain more.
     """
+    filters = {} if namespace is None else {"namespace": namespace}
     if kind is Configuration:
-        return [each async for each in _fetch_configs(api, namespaces, identities)]
+        return await _fetch_configs(api, filters, identities)
+    if kind is GrayRelease:
+        return await _fetch_gray_releases(api, filters, identities)
     found = [each async for each in _FETCHERS[kind](api)]
-    return [
-        each for each in found if namespaces is None or _get_namespace(each.record) in {None, *namespaces}
-    ]
+    return [each for each in found if namespace is None or _get_namespace(each.record) in {None, namespace}]
 
 
 def _get_namespace(record: Record) -> str | None:
@@ -179,17 +251,15 @@ async def _fetch_roles(api: ApiClient) -> AsyncIterator[StoredRecord]:
 
 
 async def _fetch_configs(
-    api: ApiClient, namespaces: Collection[str] | None, identities: Collection[str] | None
-) -> AsyncIterator[StoredRecord]:
-    if namespaces is None:
-        namespaces = {each.namespace for each in await fetch_namespaces(api)} | {api.scope["namespace"]}
-    for namespace in sorted(namespaces):
-        for info in await fetch_config_pages(api, namespace=namespace, group=ANY_GROUP):
-            identity = f"{info.namespace}/{info.group}/{info.data_id}"
-            if identities is not None and identity not in identities:
-                continue
-            if (stored := await _fetch_config(api, info)) is not None:
-                yield stored
+    api: ApiClient, filters: dict[str, str], identities: Collection[str] | None
+) -> list[StoredRecord]:
+    listed = [
+        info
+        for info in await api.list_configs(filters)
+        if identities is None or f"{info.namespace}/{info.group}/{info.data_id}" in identities
+    ]
+    found = await map_in_parallel(functools.partial(_fetch_config, api), listed)
+    return [each for each in found if each is not None]
 
 
 async def _fetch_config(api: ApiClient, info: ConfigInfo) -> StoredRecord | None:
@@ -211,6 +281,45 @@ async def _fetch_config(api: ApiClient, info: ConfigInfo) -> StoredRecord | None
         text=present.text.decode(),
     )
     return StoredRecord(record, info.source, md5=present.md5)
+
+
+async def _fetch_gray_releases(
+    api: ApiClient, filters: dict[str, str], identities: Collection[str] | None
+) -> list[StoredRecord]:
+    if identities is None:
+        configs = (await api.get("/gray-releases", _GrayIndex, filters)).configs
+    else:
+        configs = sorted({identity.rpartition("/")[0] for identity in identities})
+
+    async def fetch(config: str) -> list[StoredRecord]:
+        try:
+            return await _fetch_gray_releases_of(api, config)
+        except RefusedError as error:
+            # When planning changes, leave it to the dry run to report the manifest that is at fault.
+            if identities is None or error.code not in {"bad_value", "forbidden"}:
+                raise
+            return []
+
+    return [each for found in await map_in_parallel(fetch, configs) for each in found]
+
+
+async def _fetch_gray_releases_of(api: ApiClient, config: str) -> list[StoredRecord]:
+    namespace, group, data_id = config.split("/", 2)
+    path, scope = f"{config_url_path(data_id)}/gray", {"namespace": namespace, "group": group}
+    found = []
+    for rule in (await api.get(path, _GrayRules, scope)).gray:
+        response = await api.fetch_text(f"{path}/{rule.gray}", scope)
+        record = GrayRelease(
+            namespace=namespace,
+            group=group,
+            data_id=data_id,
+            ips=rule.ips,
+            tag=rule.tag,
+            text=response.body.decode(),
+            encrypted_data_key=response.headers.get(ENCRYPTED_DATA_KEY_HEADER, ""),
+        )
+        found.append(StoredRecord(record, md5=compute_md5(response.body)))
+    return found
 
 
 _FETCHERS: Final[dict[type[Record], Any]] = {
@@ -250,19 +359,32 @@ async def write_record(api: ApiClient, record: Record, present: StoredRecord | N
             del fields["name"]
             await api.write("PUT", role_url_path(record.name), fields, {})
         case Configuration():
-            details = {
-                "namespace": record.namespace,
-                "group": record.group,
-                "type": record.type or guess_config_type(record.data_id),
-                "description": record.description,
-            }
             await write_config(
                 api,
                 record.data_id,
                 record.text.encode(),
                 expected_md5=present.md5 if present is not None else "",
-                details=details | record.optional_details,
+                details=_make_details(record),
             )
+        case GrayRelease():
+            query = _get_scope(record) | ({"ips": ",".join(record.ips)} if record.ips else {})
+            headers = make_precondition(present.md5 if present is not None else "")
+            headers[ENCRYPTED_DATA_KEY_HEADER] = record.encrypted_data_key
+            await api.write("PUT", _gray_url_path(record), record.text.encode(), query, headers)
+
+
+def _make_details(record: Configuration) -> dict[str, Any]:
+    details = {"type": record.effective_type, "description": record.description}
+    # write_config() prefers query parameters, which are limited in length and carry tags as a comma-separated
+    # list. Setting a field that has no parameter makes it send a JSON body instead.
+    is_long = len(quote("".join([record.description, record.app, *record.tags]))) > _MAX_QUERY_LENGTH
+    if is_long or any(not tag or tag != tag.strip() or "," in tag for tag in record.tags):
+        details["use"] = record.use
+    return _get_scope(record) | details | record.optional_details
+
+
+def _gray_url_path(record: GrayRelease) -> str:
+    return f"{config_url_path(record.data_id)}/gray/{record.gray_name}"
 
 
 async def delete_record(api: ApiClient, record: Record) -> None:
@@ -280,6 +402,8 @@ async def delete_record(api: ApiClient, record: Record) -> None:
             path = role_url_path(record.name)
         case Configuration():
             path = config_url_path(record.data_id)
+        case GrayRelease():
+            path = _gray_url_path(record)
     await api.delete_if_present(path, _get_scope(record))
 
 

@@ -8,11 +8,14 @@ records compare equal. This module performs no I/O.
 from __future__ import annotations
 
 import contextlib
+import math
 import re
+from decimal import Decimal
 from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
+from rollbook._shared.configs.models import guess_config_type
 from rollbook._shared.model.identifiers import (
     DEFAULT_CLUSTER,
     DEFAULT_GROUP,
@@ -21,16 +24,16 @@ from rollbook._shared.model.identifiers import (
     check_ip,
     format_instance_key,
     parse_instance_key,
+    unmap_ipv4,
 )
 from rollbook._shared.model.record_models import (
     ClusterSettings,
     ServiceSettings,
     check_cluster_settings,
 )
-from rollbook._shared.model.record_specs import parse_check_spec, parse_instance_spec, parse_policy_spec
-from rollbook._shared.program.parsing import parse_duration
-from rollbook.errors import Problem, bad_value, missing_value, prefix_problem_field, problem_from_validation
-from rollbook.model import check_metadata, check_weight
+from rollbook._shared.model.record_specs import parse_check_spec, parse_policy_spec
+from rollbook._shared.program.parsing import ACCEPTED_DURATION, parse_duration
+from rollbook.errors import Problem, bad_value
 
 API_VERSION: Final = "rollbook.io/v1alpha1"
 
@@ -202,34 +205,62 @@ class Configuration(_Spec, frozen=True, kw_only=True):
         return f"{self.namespace}/{self.group}/{self.data_id}"
 
     @property
+    def effective_type(self) -> str:
+        return self.type or guess_config_type(self.data_id)
+
+    @property
     def optional_details(self) -> dict[str, Any]:
         names = ("tags", "app", "use", "effect", "schema", "encrypted_data_key")
         return {name: value for name in names if (value := getattr(self, name))}
 
 
-Record: TypeAlias = Namespace | ServicePolicy | ExternalInstance | InstanceOverride | Configuration | Role
+class GrayRelease(_Spec, frozen=True, kw_only=True):
+    """Content that is served instead of a configuration's regular version, selected by ``ips`` or ``tag``."""
+
+    namespace: str = DEFAULT_NAMESPACE
+    group: str = DEFAULT_GROUP
+    data_id: str
+    ips: list[str] = []
+    tag: str = ""
+    text: str = ""
+    file: str = ""
+    encrypted_data_key: str = ""
+
+    def __post_init__(self) -> None:
+        with contextlib.suppress(Problem):
+            msgspec.structs.force_setattr(self, "ips", [check_ip(unmap_ipv4(ip)) for ip in self.ips])
+
+    @property
+    def gray_name(self) -> str:
+        return f"tag_{self.tag}" if self.tag else "beta"
+
+    @property
+    def identity(self) -> str:
+        return f"{self.namespace}/{self.group}/{self.data_id}/{self.gray_name}"
+
+
+Record: TypeAlias = (
+    Namespace | ServicePolicy | ExternalInstance | InstanceOverride | Configuration | GrayRelease | Role
+)
 
 KINDS: Final[dict[str, type[Record]]] = {
     kind.__name__: kind
-    for kind in (Namespace, ServicePolicy, ExternalInstance, InstanceOverride, Configuration, Role)
+    for kind in (
+        Namespace,
+        ServicePolicy,
+        ExternalInstance,
+        InstanceOverride,
+        Configuration,
+        GrayRelease,
+        Role,
+    )
 }
 """The supported kinds, in the order in which they are applied."""
 
-_NAMED_KINDS: Final = (Namespace, Role)
+CONFIG_KINDS: Final = (Configuration, GrayRelease)
+
+NAMED_KINDS: Final = (Namespace, Role)
 """Kinds that take their name from ``metadata.name``. All other kinds are identified by their spec."""
-
-
-class _Metadata(msgspec.Struct, kw_only=True):
-    name: str = ""
-
-
-class _Manifest(msgspec.Struct, kw_only=True, rename="camel"):
-    """The fields common to all manifests. Unknown fields are ignored, because Kubernetes adds its own."""
-
-    api_version: str
-    kind: str
-    metadata: _Metadata = msgspec.field(default_factory=_Metadata)
-    spec: dict[str, Any] = {}
 
 
 def record_id(record: Record) -> str:
@@ -237,48 +268,10 @@ def record_id(record: Record) -> str:
     return f"{type(record).__name__}/{record.identity}"
 
 
-def parse_manifest(document: Any, *, namespace: str, group: str) -> Record:
-    """Validate a manifest and convert it to a record.
-
-    Args:
-        document: the parsed YAML or JSON document.
-        namespace: the Rollbook namespace to use if the spec does not set one.
-        group: the group to use if the spec does not set one.
-
-    Raises:
-        Problem: the manifest is invalid. The error names the offending field.
-    """
-    try:
-        manifest = msgspec.convert(document, _Manifest)
-    except msgspec.ValidationError as error:
-        raise problem_from_validation(error, _Manifest) from None
-    kind = KINDS.get(manifest.kind)
-    if manifest.api_version != API_VERSION:
-        raise bad_value("apiVersion", manifest.api_version, API_VERSION)
-    if kind is None:
-        accepted = f"one of {', '.join(KINDS)}"
-        if manifest.kind == "ServiceRegistration":
-            accepted += " (a ServiceRegistration selects pods, so apply it with kubectl)"
-        raise bad_value("kind", manifest.kind, accepted)
-    spec = dict(manifest.spec)
-    if kind in _NAMED_KINDS:
-        if not manifest.metadata.name:
-            raise missing_value("metadata.name", f"the name of the {kind.__name__}")
-        spec["name"] = manifest.metadata.name
-    else:
-        spec = {"namespace": namespace, "group": group, **spec}
-    try:
-        record = msgspec.convert(spec, kind)
-    except msgspec.ValidationError as error:
-        raise prefix_problem_field("spec.", problem_from_validation(error, kind)) from None
-    check_record(record)
-    return record
-
-
 def make_manifest(record: Record, name: str) -> dict[str, Any]:
     """Convert a record to a manifest, omitting fields that have their default value."""
     spec = make_spec(record)
-    if isinstance(record, _NAMED_KINDS):
+    if isinstance(record, NAMED_KINDS):
         name = spec.pop("name")
     return {
         "apiVersion": API_VERSION,
@@ -302,26 +295,33 @@ def make_spec(value: Any) -> Any:
     return [make_spec(item) for item in value] if isinstance(value, list) else value
 
 
-def make_resource_name(record: Record, taken: set[str]) -> str:
-    """Generate a unique, valid Kubernetes resource name for a record, and add it to ``taken``."""
-    parts = record.identity.split("/")
+def make_resource_name(record: Record, taken: dict[str, int]) -> str:
+    """Generate a unique, valid Kubernetes resource name for a record.
+
+    ``taken`` maps each name to the last suffix that was appended to it, so that thousands of records with the
+    same name do not each have to search for a free suffix.
+    """
+    kind, parts = type(record).__name__, record.identity.split("/")
     own = "-".join(parts[2:]).removesuffix(f":{DEFAULT_CLUSTER}")
-    base = re.sub(r"[^a-z0-9]+", "-", own.lower()).strip("-")[: MAX_RESOURCE_NAME_LENGTH - 10] or "record"
-    name, number = base, 1
-    while f"{type(record).__name__}/{name}" in taken:
-        number += 1
-        name = f"{base}-{number}"
-    taken.add(f"{type(record).__name__}/{name}")
+    base = re.sub(r"[^a-z0-9]+", "-", own.lower())[: MAX_RESOURCE_NAME_LENGTH - 10].strip("-") or "record"
+    name = base
+    while f"{kind}/{name}" in taken:
+        taken[f"{kind}/{base}"] += 1
+        name = f"{base}-{taken[f'{kind}/{base}']}"
+    taken[f"{kind}/{name}"] = 1
     return name
 
 
 def _normalize_duration(field: str, value: str | float) -> str:
     try:
         seconds = parse_duration(value) if isinstance(value, str) else float(value)
-    except ValueError as error:
-        problem = bad_value(field, value, str(error))
+    except ValueError:
+        seconds = math.nan
+    if not 0 <= seconds < math.inf:
+        problem = bad_value(field, value, ACCEPTED_DURATION)
         raise ValueError(problem.detail) from problem  # unwrapped by problem_from_validation()
-    return f"{seconds:g}s"
+    # Rounding makes 0.3s equal to 300ms. Decimal avoids exponents, which are not valid in a duration.
+    return f"{Decimal(f'{abs(seconds):.12g}'):f}s"
 
 
 def make_settings(record: ServicePolicy) -> tuple[ServiceKey, ServiceSettings]:
@@ -336,20 +336,3 @@ def make_settings(record: ServicePolicy) -> tuple[ServiceKey, ServiceSettings]:
     }
     check_cluster_settings(clusters, "spec.clusters")
     return key, msgspec.structs.replace(settings, clusters=clusters, ephemeral=record.ephemeral)
-
-
-def check_record(record: Record) -> None:
-    """Validate a record locally, so that errors are found before anything is sent to the registry."""
-    match record:
-        case ExternalInstance():
-            parse_instance_spec(make_spec(record))
-        case ServicePolicy():
-            make_settings(record)
-        case InstanceOverride():
-            check_metadata(record.metadata, "spec.metadata")
-            if record.weight is not None:
-                check_weight(record.weight, "spec.weight")
-            if record.enabled is None and record.weight is None and not record.metadata:
-                raise bad_value("spec", {}, "an object that sets enabled, weight or metadata")
-        case _:
-            pass
