@@ -11,6 +11,7 @@ from rollbook_registry.console.action_pages import Action, compute_version, requ
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.forms import FormField, FormValues, drop_empty, format_number_field
 from rollbook_registry.console.page import Page
+from rollbook_registry.naming.namespaces import find_namespaces
 from rollbook_registry.records.kinds import Namespace
 
 if TYPE_CHECKING:
@@ -55,7 +56,7 @@ class NamespacePages:
     async def show_namespaces(self, request: PageRequest) -> web.Response:
         rows = []
         config_counts = self._configs.count_readable(request.viewer)
-        for name in sorted({*self._records.namespaces, *self._catalog.services.namespaces(), *config_counts}):
+        for name in sorted(find_namespaces(self._catalog, config_counts)):
             usage = self._catalog.services.namespace_usage(name)
             rows.append(
                 NamespaceRow(
@@ -76,7 +77,7 @@ class NamespacePages:
             title="New namespace",
             effect=(
                 "Namespaces separate environments or tenants. A namespace is created automatically when its "
-                "first service is registered. Create one here to give it a description or quotas."
+                "first service or configuration is added. Create one here to give it a description or quotas."
             ),
             button="Create namespace",
             fields=(name, *_make_fields(Namespace())),
@@ -105,17 +106,19 @@ class NamespacePages:
 
     async def open_deletion(self, request: PageRequest) -> Action:
         name = check_namespace(request.path["namespace"])
-        usage = self._catalog.services.namespace_usage(name)
+        counts = {
+            "service": self._catalog.services.namespace_usage(name).services,
+            "configuration": self._configs.count_readable(request.viewer)[name],
+            "override": sum(ref.namespace == name for ref in self._records.overrides),
+        }
+        contents = " and ".join(format_count(count, noun) for noun, count in counts.items() if count)
         return Action(
             title=f"Delete record for namespace {name}",
             effect="The namespace's title, description, and quotas will be deleted. "
             + (
-                (
-                    "The namespace itself will remain, because it contains "
-                    f"{format_count(usage.services, 'service')}."
-                )
-                if usage.services
-                else "It contains no services, so it will be removed unless it contains configurations."
+                f"The namespace itself will remain, because it contains {contents}."
+                if contents
+                else "It contains no services or configurations, so it will be removed."
             ),
             button="Delete record",
             make_call=lambda _: ApiCall("delete_namespace", {"namespace": name}),

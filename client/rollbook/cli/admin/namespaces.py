@@ -89,10 +89,12 @@ async def set_namespace(api: ApiClient, name: str, **fields: str | int | None) -
 async def delete_namespace(api: ApiClient, name: str) -> None:
     """Delete a namespace's title, description and quotas.
 
-    Services are not deleted, and the namespace continues to exist as long as it contains any.
+    Services and configurations are not deleted, and the namespace continues to exist until it is empty.
     """
     await api.send_json("DELETE", namespace_url_path(name), type(None), scoped=False)
     click.echo(f"Deleted the title, description and quotas of namespace {name}")
+    if any(each.namespace == name for each in await fetch_namespaces(api)):
+        click.echo(f"Namespace {name} still exists, because it contains services or configurations", err=True)
 
 
 @click.group(

@@ -41,8 +41,10 @@ from rollbook_registry.api.http.dry_run import allow_dry_run
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response, read_json_body
 from rollbook_registry.api.http.routes import RequestBody, ResponseSpec, Route
 from rollbook_registry.auth import permissions
+from rollbook_registry.auth.identity import ANONYMOUS_CLIENT
 from rollbook_registry.naming.diagnostics import find_listed_instance
 from rollbook_registry.naming.events import EventReason
+from rollbook_registry.naming.namespaces import find_namespaces
 from rollbook_registry.records.kinds import (
     MAX_QUOTA,
     Namespace,
@@ -58,6 +60,7 @@ if TYPE_CHECKING:
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import EntryRef
     from rollbook_registry.api.http.routes import ParameterValues, RouteParameter
+    from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.records.record_kind import RecordChange
     from rollbook_registry.records.service import RecordService
     from rollbook_registry.records.writer import RecordWriter
@@ -206,8 +209,13 @@ class RecordsApi:
     """Serves the durable record routes. Handler docstrings are published in ``/openapi.json``."""
 
     def __init__(
-        self, registry: Registry, record_service: RecordService, record_writer: RecordWriter
+        self,
+        registry: Registry,
+        record_service: RecordService,
+        record_writer: RecordWriter,
+        configs: ConfigCenter,
     ) -> None:
+        self._configs = configs
         self._registry = registry
         self._records = registry.catalog.durable_records
         self._record_service = record_service
@@ -269,7 +277,7 @@ class RecordsApi:
             _write_route("DELETE", settings, "delete_settings", self.delete_settings,
                          None, "The settings were deleted, and the defaults apply again.", "not_found"),
             _read_route("/namespaces", "namespaces", self.list_namespaces,
-                        Namespaces, "All namespaces that have a record or contain services."),
+                        Namespaces, "All namespaces that have a record or are not empty."),
             _write_route("PUT", namespace, "set_namespace", self.set_namespace,
                          NamespaceShown, "The namespace record was saved.", body=namespace_body),
             _write_route("DELETE", namespace, "delete_namespace", self.delete_namespace,
@@ -537,10 +545,19 @@ class RecordsApi:
 
     # --- namespaces ------------------------------------------------------------------------------------
 
-    async def list_namespaces(self, _: web.Request, __: ParameterValues) -> web.Response:
-        """List namespaces."""
+    async def list_namespaces(self, request: web.Request, _: ParameterValues) -> web.Response:
+        """List namespaces.
+
+        A namespace that contains only configurations is listed if the caller can read at least one of them.
+        """
+        try:
+            identity = await authenticate_request(request)
+        except Problem:
+            # Where reads require credentials, the middleware has already checked them. Elsewhere, an expired
+            # token must not hide what anonymous clients can see.
+            identity = ANONYMOUS_CLIENT
         self._record_service.check_records_known()
-        names = sorted({*self._records.namespaces, *self._registry.catalog.services.namespaces()})
+        names = sorted(find_namespaces(self._registry.catalog, self._configs.count_readable(identity)))
         return make_json_response(Namespaces(namespaces=[self._describe_namespace(name) for name in names]))
 
     async def set_namespace(self, request: web.Request, values: ParameterValues) -> web.Response:
@@ -556,7 +573,7 @@ class RecordsApi:
     async def delete_namespace(self, request: web.Request, values: ParameterValues) -> web.Response:
         """Delete a namespace's description and quotas.
 
-        The services in the namespace are not affected.
+        The services and configurations in the namespace are not affected.
         """
         await self._authorize(request, "change a namespace")
         namespace = values[parameters.NAMESPACE_IN_PATH]

@@ -17,9 +17,12 @@ from rollbook.errors import Problem
 from rollbook_registry.api.nacos.http.codecs import V1
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.auth import permissions
+from rollbook_registry.naming.namespaces import find_namespaces
 from rollbook_registry.records.kinds import Namespace
 
 if TYPE_CHECKING:
+    from collections import Counter
+
     from rollbook_registry.api.nacos.common import NacosContext
     from rollbook_registry.api.nacos.http.codecs import RequestContext
 
@@ -38,30 +41,29 @@ _MANAGE_ACTION: Final = "manage namespaces"
 class NamespaceHandlers:
     def __init__(self, context: NacosContext) -> None:
         self._catalog = context.registry.catalog
-        self._config_counts = context.configs.catalog.counts
+        self._count_configs = context.configs.count_readable
         self._record_writer = context.record_writer
 
     def show_namespaces_v1(self, request: RequestContext) -> Any:
         parameters = request.parameters
         if parameters.get_text("show") == "all":
-            return self._find_namespace(parameters.get_namespace_id())
+            return self._find_namespace(request, parameters.get_namespace_id())
         if parameters.get_boolean("checkNamespaceIdExist", default=False):
-            return self._namespace_exists(parameters.get_text("customNamespaceId"))
+            return self._namespace_exists(request, parameters.get_text("customNamespaceId"))
         return {"code": 200, "message": None, "data": self.list_nacos_namespaces(request)}
 
-    def list_nacos_namespaces(self, _: RequestContext) -> list[dict[str, Any]]:
-        """List the namespaces that were created explicitly or that contain services or configurations."""
-        catalog = self._catalog
-        with_configs = (namespace for namespace, count in self._config_counts.items() if count)
-        others = {*catalog.durable_records.namespaces, *catalog.services.namespaces(), *with_configs}
-        others.discard(DEFAULT_NAMESPACE)
-        return [self._describe_namespace(""), *map(self._describe_namespace, sorted(others))]
+    def list_nacos_namespaces(self, request: RequestContext) -> list[dict[str, Any]]:
+        """List the namespaces that were created explicitly or that contain anything the client can read."""
+        counts = self._count_configs(request.identity)
+        others = find_namespaces(self._catalog, counts) - {DEFAULT_NAMESPACE}
+        return [self._describe_namespace(id_, counts) for id_ in ("", *sorted(others))]
 
     def describe_nacos_namespace(self, request: RequestContext) -> dict[str, Any]:
         parameters = request.parameters
         if "namespaceId" not in parameters.values:
             parameters.require_typed("namespaceId")
-        return self._find_namespace(parameters.get_namespace_id())  # an empty ID means the default namespace
+        # An empty ID means the default namespace.
+        return self._find_namespace(request, parameters.get_namespace_id())
 
     def list_nacos_namespaces_v3(self, request: RequestContext) -> list[dict[str, Any]]:
         return [_name_default_namespace(shown) for shown in self.list_nacos_namespaces(request)]
@@ -69,26 +71,24 @@ class NamespaceHandlers:
     def describe_nacos_namespace_v3(self, request: RequestContext) -> dict[str, Any]:
         return _name_default_namespace(self.describe_nacos_namespace(request))
 
-    def _find_namespace(self, id_: str) -> dict[str, Any]:
-        if id_ not in {"", DEFAULT_NAMESPACE} and not self._namespace_exists(id_):
+    def _find_namespace(self, request: RequestContext, id_: str) -> dict[str, Any]:
+        if id_ not in {"", DEFAULT_NAMESPACE} and not self._namespace_exists(request, id_):
             raise _unknown_namespace(id_)
-        return self._describe_namespace("" if id_ == DEFAULT_NAMESPACE else id_)
-
-    def _namespace_exists(self, id_: str) -> bool:
-        return (
-            id_ in self._catalog.durable_records.namespaces
-            or id_ in self._catalog.services.namespaces()
-            or self._config_counts[id_] > 0
+        return self._describe_namespace(
+            "" if id_ == DEFAULT_NAMESPACE else id_, self._count_configs(request.identity)
         )
 
-    def _describe_namespace(self, id_: str) -> dict[str, Any]:
+    def _namespace_exists(self, request: RequestContext, id_: str) -> bool:
+        return id_ in find_namespaces(self._catalog, self._count_configs(request.identity))
+
+    def _describe_namespace(self, id_: str, config_counts: Counter[str]) -> dict[str, Any]:
         record = self._catalog.durable_records.namespaces.get(id_) or Namespace()
         return {
             "namespace": id_,
             "namespaceShowName": record.title or id_ or "public",
             "namespaceDesc": record.description if id_ else "Default Namespace",
             "quota": CONFIG_QUOTA,
-            "configCount": self._config_counts[id_ or DEFAULT_NAMESPACE],
+            "configCount": config_counts[id_ or DEFAULT_NAMESPACE],
             "type": 2 if id_ else 0,
         }
 
@@ -141,7 +141,7 @@ class NamespaceHandlers:
             )
 
     async def delete_nacos_namespace(self, request: RequestContext) -> bool:
-        """Delete a namespace record, but not its services. Succeeds even if there is no record."""
+        """Delete a namespace record, but not its contents. Succeeds even if there is no record."""
         id_ = request.codec.require(request.parameters, "namespaceId")
         permissions.check_can_write_record(request.identity, _MANAGE_ACTION)
         known = self._catalog.durable_records.namespaces.get(id_)
