@@ -287,7 +287,7 @@ async def _fetch_gray_releases(
     api: ApiClient, filters: dict[str, str], identities: Collection[str] | None
 ) -> list[StoredRecord]:
     if identities is None:
-        configs = (await api.get("/gray-releases", _GrayIndex, filters)).configs
+        configs = (await api.get("/configs-with-gray-releases", _GrayIndex, filters)).configs
     else:
         configs = sorted({identity.rpartition("/")[0] for identity in identities})
 

@@ -33,7 +33,7 @@ class GrayIndex(msgspec.Struct, kw_only=True):
 
 
 class GrayIndexApi:
-    """Serves ``GET /gray-releases``. The handler's docstring is published in ``/openapi.json``."""
+    """Serves the route. The handler's docstring is published in ``/openapi.json``."""
 
     def __init__(self, center: ConfigCenter) -> None:
         self._center = center
@@ -42,8 +42,8 @@ class GrayIndexApi:
         return [
             Route(
                 "GET",
-                "/gray-releases",
-                operation_id="gray_releases",
+                "/configs-with-gray-releases",
+                operation_id="configs_with_gray_releases",
                 handler=self.list_configs_with_gray_releases,
                 parameters=(parameters.NAMESPACE_FILTER,),
                 responses=(
