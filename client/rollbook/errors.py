@@ -225,7 +225,7 @@ def _format_choices(names: list[str]) -> str:
 def _accepted_values(type_: Any, path: str) -> list[str]:
     """Return the field names or string literals that are valid at a path, or an empty list if unknown."""
     options = (type_,)
-    for name in filter(None, path.split(".")):
+    for name in filter(None, path.replace("[...]", "").split(".")):
         struct = next((t for t in options if hasattr(t, "__struct_fields__")), None)
         # Include the type arguments, so that the path can descend into the elements of a list.
         hint = get_type_hints(struct).get(name.partition("[")[0]) if struct is not None else None

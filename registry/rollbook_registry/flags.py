@@ -14,6 +14,7 @@ from pathlib import Path
 from rollbook._shared.model.record_models import MAX_CHECK_INTERVAL, MAX_CHECK_THRESHOLD, MIN_CHECK_INTERVAL
 from rollbook._shared.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
 from rollbook._shared.program.settings import setting
+from rollbook._shared.program.toml_values import TomlForm, format_list
 from rollbook_registry.replication.peers.addresses import MAX_REPLICAS
 
 
@@ -239,6 +240,7 @@ class RegistryFlags:
         "ORDINAL=HOST:PORT pairs, or a pattern such as rollbook-{ordinal}.peers:7848 together with "
         "--replicas. Leave empty to run a single registry.",
         danger="Use the same value on all replicas. Otherwise they disagree about what constitutes a quorum.",
+        toml=TomlForm(format_list, 'a string, an array of strings, or a table such as {0 = "HOST:PORT"}'),
     )
     replicas: int = setting(
         1,
@@ -904,6 +906,7 @@ class RegistryFlags:
         "contain the placeholders {namespace}, {group}, and {service}. Encode a comma in a URL as %2C.",
         formula="For example, use 'Dashboard=https://grafana.example/d/services?var-service={service}' to "
         "link to a Grafana dashboard.",
+        toml=TomlForm(format_list, "an array of NAME=URL strings, or a table of URLs without commas"),
     )
     collect_interval: float = setting(
         3600.0,

@@ -18,6 +18,7 @@ import structlog
 from rollbook._shared.net.tls import make_tls_context_factory
 from rollbook_registry.api.http.configs.clients import ConfigClientsApi
 from rollbook_registry.api.http.configs.content import ConfigsApi
+from rollbook_registry.api.http.configs.gray_index import GrayIndexApi
 from rollbook_registry.api.http.configs.versions import ConfigVersionsApi
 from rollbook_registry.api.http.diagnostics import DiagnosticsApi
 from rollbook_registry.api.http.fast_path import FastPath
@@ -270,7 +271,7 @@ class RegistryServer:
         (stack or self._stack).push_async_callback(stop_task, start_essential_task(coroutine, name))
 
     def routes(self) -> list[Route]:
-        records = RecordsApi(self.registry, self.record_service, self.record_writer)
+        records = RecordsApi(self.registry, self.record_service, self.record_writer, self.configs)
         monitoring = MonitoringApi(
             self.registry.metrics, self.availability, self.replication, is_healthy=self.is_healthy
         )
@@ -288,6 +289,7 @@ class RegistryServer:
                 *UsersApi(self.logins).routes(),
                 *ConfigsApi(self.configs, self.long_polls).routes(),
                 *ConfigVersionsApi(self.configs).routes(),
+                *GrayIndexApi(self.configs).routes(),
                 *ConfigClientsApi(self.configs, self.replication).routes(),
                 *DiagnosticsApi(self.registry, self.replication, self._record_store).routes(),
                 *PrometheusDiscoveryApi(self.registry).routes(),

@@ -65,6 +65,8 @@ class RegistrySettings(RegistryFlags):
                     account,
                     "a comma-separated list of service accounts in the form NAMESPACE/NAME",
                 )
+        if not self.audience:
+            raise missing_value("--audience", "the audience of the clients' service account tokens")
         NamespaceRules.parse_rules(self.kubernetes_namespaces, "--kubernetes-namespaces")
         parse_dashboard_links(self.dashboard_links, "--dashboard-links")
         self._check_etcd()

@@ -31,7 +31,8 @@ from rollbook.cli.dev.command import run_dev
 from rollbook.cli.diagnose.diff import compare_with_kubernetes, list_drift
 from rollbook.cli.diagnose.doctor import run_doctor
 from rollbook.cli.diagnose.top import show_top
-from rollbook.cli.manifests.apply import apply_manifests, export_manifests
+from rollbook.cli.manifests.apply import apply_manifests
+from rollbook.cli.manifests.export import export_manifests
 from rollbook.cli.server_choice import make_client_settings
 from rollbook.cli.services.instances import explain_instances, list_events
 from rollbook.cli.services.listing import list_instances, list_services, show_instances

@@ -13,6 +13,7 @@ from rollbook._shared.model.identifiers import MAX_PORT
 from rollbook._shared.net import tls
 from rollbook._shared.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
 from rollbook._shared.program.settings import setting
+from rollbook._shared.program.toml_values import TomlForm, format_list, format_nested_table
 from rollbook.errors import Problem, bad_value, missing_value
 from rollbook_operator.settings import check_object_name
 from rollbook_operator.webhook.injection import InjectedSidecarSettings
@@ -32,6 +33,7 @@ class WebhookSettings:
         ...,
         "Comma-separated registry addresses that sidecars connect to, as HOST[:PORT], or "
         "rollbooks://HOST[:PORT] for TLS. The default port is 7848.",
+        toml=TomlForm(format_list, "a string or an array of addresses"),
     )
     sidecar_registry_ca: Path | None = setting(
         None,
@@ -49,6 +51,7 @@ class WebhookSettings:
         formula="Allow the memory used by an idle sidecar (see docs/reference/benchmarks.md), plus 1.5 KiB "
         "for each instance of the services that it subscribes to.",
         danger="If the memory limit is too low, every injected sidecar will be OOM-killed repeatedly.",
+        toml=TomlForm(format_nested_table, 'a table such as {requests = {memory = "48Mi"}}'),
     )
     sidecar_metrics: bool = setting(
         default=False,

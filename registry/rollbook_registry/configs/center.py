@@ -8,7 +8,6 @@ because stale content could revert an application's settings.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
@@ -16,12 +15,14 @@ from rollbook_registry.auth.config_access import READ, ConfigAccess
 from rollbook_registry.configs.catalog import ANY_CLIENT, ConfigCatalog, StoredConfig
 from rollbook_registry.configs.listening import describe_listeners, list_client_configs
 from rollbook_registry.configs.metrics import ConfigCollector, make_rollout_histogram
+from rollbook_registry.configs.readable_counts import ReadableCounts
 from rollbook_registry.configs.records import FORMAL, find_unreadable_configs
 from rollbook_registry.configs.subscriptions import ConfigSubscriptions
 from rollbook_registry.configs.writer import ConfigWriter
 from rollbook_registry.pacing import select_paced
 
 if TYPE_CHECKING:
+    from collections import Counter
     from collections.abc import Callable, Sequence
 
     from prometheus_client import CollectorRegistry
@@ -74,6 +75,7 @@ class ConfigCenter:
         if metrics is not None:
             metrics.register(ConfigCollector(self))
         self.change_listeners: list[Callable[[Sequence[ConfigKey]], None]] = []
+        self._readable_counts = ReadableCounts(self.catalog, self.access)
         self._record_service = record_service
         record_service.listeners.append(self._apply_records)
         # Recheck all listeners after an outage, because clients may have subscribed with content that differs
@@ -84,6 +86,8 @@ class ConfigCenter:
         self.catalog.unreadable = find_unreadable_configs(self._record_service.unreadable_keys)
         permissions_differ = self.access.apply_changes(changes)
         changed = self.catalog.apply_changes(changes)
+        if changed:
+            self._readable_counts.invalidate()
         self.subscriptions.notify_changes(changed, published=True)
         for notify_changes in self.change_listeners:
             notify_changes(changed)
@@ -177,9 +181,8 @@ class ConfigCenter:
         )
 
     def count_readable(self, identity: ClientIdentity) -> Counter[str]:
-        """Count the regular versions that the client can read in each namespace."""
-        keys = (config.key.config for config in self.catalog.iter_configs())
-        return Counter(key.namespace for key in keys if self.access.can_read(identity, key))
+        """Count the configurations that the client can read in each namespace. Do not modify the result."""
+        return self._readable_counts.count(identity)
 
     def describe_clients(self, key: ConfigKey, limit: int) -> ListeningReport:
         """Report on this replica's listeners for a configuration, listing at most ``limit`` individually."""

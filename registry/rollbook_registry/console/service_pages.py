@@ -41,6 +41,7 @@ from rollbook_registry.console.views.service_list import (
     list_services,
 )
 from rollbook_registry.console.views.subscribers import MAX_SUBSCRIBERS
+from rollbook_registry.naming.namespaces import find_namespaces
 from rollbook_registry.pacing import run_paced
 from rollbook_registry.replication.client_reports import collect_reports
 
@@ -88,6 +89,7 @@ class ServicePages:
     async def show_overview(self, request: PageRequest) -> web.Response:
         cluster = self._replication.describe_cluster() if self._replication is not None else None
         view = build_overview(self._registry, cluster, self._registry.now())
+        view = view._replace(namespaces=len(self._find_namespaces(request)))
         return self._renderer.render_page("overview.html", view, viewer=request.viewer, path="/")
 
     async def show_services(self, request: PageRequest) -> web.Response:
@@ -102,9 +104,13 @@ class ServicePages:
         )
         catalog = self._registry.catalog
         view = list_services(catalog, query, await run_paced(find_services(catalog, query)))
+        view = view._replace(namespaces=sorted(self._find_namespaces(request)))
         return self._renderer.render_page(
             "services.html", view, viewer=request.viewer, path="/console/services"
         )
+
+    def _find_namespaces(self, request: PageRequest) -> set[str]:
+        return find_namespaces(self._registry.catalog, self._configs.count_readable(request.viewer))
 
     async def name_service(self, request: PageRequest) -> web.Response:
         """Prompt for the name of a new service, then redirect to its settings form."""

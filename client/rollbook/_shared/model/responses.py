@@ -49,7 +49,7 @@ class Overrides(msgspec.Struct, kw_only=True):
 class NamespaceShown(msgspec.Struct, kw_only=True):
     """A Rollbook namespace with its service and instance counts.
 
-    `record` is null if the namespace exists only because it contains services.
+    `record` is null if the namespace exists only because it contains services, overrides or configurations.
     """
 
     namespace: str

@@ -127,7 +127,7 @@ async def fetch_service_pages(api: ApiClient, scope: dict[str, str] | None = Non
 
 async def fetch_selected_services(api: ApiClient, *, all_namespaces: bool) -> list[ServiceCount]:
     if all_namespaces:
-        names = sorted(each.namespace for each in await fetch_namespaces(api))
+        names = sorted(each.namespace for each in await fetch_namespaces(api) if each.services)
         pages = [await _fetch_services(api, {"namespace": name}) for name in names]
         return list(itertools.chain.from_iterable(pages))
     scope = api.scope if is_option_given("group") else {"namespace": api.scope["namespace"]}

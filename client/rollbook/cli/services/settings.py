@@ -28,6 +28,7 @@ from rollbook.cli.services.record_options import (
     format_metadata,
     metadata_option,
 )
+from rollbook.cli.services.strategy_names import describe_unknown_strategy
 
 if TYPE_CHECKING:
     from rollbook.cli.api_client import ApiClient
@@ -131,6 +132,8 @@ async def set_settings(
             "nothing to change: run `rollbook settings set --help` to see the available settings"
         )
     await api.send_json("PUT", path, ServiceSettings, changed)
+    if warning := describe_unknown_strategy(strategy):
+        click.echo(f"Warning: {warning}", err=True)
     click.echo(f"Settings updated for service {service}")
 
 

@@ -12,7 +12,12 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from aiohttp import web
 
-from rollbook._shared.configs.models import ConfigKey, check_config_group, check_data_id
+from rollbook._shared.configs.models import (
+    ENCRYPTED_DATA_KEY_HEADER,
+    ConfigKey,
+    check_config_group,
+    check_data_id,
+)
 from rollbook._shared.configs.responses import ConfigHistory, ConfigInfo
 from rollbook._shared.model.identifiers import check_ip, check_namespace, unmap_ipv4
 from rollbook.errors import Problem, bad_value, missing_value
@@ -33,6 +38,7 @@ from rollbook_registry.api.http.configs.requests import (
     read_config_text,
     split_names,
 )
+from rollbook_registry.api.http.dry_run import allow_dry_run
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response
 from rollbook_registry.api.http.routes import TEXT, ResponseSpec, Route, RouteParameter
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
@@ -46,7 +52,7 @@ from rollbook_registry.configs.records import (
     VersionKey,
     check_gray_name,
 )
-from rollbook_registry.configs.write_request import require_md5
+from rollbook_registry.configs.write_request import ConfigDetails, require_md5
 
 if TYPE_CHECKING:
     from rollbook_registry.api.http.routes import ParameterValues
@@ -262,16 +268,18 @@ class ConfigVersionsApi:
                 extra_error_codes=READ_ERRORS,
                 requires_read_access=True,
             ),
-            Route(
-                "PUT",
-                f"{gray}/{{gray}}",
-                operation_id="publish_gray_config",
-                handler=self.put_gray_version,
-                parameters=(*KEY_PARAMETERS, GRAY_IN_PATH, IPS),
-                body=TEXT_BODY,
-                responses=(ResponseSpec(200, "The gray release was published.", type=GrayVersion),),
-                extra_error_codes=WRITE_ERRORS,
-                requires_write_access=True,
+            allow_dry_run(
+                Route(
+                    "PUT",
+                    f"{gray}/{{gray}}",
+                    operation_id="publish_gray_config",
+                    handler=self.put_gray_version,
+                    parameters=(*KEY_PARAMETERS, GRAY_IN_PATH, IPS),
+                    body=TEXT_BODY,
+                    responses=(ResponseSpec(200, "The gray release was published.", type=GrayVersion),),
+                    extra_error_codes=WRITE_ERRORS,
+                    requires_write_access=True,
+                )
             ),
             Route(
                 "PATCH",
@@ -283,15 +291,17 @@ class ConfigVersionsApi:
                 extra_error_codes=WRITE_ERRORS,
                 requires_write_access=True,
             ),
-            Route(
-                "DELETE",
-                f"{gray}/{{gray}}",
-                operation_id="delete_gray_config",
-                handler=self.delete_gray_version,
-                parameters=(*KEY_PARAMETERS, GRAY_IN_PATH),
-                responses=(ResponseSpec(204, "The gray release was stopped."),),
-                extra_error_codes=WRITE_ERRORS,
-                requires_write_access=True,
+            allow_dry_run(
+                Route(
+                    "DELETE",
+                    f"{gray}/{{gray}}",
+                    operation_id="delete_gray_config",
+                    handler=self.delete_gray_version,
+                    parameters=(*KEY_PARAMETERS, GRAY_IN_PATH),
+                    responses=(ResponseSpec(204, "The gray release was stopped."),),
+                    extra_error_codes=WRITE_ERRORS,
+                    requires_write_access=True,
+                )
             ),
             Route(
                 "POST",
@@ -438,6 +448,7 @@ class ConfigVersionsApi:
             await read_config_text(request),
             author=author,
             condition=make_write_condition(request, author),
+            details=ConfigDetails(encrypted_data_key=request.headers.get(ENCRYPTED_DATA_KEY_HEADER)),
             gray=gray,
             rule=_make_rule(gray, values[IPS]),
         )
