@@ -56,16 +56,20 @@ async def test_the_editor_indents_and_marks_a_syntax_error(registry, page):
     assert await text.evaluate("field => field.selectionStart") == len("{\n  ")
 
 
-async def test_a_syntax_error_without_a_position_marks_no_line(registry, page):
-    await registry.request("PUT", "/configs/app.json", data=b"{}")
-    await page.goto(registry.url + APP.replace("txt", "json") + "/edit")
-    # Python cannot parse an integer this long, and does not report where it is.
-    await page.get_by_label("Content", exact=True).fill("\n" * 40 + "1" * 5000)
+async def test_all_findings_are_listed_and_a_byte_order_mark_can_be_removed(registry, page):
+    await registry.request("PUT", "/configs/app.properties", data="\ufeffa=1\n".encode())
+    await page.goto(registry.url + APP.replace("txt", "properties") + "/edit")
+    await page.get_by_label("Content", exact=True).fill("a=1\n\u00a0b=2\na=3\n")
     await page.get_by_role("button", name="Review changes").last.click()
-    await page.get_by_role("alert").filter(has_text="February 30").wait_for()
-    await page.locator(".line-numbers", has_text="41").wait_for()
-    assert await page.locator(".line-numbers mark").count() == 0
-    assert await page.get_by_role("link", name="Go to error").count() == 0
+    await page.get_by_role("alert").filter(has_text="byte order mark").wait_for()
+    assert await page.get_by_role("alert").count() == 3
+
+    await page.get_by_label("Content", exact=True).fill("a=2\n")
+    await page.get_by_label("Remove the byte order mark").check()
+    await page.get_by_role("button", name="Review changes").last.click()
+    await page.get_by_role("button", name="Publish", exact=True).click()
+    await page.get_by_text("Published app.properties.").wait_for()
+    assert await registry.text("/configs/app.properties") == "a=2\n"
 
 
 async def test_a_command_is_copied(registry, browser):

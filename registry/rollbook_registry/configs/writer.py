@@ -20,6 +20,7 @@ import structlog
 
 from rollbook._shared.configs.models import check_config_content
 from rollbook.errors import Problem, bad_value
+from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.planner import ConfigPlanner, NoRoom, WritePlan
 from rollbook_registry.configs.records import (
     FORMAL,
@@ -85,6 +86,7 @@ class ConfigWriter:
         self._catalog = catalog
         self._record_service = record_service
         self._planner = ConfigPlanner(catalog, wall=wall, max_configs=max_configs, max_bytes=max_bytes)
+        self._history = HistoryReader(catalog)
         self._wall = wall
         self._max_bytes = max_bytes
         self.change_counts: Counter[str] = Counter()
@@ -211,7 +213,7 @@ class ConfigWriter:
             Problem: 404 ``not_found``, or the errors of `publish`.
         """
         await self._record_service.require_current()
-        old = self._catalog.restore_version(HistoryKey(key, FORMAL, version))
+        old = await self._history.restore_version(HistoryKey(key, FORMAL, version))
         if old is None:
             raise Problem("not_found", f"{key} has no version {version} in its history", field="version")
         details = get_details(old.record)

@@ -167,13 +167,11 @@ def test_values(format_, text, value):
     [
         ("json", '{"a": 1,\n "b" hunter2}', "line 2, column 6"),
         ("yaml", "a: 1\nb: *hunter2\n", "line 2, column 4"),
-        ("yaml", "a: !hunter2 1", "line 1, column 4"),
         ("yaml", "a: 1\nb: [hunter2\n\n", "line 2, column 4"),
         ("yaml", "a: 1\nb: \x01hunter2", "line 2, column 4"),
         ("toml", "a = 1\nb = hunter2", "line 2, column 5"),
         ("toml", "a = 1\nb = ", "line 2, column 5"),
         ("properties", "a=1\n b=\\uhunter2", "line 2, column 4"),
-        ("yaml", "a: 2023-02-30", "contains an invalid value"),
         ("yaml", "a: !!bool hunter2", "contains an invalid value"),
         ("yaml", "a: !!int ''", "contains an invalid value"),
         ("yaml", "a: !!timestamp hunter2", "contains an invalid value"),

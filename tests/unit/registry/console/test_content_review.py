@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import html
+import json
 import re
 from functools import partial
 from urllib.parse import quote_plus
@@ -55,6 +56,12 @@ async def test_the_console_and_the_cli_report_the_same_findings(registry, ann, t
         assert await run_cli(registry, "config", "put", name, str(file)) == shown, name
         monkeypatch.setenv("VISUAL", f"cp {file}")
         assert await run_cli(registry, "config", "edit", "--yes", f"edited-{name}") == shown, name
+
+        manifest = tmp_path / "manifest.json"
+        spec = {"dataId": f"applied-{name}", "file": name}
+        record = {"kind": "Configuration", "metadata": {"name": name}, "spec": spec}
+        manifest.write_text(json.dumps({"apiVersion": "rollbook.io/v1alpha1", **record}))
+        assert await run_cli(registry, "apply", "-f", str(manifest)) == shown, name
 
 
 @pytest.mark.parametrize("encoding", ["UTF-16", "GBK"])

@@ -17,6 +17,7 @@ from rollbook_registry.api.nacos.http.configs.content import get_tenant, read_co
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id, get_history_id, is_history_id_of
 from rollbook_registry.api.nacos.http.configs.pages import EMPTY_REPLY, make_page, read_page
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.records import FORMAL, HistoryKey, VersionKey
 
 if TYPE_CHECKING:
@@ -88,6 +89,7 @@ def _list_version_history(catalog: ConfigCatalog, key: VersionKey) -> Iterator[H
 class ConfigHistoryHandlers:
     def __init__(self, center: ConfigCenter) -> None:
         self._center = center
+        self._history = HistoryReader(center.catalog)
 
     async def get_history(self, request: RequestContext) -> Any:
         """Return one page of a configuration's history, or the single entry identified by ``nid``."""
@@ -106,7 +108,7 @@ class ConfigHistoryHandlers:
         key, entries = await self._find_history(request)
         for entry in entries:
             if get_history_id(entry.key) == number:
-                return self._describe_entry(request, key, entry, with_text=True)
+                return await self._describe_with_content(request, key, entry)
         if any(is_history_id_of(number, version) for version in self._center.catalog.version_keys(key)):
             return self._make_absent_reply(request)
         raise NacosError("Please check dataId, group or namespaceId.", status=403, code=NacosErrorCode.DENIED)
@@ -121,7 +123,7 @@ class ConfigHistoryHandlers:
             )
         if not entries:
             return self._make_absent_reply(request)
-        return self._describe_entry(request, key, entries[0], with_text=True)
+        return await self._describe_with_content(request, key, entries[0])
 
     async def _find_history(self, request: RequestContext) -> tuple[ConfigKey, list[HistoryEntry]]:
         key = read_config_key(request)
@@ -132,9 +134,6 @@ class ConfigHistoryHandlers:
         self, request: RequestContext, key: ConfigKey, entry: HistoryEntry, *, with_text: bool = False
     ) -> dict[str, Any]:
         record, changed = entry.record, entry.changed
-        text: dict[str, Any] = {"md5": None, "content": None}
-        if with_text:
-            text = {"md5": record.md5, "content": self._restore_content(entry)}
         is_formal = entry.key.gray == FORMAL
         return {
             "id": get_history_id(entry.key),
@@ -143,7 +142,8 @@ class ConfigHistoryHandlers:
             "group": key.group,
             "tenant": get_tenant(request.parameters),
             "appName": record.app,
-            **text,
+            "md5": record.md5 if with_text else None,
+            "content": None,
             "srcIp": changed.changed_ip,
             "srcUser": changed.changed_by or None,
             "opType": entry.operation.ljust(_OPERATION_WIDTH),
@@ -155,9 +155,12 @@ class ConfigHistoryHandlers:
             "encryptedDataKey": record.encrypted_data_key if with_text else None,
         }
 
-    def _restore_content(self, entry: HistoryEntry) -> str | None:
-        stored = self._center.catalog.restore_version(entry.key._replace(version=entry.record.version))
-        return stored.content.decode() if stored is not None else None
+    async def _describe_with_content(
+        self, request: RequestContext, key: ConfigKey, entry: HistoryEntry
+    ) -> dict[str, Any]:
+        stored = await self._history.restore_version(entry.key._replace(version=entry.record.version))
+        content = stored.content.decode() if stored is not None else None
+        return self._describe_entry(request, key, entry, with_text=True) | {"content": content}
 
     def _make_absent_reply(self, request: RequestContext) -> HttpReply:
         if request.codec is V1_CONFIGS:
