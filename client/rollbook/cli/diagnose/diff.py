@@ -224,4 +224,5 @@ async def _list_pods(kube: KubeApi) -> list[PodSummary]:
     try:
         return [summarize_pod(pod) async for page in kube.list_pages("/api/v1/pods") for pod in page["items"]]
     except (KubeError, aiohttp.ClientError, OSError) as error:
-        raise click.ClickException(f"cannot list pods in Kubernetes: {error}") from None
+        reason = "the request timed out" if isinstance(error, TimeoutError) else error
+        raise click.ClickException(f"cannot list pods in Kubernetes: {reason}") from None

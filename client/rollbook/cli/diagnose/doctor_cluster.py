@@ -51,6 +51,8 @@ MAX_NAMED_PODS: Final = 3
 
 async def check_cluster(kube: KubeApi, versions: dict[str, str]) -> AsyncIterator[ClusterFinding]:
     """Check Rollbook's Kubernetes objects, and add the version of each workload to ``versions``."""
+    import aiohttp  # noqa: PLC0415  # see open_http
+
     from rollbook._shared.kubernetes.kubernetes_api import KubeError  # noqa: PLC0415  # see open_kubernetes_client
 
     try:
@@ -85,8 +87,9 @@ async def check_cluster(kube: KubeApi, versions: dict[str, str]) -> AsyncIterato
             str(error),
             "Use --kubeconfig to select credentials that are allowed to read these objects.",
         )
-    except OSError as error:
-        raise click.ClickException(f"cannot connect to Kubernetes: {error}") from None
+    except (aiohttp.ClientError, OSError) as error:
+        reason = "the request timed out" if isinstance(error, TimeoutError) else error
+        raise click.ClickException(f"cannot connect to Kubernetes: {reason}") from None
 
 
 async def _list_items(kube: KubeApi, path: str, selector: str) -> list[dict[str, Any]]:

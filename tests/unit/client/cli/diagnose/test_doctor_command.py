@@ -132,6 +132,8 @@ async def cluster(tmp_path):
     objects["pods"] = []
 
     async def list_objects(request):
+        if objects.get("disconnects"):
+            request.transport.close()
         assert request.query["labelSelector"] == "app.kubernetes.io/part-of=rollbook"
         return web.json_response({"metadata": {}, "items": objects[request.match_info["kind"]]})
 
@@ -181,6 +183,15 @@ async def test_cluster_is_checked_if_asked_for(registry, cluster):
     assert "rollbook/rollbook-webhook is running 0.0.9" in found["versions"]["detail"]
     del webhook["clientConfig"]["caBundle"]
     assert "CA bundle" in (await doctor(*at, *arguments))[1]["webhook w"]["detail"]
+
+
+async def test_a_dropped_connection_to_kubernetes_is_reported_without_a_traceback(cluster):
+    objects, arguments = cluster
+    objects["disconnects"] = True
+    command = ["doctor", "--at", f"127.0.0.1:{free_port()}", *arguments]
+    result = await asyncio.to_thread(CliRunner().invoke, main, command, catch_exceptions=False)
+    assert result.exit_code != 0
+    assert "cannot connect to Kubernetes: Server disconnected" in result.output
 
 
 async def test_expiring_webhook_certificates_and_old_sidecars_are_found(cluster, tmp_path):
