@@ -21,7 +21,23 @@ DEFAULT_ETCD_SETTINGS: Final = {
     # Old revisions are only needed to resume interrupted watches.
     "auto-compaction-mode": "periodic",
     "auto-compaction-retention": "1h",
+    # etcd counts Raft entries rather than bytes, and an entry can be 1.5 MiB. A member keeps the entries
+    # since its last snapshot in memory and in its write-ahead log, and reads all of them when it restarts.
+    "snapshot-count": 50,
+    # These entries stay in memory too. A member that falls further behind receives the whole database.
+    "snapshot-catchup-entries": 100,
+    # A compaction blocks writes while it hashes a batch of revisions, and holds the changed pages in memory.
+    "compaction-batch-limit": 50,
+    "compaction-sleep-interval": 1_000_000,  # in nanoseconds; smaller batches need shorter pauses
 }
+
+DEPRECATED_SETTING_NAMES: Final = {
+    "experimental-snapshot-catch-up-entries": "snapshot-catchup-entries",
+    "experimental-snapshot-catchup-entries": "snapshot-catchup-entries",
+    "experimental-compaction-batch-limit": "compaction-batch-limit",
+    "experimental-compaction-sleep-interval": "compaction-sleep-interval",
+}
+"""Other names of the default settings. etcd refuses to start if a setting is given under two names."""
 
 
 class EtcdMember(
@@ -133,8 +149,9 @@ def make_etcd_config(
 ) -> dict[str, Any]:
     """Build etcd's configuration. The keys of ``files`` and ``settings`` are etcd setting names."""
     security = {**files, "client-cert-auth": True}
+    overridden = {DEPRECATED_SETTING_NAMES.get(name) for name in settings}
     return {
-        **DEFAULT_ETCD_SETTINGS,
+        **{name: value for name, value in DEFAULT_ETCD_SETTINGS.items() if name not in overridden},
         "name": own_address.host,
         "data-dir": data,
         **{f"listen-{what}-urls": url for what, url in listen.items()},

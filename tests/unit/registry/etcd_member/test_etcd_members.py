@@ -118,6 +118,22 @@ def test_settings_of_the_user_take_precedence():
     assert made["peer-transport-security"] == {"cert-file": "/tls", "client-cert-auth": True}
 
 
+def test_a_deprecated_setting_name_replaces_the_default_instead_of_conflicting_with_it():
+    made = make_etcd_config(
+        THERE[0],
+        make_initial_cluster(THERE, None),
+        is_new_cluster=False,
+        listen={},
+        data="/data",
+        files={},
+        settings={"experimental-snapshot-catch-up-entries": 500, "snapshot-count": 1000},
+    )
+    assert {name: value for name, value in made.items() if "snapshot" in name} == {
+        "experimental-snapshot-catch-up-entries": 500,
+        "snapshot-count": 1000,
+    }
+
+
 # --- certificates ------------------------------------------------------------------------------------------
 
 
