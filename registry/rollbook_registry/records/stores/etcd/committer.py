@@ -89,12 +89,32 @@ class EtcdCommitter:
                 raise Problem(
                     "too_large", f"the write exceeds etcd's request size limit ({error})", field="changes"
                 ) from error
+            if error.outcome is StoreOutcome.DISK_FULL:
+                error.may_be_done = await self._may_be_stored(changes)
             raise
         finally:
             progress.sent, progress.committed = write.progress.sent, write.progress.committed
         if not response.succeeded:
             key = json_codec.find_conflicting_key(response, expect)
             raise Problem("conflict", f"{key} was modified concurrently; read it again and retry")
+
+    async def _may_be_stored(self, changes: Sequence[KeyChange]) -> bool:
+        """Return whether a batch that failed for lack of space may have been committed anyway.
+
+        If the quota is reached after a write has been proposed, etcd applies the write and returns an error.
+        """
+        puts = [change for change in changes if change.value is not None]
+        if not puts:
+            return False
+        smallest = min(puts, key=lambda change: len(change.value or b""))
+        body = json_codec.encode_range_request(self._prefix + smallest.key.encode())
+        try:
+            found = await self._client.request_any_member(
+                json_codec.RANGE_PATH, body, json_codec.decode_range_response
+            )
+        except EtcdError:
+            return True
+        return bool(found.kvs) and found.kvs[0].value == smallest.value
 
     async def send_waiting_writes(self) -> None:
         async with asyncio.TaskGroup() as sending:
