@@ -110,6 +110,15 @@ class RegistryFlags:
         minimum=0.0,
         maximum=3600.0,
     )
+    etcd_maintenance: bool = setting(
+        default=False,
+        help="Whether the registry keeps etcd below its space quota by compacting it, defragmenting one "
+        "member at a time, and disarming NOSPACE alarms. The Helm chart enables this for its bundled etcd.",
+        formula="List every member in --etcd-endpoints. If etcd requires a login, --etcd-user needs the root "
+        "role.",
+        danger="Enable this only if Rollbook is the only user of the etcd cluster. Compaction discards the "
+        "history of all keys, including those outside --etcd-prefix.",
+    )
 
     # --- ports and TLS -------------------------------------------------------------------------------
 
@@ -468,7 +477,7 @@ class RegistryFlags:
         unit="bytes",
         minimum=0,
         maximum=2**40,
-        formula="With etcd, keep this below etcd's --quota-backend-bytes, which is 2 GiB by default.",
+        formula="With etcd, keep this below half of etcd's --quota-backend-bytes, which is 2 GiB by default.",
     )
 
     # --- expiry --------------------------------------------------------------------------------------

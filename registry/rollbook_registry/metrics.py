@@ -16,6 +16,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
+from rollbook._shared.model.store_failures import EtcdSpace
 from rollbook_registry.naming.events import EventReason
 
 if TYPE_CHECKING:
@@ -305,6 +306,31 @@ class RegistryMetrics:
         self.registry.register(
             ScrapedGauge(name, help_text, (label,), lambda: {(k,): v for k, v in read_values().items()})
         )
+
+
+def add_etcd_space_metrics(metrics: RegistryMetrics, read_space: Callable[[], EtcdSpace | None]) -> None:
+    """Register the gauges for etcd's space. They are 0 if the registry does not use etcd."""
+    unknown = EtcdSpace()
+    metrics.add_gauge(
+        "rollbook_etcd_size_bytes",
+        "Size of the database file of the etcd member that is closest to its quota",
+        lambda: (read_space() or unknown).size,
+    )
+    metrics.add_gauge(
+        "rollbook_etcd_in_use_bytes",
+        "Part of rollbook_etcd_size_bytes that holds live data or old revisions",
+        lambda: (read_space() or unknown).in_use,
+    )
+    metrics.add_gauge(
+        "rollbook_etcd_quota_bytes",
+        "Space quota of the etcd member that is closest to its quota, or 0 if it is unknown",
+        lambda: (read_space() or unknown).quota,
+    )
+    metrics.add_gauge(
+        "rollbook_etcd_space_alarm",
+        "1 if etcd rejects writes because of a NOSPACE alarm, otherwise 0",
+        lambda: (read_space() or unknown).alarm,
+    )
 
 
 def add_catalog_metrics(metrics: RegistryMetrics, registry: Registry) -> None:

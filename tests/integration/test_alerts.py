@@ -60,6 +60,10 @@ CASES = {
             'rollbook_store_state{%s,state="unknown"}': "0x20",
         },
     ),
+    "RollbookEtcdAlmostFull": (
+        {"rollbook_etcd_size_bytes{%s}": "600+40x20", "rollbook_etcd_quota_bytes{%s}": "1000x20"},
+        {"rollbook_etcd_size_bytes{%s}": "790x8 900 500x12", "rollbook_etcd_quota_bytes{%s}": "1000x22"},
+    ),
     "RollbookEtcdCopyFailing": (
         {"rollbook_store_copy_failing{%s}": "1x20"},
         {"rollbook_store_copy_failing{%s}": "0x7 1x20"},
@@ -173,6 +177,12 @@ def test_the_store_alert_fires_for_a_reachable_store_that_fails_and_resolves_on_
 def test_an_etcd_outage_raises_the_store_alert_only_once(prometheus, tmp_path):
     outage = {'rollbook_store_state{%s,state="current"}': "0x20", "rollbook_store_failing{%s}": "1x20"}
     check_alert(prometheus, tmp_path, "RollbookStoreUnavailable", outage, {})
+
+
+def test_the_space_alert_stays_quiet_if_the_quota_is_unknown(prometheus, tmp_path):
+    firing, _ = CASES["RollbookEtcdAlmostFull"]
+    unknown = firing | {"rollbook_etcd_quota_bytes{%s}": "0x20"}
+    check_alert(prometheus, tmp_path, "RollbookEtcdAlmostFull", firing, unknown)
 
 
 def check_alert(prometheus, tmp_path, alert, firing, quiet):

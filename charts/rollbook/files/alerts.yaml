@@ -62,6 +62,15 @@ groups:
         annotations:
           summary: The store for durable records is unavailable
           description: The store (SQLite or etcd) is failing on {{ $labels.instance }}. Service discovery continues, but changes to configurations, persistent instances, overrides, service settings, and users may fail with status 503. Run `rollbook doctor` to see the reason.
+      - alert: RollbookEtcdAlmostFull
+        # The quota is 0 if it is unknown or the registry does not use etcd.
+        expr: rollbook_etcd_size_bytes{job="rollbook"} / (rollbook_etcd_quota_bytes{job="rollbook"} > 0) >= 0.8
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: etcd is close to its space quota
+          description: According to {{ $labels.instance }}, an etcd member has used {{ $value | humanizePercentage }} of its quota. At the quota, changes to configurations and other durable records fail. Run `rollbook doctor` to see the next step.
       - alert: RollbookEtcdCopyFailing
         expr: rollbook_store_copy_failing{job="rollbook"} == 1
         for: 5m

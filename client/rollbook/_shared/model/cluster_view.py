@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from rollbook._shared.model.store_failures import EtcdSpace
+
 
 class MemberView(msgspec.Struct, kw_only=True):
     """The state of a peer, as seen by this replica.
@@ -62,6 +64,8 @@ class ClusterView(msgspec.Struct, kw_only=True):
             healthy.
         store_copy_failure: Why the local copy of etcd cannot be updated. Empty if the copy is healthy or
             unused.
+        etcd_space: How close etcd is to its space quota. Null if the registry does not use etcd, or if no
+            member reports its status.
     """
 
     ordinal: int
@@ -77,3 +81,4 @@ class ClusterView(msgspec.Struct, kw_only=True):
     turns: dict[str, int]
     store_failure: str = ""
     store_copy_failure: str = ""
+    etcd_space: EtcdSpace | None = None

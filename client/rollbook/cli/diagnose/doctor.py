@@ -25,7 +25,7 @@ import msgspec
 
 from rollbook import __version__
 from rollbook._shared.model.identifiers import MAX_PORT, format_url_host
-from rollbook._shared.model.store_failures import get_store_advice
+from rollbook._shared.model.store_failures import EtcdSpace, get_store_advice
 from rollbook._shared.program.settings import option_type
 from rollbook._shared.program.wording import format_count
 from rollbook.cli import exit_codes
@@ -108,6 +108,7 @@ class _StoreHealth(msgspec.Struct):
 
     store_failure: str | None = None
     store_copy_failure: str = ""
+    etcd_space: EtcdSpace | None = None
 
 
 _port = option_type(int, minimum=1, maximum=MAX_PORT)
@@ -283,11 +284,14 @@ class _Server:
         except click.ClickException as error:
             yield Finding("warning", "store", f"could not be checked: {error.message}")
             return
+        space = health.etcd_space
         if reason := health.store_failure:
             detail = f"failing ({reason}); changes to configurations and other records may be rejected"
-            yield Finding("error", "store", detail, get_store_advice(reason))
+            yield Finding("error", "store", detail, get_store_advice(reason, space))
         elif reason is not None:
             yield Finding("ok", "store", "healthy")
+        if space is not None:
+            yield _check_etcd_space(space)
         if reason := health.store_copy_failure:
             detail = f"cannot be updated ({reason}); a restart while etcd is down would serve stale records"
             yield Finding("warning", "local copy of etcd", detail, get_store_advice(reason))
@@ -445,6 +449,15 @@ def _describe_sidecar(url: str, health: _SidecarHealth) -> Finding:
     )
     detail = f"sidecar is not connected to a registry; its cache is {health.age} seconds old"
     return Finding("error", url, detail, advice)
+
+
+def _check_etcd_space(space: EtcdSpace) -> Finding:
+    subject, usage = "etcd space", space.describe_usage()
+    if space.alarm:
+        return Finding("error", subject, f"the NOSPACE alarm is active; {usage}", space.get_advice())
+    if space.is_almost_full:
+        return Finding("warning", subject, f"{usage}; writes will fail at the quota", space.get_advice())
+    return Finding("ok", subject, usage)
 
 
 def _check_clock(remote: float, started: float, ended: float) -> Finding:

@@ -131,6 +131,31 @@ class EtcdClient:
         self.endpoints.mark_endpoint_available(url)
         return response
 
+    async def request_maintenance(
+        self, url: str, path: str, body: bytes, decode: Callable[[bytes], T], *, timeout: float | None = None
+    ) -> T:
+        """Send a request to one member without affecting which member receives reads and writes."""
+        timeout = timeout or self.timeout
+        try:
+            async with asyncio.timeout(timeout):
+                return await self._request_with_login(url, path, body, decode)
+        except TimeoutError:
+            raise EtcdError(StoreOutcome.TIMEOUT, f"{url} did not respond within {timeout:g} s") from None
+
+    async def fetch_metrics(self, url: str) -> bytes:
+        """Return the body of a member's response to ``GET /metrics``, whatever its status."""
+        if self._session is None:
+            raise EtcdError(StoreOutcome.CLOSED, "the store is closed")
+        context = self._make_ssl_argument() if url.startswith("https:") else True
+        try:
+            async with (
+                asyncio.timeout(self.timeout),
+                self._session.get(f"{url}/metrics", ssl=context, allow_redirects=False) as response,
+            ):
+                return await response.read()
+        except (aiohttp.ClientError, OSError) as error:
+            raise EtcdError(StoreOutcome.UNREACHABLE, f"{url}: {_describe_client_error(error)}") from error
+
     @contextlib.asynccontextmanager
     async def _limit_request(self, url: str, timeout: float) -> AsyncIterator[None]:
         """Apply a timeout to a request, and mark the member as failed if appropriate."""
