@@ -44,8 +44,8 @@ configs:
   anonymousAccess: none
   # -- Maximum number of configurations.
   maxCount: 20000
-  # -- Maximum total size of all configurations, including their history. Every replica holds them in memory, so keep this below half of the registry's memory limit and below half of etcd's `quota-backend-bytes`.
-  maxSize: 512Mi
+  # -- Maximum total size of all configurations, including their history. If empty, it is 512Mi, or less if the memory limits and volumes of the registry and the bundled etcd cannot hold that much. If you set a size that does not fit, the chart rejects it and lists the values to change.
+  maxSize: ""
   # -- Require a persistent volume or etcd when configurations are enabled. Disable this only in test clusters, because a new registry pod would start without configurations, and clients would then delete their copies.
   persistenceRequired: true
 
@@ -135,8 +135,8 @@ registry:
     size: 1Gi
     # -- Retention policy for the PersistentVolumeClaims when the StatefulSet is deleted: `Retain` or `Delete`.
     whenDeleted: Retain
-  # -- Size limit of the `emptyDir` volume that holds the registry's data when persistence is disabled.
-  dataSizeLimit: 512Mi
+  # -- Size limit of the `emptyDir` volume that holds the registry's data when persistence is disabled. If empty or `512Mi`, it is 512Mi, or more if `configs.maxSize` requires it.
+  dataSizeLimit: ""
   # -- Resource requests and limits for each registry replica. A replica uses at most one CPU core.
   resources:
     requests:
@@ -256,9 +256,9 @@ etcd:
     size: 4Gi
     # -- Retention policy for the PersistentVolumeClaims when the StatefulSet is deleted: `Retain` or `Delete`.
     whenDeleted: Retain
-  # -- Additional settings for etcd's configuration file, such as `quota-backend-bytes`.
+  # -- Additional settings for etcd's configuration file. They override the chart's own settings, such as `snapshot-count`. `quota-backend-bytes` also accepts a quantity such as `4Gi`. It defaults to 2Gi, adjusted to `configs.maxSize` and `etcd.persistence.size` if configurations are enabled.
   settings: {}
-  # -- Resource requests and limits for each etcd member.
+  # -- Resource requests and limits for each etcd member. The chart sets `GOMEMLIMIT` to 75% of the memory limit.
   resources:
     requests:
       cpu: 50m

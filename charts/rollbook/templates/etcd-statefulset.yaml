@@ -36,7 +36,7 @@ spec:
             - --hosts={{ $name }}-{ordinal}.{{ $name }}
             - --members={{ .Values.etcd.replicas }}
             - --ordinal=$(ORDINAL)
-            - {{ printf "--settings=%s" (toJson .Values.etcd.settings) | quote }}
+            - {{ printf "--settings=%s" (include "rollbook.etcdSettings" .) | quote }}
           env:
             - name: ORDINAL
               valueFrom:
@@ -60,8 +60,14 @@ spec:
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: ["/usr/local/bin/etcd"]
           args: ["--config-file=/etc/etcd/etcd.json"]
-          # Configure `etcdctl` for use with `kubectl exec`.
           env:
+            {{- $memory := include "rollbook.memoryLimit" .Values.etcd | int64 }}
+            {{- if gt $memory 0 }}
+            # Go ignores the container's memory limit, and would let the heap grow to twice its live size.
+            - name: GOMEMLIMIT
+              value: {{ div (mul $memory 3) 4 | quote }}
+            {{- end }}
+            # Configure `etcdctl` for use with `kubectl exec`.
             - name: ETCDCTL_ENDPOINTS
               value: https://127.0.0.1:2379
             - name: ETCDCTL_CACERT

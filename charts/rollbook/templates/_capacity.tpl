@@ -1,0 +1,220 @@
+{{/*
+Fits the limits for configurations to the memory and storage of the registry and the bundled etcd.
+
+Values that the user has not set are derived from the others. Values that are set and do not fit together are
+rejected. None of this applies unless configurations are enabled.
+*/}}
+
+{{/*
+Converts a Kubernetes quantity to a whole number of bytes. The result is 0 if the quantity is missing or
+invalid, which Kubernetes itself reports.
+*/}}
+{{- define "rollbook.bytes" -}}
+{{- $text := toString . -}}
+{{- $number := regexFind "^[+-]?([0-9]+[.]?[0-9]*|[.][0-9]+)([eE][+-]?[0-9]{1,2})?" $text -}}
+{{- $unit := get (include "rollbook.units" . | fromJson) (trimPrefix $number $text) -}}
+{{- /* Cap the result at 1 PiB so that arithmetic on it cannot overflow. */ -}}
+{{- mulf (float64 $number) (float64 $unit) | minf 1125899906842624 | maxf -1 | int64 -}}
+{{- end -}}
+
+{{/* Formats a number of bytes in MiB, rounding up. */}}
+{{- define "rollbook.mebibytes" -}}
+{{- div (add . 1048575) 1048576 }}Mi
+{{- end -}}
+
+{{/* The memory limit of a component in bytes, or 0 if it has none. Argument: .Values.registry */}}
+{{- define "rollbook.memoryLimit" -}}
+{{- include "rollbook.bytes" ((.resources | default dict).limits | default dict).memory -}}
+{{- end -}}
+
+{{/*
+The bytes that each resource needs, as a JSON object. docs/reference/limits.md explains the formulas.
+Argument: (dict "root" $ "size" <configs.maxSize in bytes>)
+*/}}
+{{- define "rollbook.capacityNeeds" -}}
+{{- $mi := 1048576 -}}
+{{- $size := int64 .size -}}
+{{- /* Every configuration counts as at least 1 KiB toward the size. */ -}}
+{{- $count := min (int64 .root.Values.configs.maxCount) (div $size 1024) -}}
+{{- /* The idle process, the content, the bookkeeping for each configuration, and buffers. */ -}}
+{{- $configs := add (mul 65 $mi) (div (mul $size 13) 10) (mul $count 1024) (min $size (mul 48 $mi)) -}}
+{{- /* A fifth of the memory, up to 256 MiB, remains for instances and connections. */ -}}
+{{- $memory := add $configs (min (div (add $configs 3) 4) (mul 256 $mi)) -}}
+{{- /* The content, a partly used page for each configuration, and the write-ahead log and snapshots. */ -}}
+{{- $disk := add (div (mul $size 14) 10) (mul $count 4096) (mul 64 $mi) -}}
+{{- /* The idle process and the Raft log, plus either a defragmentation or the backlog of a watch. */ -}}
+{{- $etcdMemory := add (mul 288 $mi) (max (div (mul $size 135) 100) (mul 192 $mi)) -}}
+{{- /* The write-ahead log, and the copy of the live data that a defragmentation writes. */ -}}
+{{- $overhead := add (mul 384 $mi) (div (mul $size 3) 2) -}}
+{{- $quota := max (mul $size 2) (mul 16 $mi) -}}
+{{- dict "memory" $memory "disk" $disk "etcdMemory" $etcdMemory "quota" $quota "etcdOverhead" $overhead | toJson -}}
+{{- end -}}
+
+{{/*
+The capacity of a component's volumes in bytes. The size in a StatefulSet is immutable, so existing claims are
+expanded directly, and their size then takes precedence. They are looked up only if the value is too small.
+Argument: (dict "root" $ "component" "registry" "needed" <bytes>)
+*/}}
+{{- define "rollbook.volumeSize" -}}
+{{- $values := index .root.Values .component -}}
+{{- $size := include "rollbook.bytes" $values.persistence.size | int64 -}}
+{{- if lt $size (int64 .needed) -}}
+{{- $claimed := 0 -}}
+{{- range $ordinal := until (int $values.replicas) -}}
+{{- $name := printf "data-%s-%s-%d" (include "rollbook.fullname" $.root) $.component $ordinal -}}
+{{- $claim := lookup "v1" "PersistentVolumeClaim" $.root.Release.Namespace $name | default dict -}}
+{{- $one := dig "spec" "resources" "requests" "storage" 0 $claim | include "rollbook.bytes" | int64 -}}
+{{- $claimed = ternary $one (min $claimed $one) (eq $ordinal 0) -}}
+{{- end -}}
+{{- $size = max $size $claimed -}}
+{{- end -}}
+{{- $size -}}
+{{- end -}}
+
+{{/*
+The values that are too small for a size, as a JSON list of objects with the fields name, actual, and needed.
+Argument: (dict "root" $ "size" <bytes> "limits" <the bytes available, keyed by value name>)
+*/}}
+{{- define "rollbook.capacityShortfalls" -}}
+{{- $needs := include "rollbook.capacityNeeds" . | fromJson -}}
+{{- $quota := max $needs.quota (get .limits "etcd.settings.quota-backend-bytes") -}}
+{{- $needed := dict "registry.resources.limits.memory" $needs.memory "registry.dataSizeLimit" $needs.disk "registry.persistence.size" $needs.disk "etcd.resources.limits.memory" $needs.etcdMemory "etcd.settings.quota-backend-bytes" $needs.quota "etcd.persistence.size" (add $quota $needs.etcdOverhead) -}}
+{{- $found := list -}}
+{{- range $name, $actual := .limits -}}
+{{- $bytes := get $needed $name | int64 -}}
+{{- if and (gt (int64 $actual) 0) (lt (int64 $actual) $bytes) -}}
+{{- $found = append $found (dict "name" $name "actual" $actual "needed" $bytes) -}}
+{{- end -}}
+{{- end -}}
+{{- toJson $found -}}
+{{- end -}}
+
+{{/*
+The resolved limits, as a JSON object:
+
+  size           the value of --max-config-bytes
+  largest        the largest size that fits, in whole MiB and up to the requested size
+  shortfalls     the values that are too small for `size`
+  dataSizeLimit  the size limit of the registry's emptyDir volume
+  quota          etcd's quota if the chart derives it, and otherwise 0
+
+`helm upgrade --reuse-values` passes the defaults of earlier chart versions as if the user had set them. The
+former default of 512Mi therefore means "derive it" for registry.dataSizeLimit and, during an upgrade, for
+configs.maxSize.
+*/}}
+{{- define "rollbook.capacity" -}}
+{{- $mi := 1048576 -}}
+{{- $registry := .Values.registry -}}
+{{- $result := dict "dataSizeLimit" (default "512Mi" $registry.dataSizeLimit) "quota" 0 "shortfalls" list -}}
+{{- if include "rollbook.configs" . -}}
+{{- $given := toString .Values.configs.maxSize -}}
+{{- $derivesSize := or (has $given (list "" "<nil>")) (and .Release.IsUpgrade (eq $given "512Mi")) -}}
+{{- $derivesDisk := eq (toString $result.dataSizeLimit) "512Mi" -}}
+{{- $size := ternary "512Mi" $given $derivesSize | include "rollbook.bytes" | int64 -}}
+{{- $needs := include "rollbook.capacityNeeds" (dict "root" . "size" $size) | fromJson -}}
+
+{{- $limits := dict "registry.resources.limits.memory" (include "rollbook.memoryLimit" $registry | int64) -}}
+{{- if $registry.persistence.enabled -}}
+{{- $_ := set $limits "registry.persistence.size" (include "rollbook.volumeSize" (dict "root" . "component" "registry" "needed" $needs.disk) | int64) -}}
+{{- else if not $derivesDisk -}}
+{{- $_ := set $limits "registry.dataSizeLimit" (include "rollbook.bytes" $result.dataSizeLimit | int64) -}}
+{{- end -}}
+{{- $quota := get (.Values.etcd.settings | default dict) "quota-backend-bytes" | include "rollbook.bytes" | int64 -}}
+{{- if .Values.etcd.enabled -}}
+{{- $_ := set $limits "etcd.resources.limits.memory" (include "rollbook.memoryLimit" .Values.etcd | int64) -}}
+{{- $_ := set $limits "etcd.settings.quota-backend-bytes" $quota -}}
+{{- $_ := set $limits "etcd.persistence.size" (include "rollbook.volumeSize" (dict "root" . "component" "etcd" "needed" (add (max $quota $needs.quota) $needs.etcdOverhead)) | int64) -}}
+{{- end -}}
+
+{{- $shortfalls := include "rollbook.capacityShortfalls" (dict "root" . "size" $size "limits" $limits) | fromJsonArray -}}
+{{- if $shortfalls -}}
+{{- /* Find the largest size that fits by bisection. */ -}}
+{{- $fits := int64 0 -}}
+{{- $exceeds := add (div $size $mi) 1 -}}
+{{- range until 32 -}}
+{{- if gt (sub $exceeds $fits) 1 -}}
+{{- $middle := div (add $fits $exceeds) 2 -}}
+{{- if include "rollbook.capacityShortfalls" (dict "root" $ "size" (mul $middle $mi) "limits" $limits) | fromJsonArray -}}
+{{- $exceeds = $middle -}}
+{{- else -}}
+{{- $fits = $middle -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- $_ := set $result "largest" $fits -}}
+{{- if $derivesSize -}}
+{{- /* A smaller limit would leave no room for a few large configurations and their history. */ -}}
+{{- $size = mul (max $fits 8) $mi -}}
+{{- $needs = include "rollbook.capacityNeeds" (dict "root" . "size" $size) | fromJson -}}
+{{- $shortfalls = include "rollbook.capacityShortfalls" (dict "root" . "size" $size "limits" $limits) | fromJsonArray -}}
+{{- end -}}
+{{- end -}}
+{{- $_ := set $result "size" $size -}}
+{{- $_ := set $result "shortfalls" $shortfalls -}}
+
+{{- if $derivesDisk -}}
+{{- /* The limit reserves nothing, and exceeding it evicts the pod, so allow for the least efficient records. */ -}}
+{{- $_ := set $result "dataSizeLimit" (max (mul 512 $mi) (add (mul $size 3) (mul 256 $mi)) $needs.disk | include "rollbook.mebibytes") -}}
+{{- end -}}
+{{- if and .Values.etcd.enabled (eq $quota 0) -}}
+{{- $room := sub (get $limits "etcd.persistence.size") $needs.etcdOverhead -}}
+{{- $_ := set $result "quota" (min $room (max (mul 2048 $mi) (mul $size 4))) -}}
+{{- end -}}
+{{- end -}}
+{{- toJson $result -}}
+{{- end -}}
+
+{{/* The value of the registry's --max-config-bytes flag. */}}
+{{- define "rollbook.maxConfigBytes" -}}
+{{- (include "rollbook.capacity" . | fromJson).size | int64 -}}
+{{- end -}}
+
+{{/* The size limit of the registry's emptyDir volume. */}}
+{{- define "rollbook.dataSizeLimit" -}}
+{{- (include "rollbook.capacity" . | fromJson).dataSizeLimit -}}
+{{- end -}}
+
+{{/* The additional settings for the bundled etcd, as JSON. etcd accepts its quota only as a number. */}}
+{{- define "rollbook.etcdSettings" -}}
+{{- $settings := .Values.etcd.settings | default dict | deepCopy -}}
+{{- $given := get $settings "quota-backend-bytes" | include "rollbook.bytes" | int64 -}}
+{{- $derived := (include "rollbook.capacity" . | fromJson).quota | int64 -}}
+{{- if ne $given 0 -}}
+{{- $_ := set $settings "quota-backend-bytes" $given -}}
+{{- else if and (gt $derived 0) (ne $derived 2147483648) -}}
+{{- $_ := set $settings "quota-backend-bytes" $derived -}}
+{{- end -}}
+{{- toJson $settings -}}
+{{- end -}}
+
+{{/* Rejects limits that do not fit together, and lists the values that would fit. */}}
+{{- define "rollbook.checkCapacity" -}}
+{{- $capacity := include "rollbook.capacity" . | fromJson -}}
+{{- if gt (int64 $capacity.size) 1099511627776 -}}
+{{- fail (printf "\n\ninvalid configs.maxSize %v: must be at most 1Ti." .Values.configs.maxSize) -}}
+{{- end -}}
+{{- if $capacity.shortfalls -}}
+{{- $text := printf "\n\nThe limits for configurations (configs.maxSize=%s, configs.maxCount=%d) do not fit in these resources:\n" (include "rollbook.mebibytes" $capacity.size) (int64 .Values.configs.maxCount) -}}
+{{- $flags := "" -}}
+{{- $volumes := "" -}}
+{{- range $capacity.shortfalls -}}
+{{- $needed := include "rollbook.mebibytes" .needed -}}
+{{- $text = printf "%s\n  %s is %dMi, but must be at least %s" $text .name (div .actual 1048576) $needed -}}
+{{- $flags = printf "%s --set %s=%s" $flags .name $needed -}}
+{{- if hasSuffix ".persistence.size" .name -}}
+{{- $component := trimSuffix ".persistence.size" .name -}}
+{{- $volumes = printf "%s\n\n%s.persistence.size cannot be changed in an existing installation. Leave it as it is, and expand the PersistentVolumeClaims data-%s-%s-* to %s instead." $volumes $component (include "rollbook.fullname" $) $component $needed -}}
+{{- end -}}
+{{- end -}}
+{{- $text = printf "%s\n\nTo raise them, add:\n\n %s%s" $text $flags $volumes -}}
+{{- if gt (int64 $capacity.largest) 0 -}}
+{{- $text = printf "%s\n\nTo keep them and store less, add:\n\n  --set configs.maxSize=%dMi" $text (int64 $capacity.largest) -}}
+{{- else if .Values.etcd.enabled -}}
+{{- /* A quota that is too large for the volume cannot be fixed by storing less. */ -}}
+{{- if and $volumes (get (.Values.etcd.settings | default dict) "quota-backend-bytes") -}}
+{{- $text = printf "%s\n\netcd's volume must also hold etcd.settings.quota-backend-bytes. To let the chart derive a quota that fits, add:\n\n  --set etcd.settings.quota-backend-bytes=0" $text -}}
+{{- end -}}
+{{- end -}}
+{{- fail (printf "%s\n" $text) -}}
+{{- end -}}
+{{- end -}}

@@ -1,0 +1,183 @@
+"""The chart derives or rejects limits so that configurations fit in memory and on disk. No cluster needed."""
+
+from __future__ import annotations
+
+import json
+import re
+
+import pytest
+
+import test_chart_rendering as rendering
+
+helm, render, objects = rendering.helm, rendering.render, rendering.objects
+
+MIB = 1024 * 1024
+SQLITE = ("configs.enabled=true", "registry.persistence.enabled=true")
+BUNDLED = ("configs.enabled=true", "etcd.enabled=true")
+FORMER_DEFAULTS = ("configs.maxSize=512Mi", "registry.dataSizeLimit=512Mi")
+REGISTRY_MEMORY = "registry.resources.limits.memory"
+ETCD_MEMORY = "etcd.resources.limits.memory"
+QUOTA = "etcd.settings.quota-backend-bytes"
+
+
+def set_values(*assignments):
+    return [f"--set={assignment}" for assignment in assignments]
+
+
+def get_pod(found, component):
+    return found[f"StatefulSet/rollbook-{component}"]["spec"]["template"]["spec"]
+
+
+def get_max_size(found):
+    return int(rendering.flags_of(found, "StatefulSet/rollbook-registry")["--max-config-bytes"])
+
+
+def get_data_size_limit(found):
+    (data,) = (volume for volume in get_pod(found, "registry")["volumes"] if volume["name"] == "data")
+    return data["emptyDir"]["sizeLimit"]
+
+
+def get_etcd_settings(found):
+    return json.loads(get_pod(found, "etcd")["initContainers"][0]["args"][-1].removeprefix("--settings="))
+
+
+def get_go_memory_limit(found):
+    return rendering.variables(get_pod(found, "etcd")["containers"][0]).get("GOMEMLIMIT")
+
+
+def test_the_defaults_fit_with_sqlite(objects):
+    found = objects(more=set_values(*SQLITE))
+    assert get_max_size(found) == 512 * MIB
+    assert "--etcd-maintenance" not in rendering.flags_of(found, "StatefulSet/rollbook-registry")
+
+
+@pytest.mark.parametrize(
+    "more",
+    [[], set_values(*FORMER_DEFAULTS), [*set_values(*FORMER_DEFAULTS), "--is-upgrade"]],
+    ids=["current defaults", "copied former defaults", "reused former defaults"],
+)
+def test_the_defaults_fit_with_high_availability(objects, more):
+    values = f"--values={rendering.CHART / 'values-ha.yaml'}"
+    found = objects(more=[values, "--set=configs.enabled=true", *more])
+    assert (get_max_size(found), get_data_size_limit(found)) == (512 * MIB, "1792Mi")
+    assert (get_etcd_settings(found), get_go_memory_limit(found)) == ({}, str(768 * MIB))
+    assert rendering.flags_of(found, "StatefulSet/rollbook-registry")["--etcd-maintenance"] == "true"
+
+
+def test_an_external_etcd_is_not_maintained(objects):
+    found = objects({"store": {"etcd": {"endpoints": ["https://etcd.example:2379"]}}})
+    assert "--etcd-maintenance" not in rendering.flags_of(found, "StatefulSet/rollbook-registry")
+
+
+def test_nothing_is_rejected_or_derived_without_configurations(objects):
+    small = (f"{REGISTRY_MEMORY}=64Mi", f"{ETCD_MEMORY}=64Mi", "etcd.persistence.size=1Mi")
+    found = objects(more=set_values("etcd.enabled=true", "configs.maxSize=9Ti", *small))
+    assert (get_data_size_limit(found), get_etcd_settings(found)) == ("512Mi", {})
+
+
+@pytest.mark.parametrize(
+    ("store", "small"),
+    [
+        (SQLITE, f"{REGISTRY_MEMORY}=256Mi"),
+        (SQLITE, "registry.persistence.size=512Mi"),
+        (BUNDLED, "registry.dataSizeLimit=600Mi"),
+        (BUNDLED, f"{ETCD_MEMORY}=512Mi"),
+        (BUNDLED, f"{QUOTA}=536870912"),
+        (BUNDLED, "etcd.persistence.size=1Gi"),
+    ],
+)
+def test_a_size_that_does_not_fit_is_rejected_if_set_and_derived_otherwise(render, objects, store, small):
+    too_large = set_values(*store, small, "configs.maxSize=512Mi")
+    error = render(more=too_large).stderr
+    raised, lowered = re.findall(r"--set (\S+)", error)
+    assert raised.partition("=")[0] == small.partition("=")[0]
+    assert get_max_size(objects(more=[*too_large, *set_values(raised)])) == 512 * MIB
+
+    largest = int(lowered.removeprefix("configs.maxSize=").removesuffix("Mi"))
+    assert get_max_size(objects(more=[*too_large, *set_values(lowered)])) == largest * MIB
+    assert render(more=[*too_large, f"--set=configs.maxSize={largest + 1}Mi"]).returncode != 0
+
+    assert get_max_size(objects(more=set_values(*store, small))) == largest * MIB
+    assert get_max_size(objects(more=[*too_large, "--is-upgrade"])) == largest * MIB
+
+
+def test_the_number_of_configurations_counts_too(render):
+    error = render(more=set_values(*SQLITE, "configs.maxSize=512Mi", "configs.maxCount=1000000")).stderr
+    assert "configs.maxCount=1000000" in error
+    assert f"{REGISTRY_MEMORY} is 1024Mi" in error
+
+
+@pytest.mark.parametrize("small", [f"{REGISTRY_MEMORY}=64Mi", f"{ETCD_MEMORY}=256Mi", f"{QUOTA}=8589934592"])
+def test_if_no_size_fits_every_suggested_value_passes(render, small):
+    more = set_values(*BUNDLED, small)
+    suggestions = re.findall(r"--set (\S+)", render(more=more).stderr)
+    assert suggestions
+    for suggestion in suggestions:
+        done = render(more=[*more, *set_values(suggestion)])
+        assert done.returncode == 0, done.stderr
+
+
+def test_the_quota_follows_the_volume_and_the_size(objects):
+    found = objects(more=set_values(*BUNDLED, "etcd.persistence.size=3Gi"))
+    assert get_etcd_settings(found) == {"quota-backend-bytes": (3072 - 768 - 384) * MIB}
+    large = (f"{REGISTRY_MEMORY}=4Gi", f"{ETCD_MEMORY}=4Gi", "etcd.persistence.size=20Gi")
+    found = objects(more=set_values(*BUNDLED, *large, "configs.maxSize=2Gi"))
+    assert get_etcd_settings(found) == {"quota-backend-bytes": 8192 * MIB}
+
+
+@pytest.mark.parametrize(
+    ("quantity", "size"),
+    [
+        ("1G", 10**9),
+        ("1.5Gi", 1536 * MIB),
+        (".5Gi", 512 * MIB),
+        ("1e9", 10**9),
+        ("12E8", 12 * 10**8),
+        ("1000000k", 10**9),
+        ("1000000000000m", 10**9),
+        ("1073741824", 1024 * MIB),
+        (1073741824, 1024 * MIB),
+        (1e9, 10**9),
+    ],
+)
+def test_every_form_of_a_quantity_is_understood(objects, quantity, size):
+    found = objects(
+        {
+            "configs": {"enabled": True, "maxSize": quantity, "persistenceRequired": False},
+            "registry": {"resources": {"limits": {"memory": "8Gi"}}},
+        }
+    )
+    assert get_max_size(found) == size
+    settings = {"quota-backend-bytes": quantity}
+    found = objects(
+        {"etcd": {"enabled": True, "resources": {"limits": {"memory": quantity}}, "settings": settings}}
+    )
+    assert get_go_memory_limit(found) == str(size * 3 // 4)
+    assert get_etcd_settings(found) == {"quota-backend-bytes": size}
+
+
+@pytest.mark.parametrize("removed", ["resources", "resources.limits", "resources.limits.memory"])
+def test_without_a_memory_limit_any_size_fits_in_memory(objects, removed):
+    unlimited = (f"registry.{removed}=null", f"etcd.{removed}=null", "etcd.persistence.size=100Gi")
+    found = objects(more=set_values(*BUNDLED, *unlimited, "configs.maxSize=10Gi"))
+    assert (get_max_size(found), get_go_memory_limit(found)) == (10240 * MIB, None)
+
+
+@pytest.mark.parametrize(("claimed", "passes"), [("1Gi", False), ("4Gi", True)])
+def test_a_volume_that_was_expanded_in_place_counts_with_its_current_size(objects, render, claimed, passes):
+    values = {"configs": {"enabled": True}, "registry": {"persistence": {"enabled": True}}}
+    claims = {"name": "persistentvolumeclaims", "namespaced": True, "kind": "PersistentVolumeClaim"}
+    answers = {
+        "/api/v1": {"kind": "APIResourceList", "groupVersion": "v1", "resources": [claims]},
+        "/api/v1/namespaces/rollbook/persistentvolumeclaims/data-rollbook-registry-0": {
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "spec": {"resources": {"requests": {"storage": claimed}}},
+        },
+    }
+    # This object stops Helm before it validates the objects, which the fake API server does not support.
+    stop = {"extraObjects": [{"stop": "{{ include `rollbook.checkCapacity` $ }}{{ fail `checks passed` }}"}]}
+    larger = set_values("configs.maxSize=1Gi", f"{REGISTRY_MEMORY}=4Gi")
+    with rendering.api_server(objects, values, answers) as url:
+        error = render(values | stop, more=[*larger, "--dry-run=server", "--kube-apiserver", url]).stderr
+    assert ("checks passed" if passes else "expand the PersistentVolumeClaims") in error
