@@ -258,13 +258,13 @@ etcd:
     whenDeleted: Retain
   # -- Additional settings for etcd's configuration file. They override the chart's own settings, such as `snapshot-count`. `quota-backend-bytes` also accepts a quantity such as `4Gi`. It defaults to 2Gi, adjusted to `configs.maxSize` and `etcd.persistence.size` if configurations are enabled.
   settings: {}
-  # -- Resource requests and limits for each etcd member. The chart sets `GOMEMLIMIT` to 75% of the memory limit.
+  # -- Resource requests and limits for each etcd member. The chart sets `GOMEMLIMIT` to 75% of the memory limit. Defragmenting a member can briefly take twice the size of the configurations.
   resources:
     requests:
       cpu: 50m
       memory: 128Mi
     limits:
-      memory: 1Gi
+      memory: 2Gi
   podDisruptionBudget:
     # -- Create a PodDisruptionBudget if etcd has more than one member.
     enabled: true

@@ -14,7 +14,11 @@ helm, render, objects = rendering.helm, rendering.render, rendering.objects
 MIB = 1024 * 1024
 SQLITE = ("configs.enabled=true", "registry.persistence.enabled=true")
 BUNDLED = ("configs.enabled=true", "etcd.enabled=true")
-FORMER_DEFAULTS = ("configs.maxSize=512Mi", "registry.dataSizeLimit=512Mi")
+FORMER_DEFAULTS = (
+    "configs.maxSize=512Mi",
+    "registry.dataSizeLimit=512Mi",
+    "etcd.resources.limits.memory=1Gi",
+)
 REGISTRY_MEMORY = "registry.resources.limits.memory"
 ETCD_MEMORY = "etcd.resources.limits.memory"
 QUOTA = "etcd.settings.quota-backend-bytes"
@@ -60,7 +64,7 @@ def test_the_defaults_fit_with_high_availability(objects, more):
     values = f"--values={rendering.CHART / 'values-ha.yaml'}"
     found = objects(more=[values, "--set=configs.enabled=true", *more])
     assert (get_max_size(found), get_data_size_limit(found)) == (512 * MIB, "1792Mi")
-    assert (get_etcd_settings(found), get_go_memory_limit(found)) == ({}, str(768 * MIB))
+    assert (get_etcd_settings(found), get_go_memory_limit(found)) == ({}, str((768 if more else 1536) * MIB))
     assert rendering.flags_of(found, "StatefulSet/rollbook-registry")["--etcd-maintenance"] == "true"
 
 
@@ -181,3 +185,17 @@ def test_a_volume_that_was_expanded_in_place_counts_with_its_current_size(object
     with rendering.api_server(objects, values, answers) as url:
         error = render(values | stop, more=[*larger, "--dry-run=server", "--kube-apiserver", url]).stderr
     assert ("checks passed" if passes else "expand the PersistentVolumeClaims") in error
+
+
+def test_the_notes_mention_a_lowered_size_and_little_memory_for_etcd(objects):
+    notes = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "notes"}}
+    notes["data"] = {"text": "{{ include `rollbook.capacityNote` $ | replace (printf `%c` 10) ` ` }}"}
+
+    def render_notes(*assignments):
+        found = objects({"extraObjects": [notes]}, more=set_values(*BUNDLED, *assignments))
+        return found["ConfigMap/notes"]["data"]["text"]
+
+    assert render_notes() == ""
+    text = render_notes(f"{ETCD_MEMORY}=512Mi")
+    assert "limited to 165Mi" in text
+    assert f"set {ETCD_MEMORY}=734Mi" in text

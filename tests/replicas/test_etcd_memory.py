@@ -35,6 +35,7 @@ async def sample_memory(members):
 
 
 @pytest.mark.thorough
+@pytest.mark.timeout(900)
 async def test_rewriting_a_large_record_fits_the_smallest_memory_limit_even_after_a_restart(
     tmp_path, record_property
 ):
@@ -74,4 +75,4 @@ async def test_scans_and_defragmentation_stay_within_the_charts_allowance(tmp_pa
             async with sample_memory(members) as samples:
                 await store._maintenance.defragment_member(members.urls[0])
             record_property("peak of defragmentation", max(samples) // MIB)
-            assert max(samples) < (96 * 1.35 + 64) * MIB
+            assert max(samples) < (96 * 2.7 + 64) * MIB

@@ -179,15 +179,17 @@ async def test_live_data_at_the_quota_can_be_deleted_and_causes_no_loop(start_et
 
 
 async def test_deleted_configurations_are_purged_when_they_fill_the_quota(start_etcd, tmp_path):
-    etcd = await start_etcd(flags=[QUOTA_FLAG])
+    etcd = await start_etcd(flags=[f"--quota-backend-bytes={12 * MIB}"])
     flags = f"--etcd-endpoints={etcd.urls[0]}", "--etcd-maintenance=true"
     async with RegistryProcess(tmp_path, *flags) as registry, asyncio.timeout(2 * WAIT):
-        for number in range(2 * QUOTA // MIB):
-            while (await publish(registry, f"c{number}"))[0] == 503:
+        for number in itertools.count():
+            while (status := (await publish(registry, f"c{number}"))[0]) == 503:
                 await asyncio.sleep(0.2)
+            assert status < 300
+            if any(entry["event"] == "deleted_configs_removed" for entry in registry.log):
+                break
             while (await registry.request("DELETE", f"/configs/c{number}"))[0] == 503:
                 await asyncio.sleep(0.2)
-        await registry.says("deleted_configs_removed")
 
 
 async def test_an_external_etcd_is_reported_but_never_changed(start_etcd, tmp_path):

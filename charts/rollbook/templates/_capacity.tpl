@@ -42,7 +42,10 @@ Argument: (dict "root" $ "size" <configs.maxSize in bytes>)
 {{- $memory := add $configs (min (div (add $configs 3) 4) (mul 256 $mi)) -}}
 {{- /* The content, a partly used page for each configuration, and the write-ahead log and snapshots. */ -}}
 {{- $disk := add (div (mul $size 14) 10) (mul $count 4096) (mul 64 $mi) -}}
-{{- /* The idle process and the Raft log, plus either a defragmentation or the backlog of a watch. */ -}}
+{{- /*
+The idle process and the Raft log, plus either the backlog of a watch or a defragmentation of typical
+configurations. "rollbook.capacityNote" covers the worst case, which does not affect normal operation.
+*/ -}}
 {{- $etcdMemory := add (mul 288 $mi) (max (div (mul $size 135) 100) (mul 192 $mi)) -}}
 {{- /* The write-ahead log, and the copy of the live data that a defragmentation writes. */ -}}
 {{- $overhead := add (mul 384 $mi) (div (mul $size 3) 2) -}}
@@ -216,5 +219,23 @@ configs.maxSize.
 {{- end -}}
 {{- end -}}
 {{- fail (printf "%s\n" $text) -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Paragraphs for NOTES.txt if the chart has lowered configs.maxSize, or if etcd has little memory to spare. */}}
+{{- define "rollbook.capacityNote" -}}
+{{- $capacity := include "rollbook.capacity" . | fromJson -}}
+{{- if $capacity.largest }}
+
+Configurations and their history are limited to {{ include "rollbook.mebibytes" $capacity.size }}, which is the most that fits in the memory limits
+and volumes that you have set. Configurations that are already stored remain readable, but publishing fails
+above that size. To see which values to raise, set configs.maxSize to the size that you need.
+{{- end -}}
+{{- $memory := include "rollbook.memoryLimit" .Values.etcd | int64 -}}
+{{- $advised := add (mul 288 1048576) (div (mul (int64 $capacity.size) 27) 10) -}}
+{{- if and .Values.etcd.enabled $capacity.size (gt $memory 0) (lt $memory $advised) }}
+
+If most of your configurations are larger than 50 KB, an etcd member could run out of memory while it is being
+defragmented. To rule that out, set etcd.resources.limits.memory={{ include "rollbook.mebibytes" $advised }}.
 {{- end -}}
 {{- end -}}

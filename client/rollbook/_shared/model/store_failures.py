@@ -65,7 +65,10 @@ class EtcdSpace(msgspec.Struct, kw_only=True, frozen=True):
         if self.exhausted:
             return f"Live data fills the quota, so {make_room}. Writes then resume automatically."
         if self.maintained:
-            return f"The registry reclaims space automatically. If this persists, {make_room}."
+            return (
+                "The registry reclaims space automatically. If this persists, look for "
+                f"etcd_maintenance_failed in its log. If there is no such event, {make_room}."
+            )
         steps = (
             "Compact etcd, defragment each member, and then run `etcdctl alarm disarm`"
             if self.alarm

@@ -181,6 +181,8 @@ class MonitoredEtcdStore(EtcdStore):
             if isinstance(action, Compact):
                 await self._maintenance.compact_member(url, action.revision)
                 log.info("etcd_compacted", revision=action.revision)
+                if survey.has_alarm:
+                    await self._refresh_usage(survey, action.revision)
             elif isinstance(action, Defragment):
                 await self._defragment(action)
             else:
@@ -190,6 +192,15 @@ class MonitoredEtcdStore(EtcdStore):
             log.warning("etcd_maintenance_failed", action=type(action).__name__.lower(), detail=str(error))
             return False
         return True
+
+    async def _refresh_usage(self, survey: SpaceSurvey, revision: int) -> None:
+        """Make the members report the space that a compaction has freed.
+
+        A member counts pages as free only after a later commit, and there is none during an alarm. Repeating
+        the compaction forces one.
+        """
+        for member in (*survey.members, *survey.members):
+            await self._maintenance.compact_member(member.url, revision)
 
     async def _defragment(self, action: Defragment) -> None:
         member = action.member

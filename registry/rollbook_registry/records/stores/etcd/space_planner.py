@@ -48,7 +48,9 @@ DEFRAGMENTATION_TIMEOUT: Final = 120.0
 
 MIN_PAUSE: Final = 2.0
 FAILURE_PAUSE: Final = 60.0
-PAUSE_FACTOR: Final = 10
+MAX_FAILURE_PAUSE: Final = 3600.0
+"""The pause doubles after each failure, because a member that is short of memory crashes on every attempt."""
+PAUSE_FACTOR: Final = 4
 """The pause after a defragmentation, as a multiple of its duration."""
 
 
@@ -119,6 +121,7 @@ class SpacePlanner:
         self._compacted = 0
         self._next_full_compaction = -math.inf
         self._next_disarm = -math.inf
+        self._failure_pause = FAILURE_PAUSE
         self._next_defragmentation: dict[int, float] = {}
         self._defragmented_in_alarm: dict[int, int] = {}
         """The revision at which each member was last defragmented during the current alarm."""
@@ -142,7 +145,8 @@ class SpacePlanner:
 
     def record_result(self, action: SpaceAction, *, succeeded: bool, duration: float, now: float) -> None:
         if isinstance(action, Defragment):
-            pause = max(MIN_PAUSE if succeeded else FAILURE_PAUSE, PAUSE_FACTOR * duration)
+            pause = max(MIN_PAUSE if succeeded else self._failure_pause, PAUSE_FACTOR * duration)
+            self._failure_pause = FAILURE_PAUSE if succeeded else min(2 * pause, MAX_FAILURE_PAUSE)
             self._next_defragmentation[action.member.member_id] = now + pause
             if succeeded and action.member.has_alarm:
                 self._defragmented_in_alarm[action.member.member_id] = action.member.revision

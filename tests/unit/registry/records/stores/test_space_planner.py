@@ -133,7 +133,7 @@ def test_a_replica_lets_those_with_lower_ordinals_act_first():
 def test_a_failing_defragmentation_is_retried_slowly_and_the_alarm_stays():
     cluster = Cluster(live=100, dead=1948, alarm=True)
     cluster.fails = True
-    assert cluster.run(3 * FAILURE_PAUSE) == ["Compact", "m1", "m1", "m1"]
+    assert cluster.run(7 * FAILURE_PAUSE) == ["Compact", "m1", "m1", "m1"]
 
 
 def test_a_cluster_that_was_restored_from_a_backup_is_compacted_again():
