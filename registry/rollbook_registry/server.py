@@ -48,6 +48,7 @@ from rollbook_registry.checks.probes import Prober
 from rollbook_registry.configs.center import ConfigCenter
 from rollbook_registry.console.entrance import CONSOLE_PATH_SEGMENTS, ConsoleContext, ConsoleEntrance
 from rollbook_registry.essential_tasks import TaskSupervisor, start_essential_task, stop_task
+from rollbook_registry.metrics import add_etcd_space_metrics
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded, ServiceChanged, ServiceRemoved
 from rollbook_registry.records.authorship import warn_of_unowned_records
 from rollbook_registry.records.instance_checks import InstanceChecks
@@ -171,6 +172,7 @@ class RegistryServer:
             "1 if the local copy of the records in etcd cannot be updated, otherwise 0",
             lambda: store.copy_failure is not None,
         )
+        add_etcd_space_metrics(metrics, lambda: store.etcd_space)
         metrics.add_labelled_gauge(
             "rollbook_connections",
             "Number of open connections, by kind",

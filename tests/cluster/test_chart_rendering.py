@@ -476,7 +476,12 @@ def test_configurations_are_off_by_default(objects):
 )
 def test_one_value_turns_configurations_on(objects, store):
     limits = {"maxCount": 1000000, "maxSize": "1.5Gi", "anonymousAccess": "read"}
-    found = objects({**store, "configs": {"enabled": True, **limits, **store.get("configs", {})}})
+    room = ("registry.resources.limits.memory", "registry.persistence.size")
+    room += ("etcd.resources.limits.memory", "etcd.persistence.size")
+    found = objects(
+        {**store, "configs": {"enabled": True, **limits, **store.get("configs", {})}},
+        more=[f"--set={name}=8Gi" for name in room],
+    )
     registry = flags_of(found, "StatefulSet/rollbook-registry")
     assert {flag: registry[flag] for flag in registry if "config" in flag} == {
         "--configs": "true",
@@ -825,7 +830,7 @@ def test_cert_manager_issues_a_certificate_for_the_clients_hostname(objects):
 
 
 @contextlib.contextmanager
-def api_server(objects, values):
+def api_server(objects, values, more_answers=None):
     """An API server that knows only the registry's StatefulSet, as installed with these values."""
     registry = objects(values)["StatefulSet/rollbook-registry"]
     registry["status"] = {"currentRevision": "a", "updateRevision": "a"}
@@ -840,6 +845,7 @@ def api_server(objects, values):
             "resources": [{"name": "statefulsets", "namespaced": True, "kind": "StatefulSet"}],
         },
         "/apis/apps/v1/namespaces/rollbook/statefulsets/rollbook-registry": registry,
+        **(more_answers or {}),
     }
     unknown = {"kind": "Status", "apiVersion": "v1", "status": "Failure", "reason": "NotFound", "code": 404}
 

@@ -99,6 +99,8 @@ class ScriptedEtcd:
 
     def application(self, name: str = "m") -> web.Application:
         async def answer(request: web.Request) -> web.StreamResponse:  # noqa: PLR0911  # what it may do
+            if request.path == "/v3/maintenance/status":
+                return web.json_response({"header": self._header(), "dbSizeQuota": str(2**31)})
             self.asked.append((name, request.path))
             todo = self.faults.get(request.path, [])
             fault = todo.pop(0) if todo else None

@@ -99,7 +99,10 @@ spec:
             {{- if include "rollbook.configs" . }}
             - --anonymous-configs={{ .Values.configs.anonymousAccess }}
             - --max-configs={{ int64 .Values.configs.maxCount }}
-            - --max-config-bytes={{ include "rollbook.amount" (list .Values.configs.maxSize (include "rollbook.units" . | fromJson)) | float64 | int64 }}
+            - --max-config-bytes={{ include "rollbook.maxConfigBytes" . }}
+            {{- end }}
+            {{- if .Values.etcd.enabled }}
+            - --etcd-maintenance=true
             {{- end }}
             - --heartbeat-interval={{ .Values.registry.beatInterval }}
             - --unhealthy-after={{ .Values.registry.unhealthyAfter }}
@@ -217,7 +220,7 @@ spec:
         {{- if not .Values.registry.persistence.enabled }}
         - name: data
           emptyDir:
-            sizeLimit: {{ .Values.registry.dataSizeLimit }}
+            sizeLimit: {{ include "rollbook.dataSizeLimit" . }}
         {{- end }}
         {{- with include "rollbook.tlsVolume" . }}
         {{- . | nindent 8 }}

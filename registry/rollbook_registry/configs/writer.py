@@ -27,6 +27,7 @@ from rollbook_registry.configs.records import (
     ConfigChange,
     ConfigHistoryChange,
     ConfigRecord,
+    ConfigTextChange,
     GrayRule,
     HistoryKey,
     VersionKey,
@@ -43,7 +44,7 @@ from rollbook_registry.configs.write_request import (
     check_write,
     get_details,
 )
-from rollbook_registry.records.stores.interface import MAX_CHANGES
+from rollbook_registry.records.stores.interface import MAX_CHANGES, StoreExhaustedError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -323,6 +324,20 @@ class ConfigWriter:
         log.info("configs_changed", changes=[_describe_change(c.key, c.record) for c in changes if c.record])
 
     async def _commit(self, changes: list[RecordChange]) -> None:
+        """Commit the changes. If live data fills the store, give up deleted configurations to make room."""
+        versions = [change for change in changes if isinstance(change, ConfigChange)]
+        current = [ConfigChange(change.key, self._catalog.find_record(change.key)) for change in versions]
+        try:
+            await self._commit_records(changes)
+        except StoreExhaustedError as full:
+            if all(change.record is not None and change.record.is_deleted for change in versions):
+                await self._purge_versions(current)
+                return
+            if full.missing_bytes and self._catalog.find_removable(full.missing_bytes):
+                await self._make_room(full.missing_bytes)
+            raise
+
+    async def _commit_records(self, changes: list[RecordChange]) -> None:
         """Commit the changes atomically, provided that their metadata records are unchanged.
 
         If the changes are too large for one write, the history entries are written first. This is safe
@@ -342,6 +357,21 @@ class ConfigWriter:
             for entry in entries:
                 await self._commit_batch(expected, [self._planner.make_independent_entry(entry)])
             await self._commit_batch(expected, [change for change in changes if change not in entries])
+
+    async def _purge_versions(self, current: Sequence[ConfigChange]) -> None:
+        """Delete versions together with their history, because a full store has no room for tombstones."""
+        history: list[RecordChange] = [
+            ConfigHistoryChange(HistoryKey(*change.key, entry.version), None)
+            for change in current
+            # Oldest first, because an entry can depend on the entries that follow it.
+            for entry in reversed(self._catalog.history(change.key))
+        ]
+        for start in range(0, len(history), MAX_CHANGES):
+            await self._commit_batch(current, history[start : start + MAX_CHANGES])
+        removals: list[RecordChange] = [ConfigChange(change.key, None) for change in current]
+        removals += [ConfigTextChange(change.key, None) for change in current]
+        await self._commit_batch(current, removals)
+        log.warning("deleted_configs_removed", configs=[str(change.key.config) for change in current])
 
     async def _commit_batch(self, expected: Sequence[ConfigChange], changes: list[RecordChange]) -> None:
         try:

@@ -165,6 +165,7 @@ class DiagnosticsApi:
         # This route is unauthenticated, so report only the failure reasons and no file paths or addresses.
         view.store_failure = self._store.failure or ""
         view.store_copy_failure = self._store.copy_failure or ""
+        view.etcd_space = self._store.etcd_space
         return make_json_response(view)
 
     def _make_service_event(self, past: PastEvent) -> ServiceEvent:

@@ -20,6 +20,8 @@ from rollbook.errors import Problem, bad_value
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
+    from rollbook._shared.model.store_failures import EtcdSpace
+
 log = structlog.get_logger("rollbook.registry")
 
 MAX_CHANGES: Final = 128
@@ -71,6 +73,17 @@ class StoreOpenError(OSError):
         self.outcome = outcome
 
 
+class StoreExhaustedError(Problem):
+    """Live data fills the store, which accepts only batches that consist entirely of deletions.
+
+    ``missing_bytes`` is the amount of data that the caller should discard if it can.
+    """
+
+    def __init__(self, detail: str, *, missing_bytes: int) -> None:
+        super().__init__("store_unavailable", detail)
+        self.missing_bytes = missing_bytes
+
+
 class RecordStore(ABC):
     def __init__(self) -> None:
         self._sink: Callable[[Sequence[KeyChange]], None] = lambda _: None
@@ -83,6 +96,11 @@ class RecordStore(ABC):
     @property
     def copy_failure(self) -> StoreOutcome | None:
         """Why the local copy of a remote store cannot be updated, or ``None``."""
+        return None
+
+    @property
+    def etcd_space(self) -> EtcdSpace | None:
+        """How close etcd is to its quota, or ``None`` if that is unknown or the store is not etcd."""
         return None
 
     @property

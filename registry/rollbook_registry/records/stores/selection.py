@@ -24,10 +24,12 @@ def make_store(
     settings: RegistrySettings, count_outcome: Callable[[StoreOutcome], None], *, replicas: int = 1
 ) -> RecordStore:
     if settings.etcd_endpoints:
-        from rollbook_registry.records.stores.etcd.store import EtcdStore  # noqa: PLC0415  # saves memory
+        from rollbook_registry.records.stores.etcd.monitored_store import MonitoredEtcdStore  # noqa: PLC0415  # saves memory
 
-        return EtcdStore(
+        return MonitoredEtcdStore(
             settings.etcd_access,
+            maintains=settings.etcd_maintenance,
+            ordinal=settings.replica_ordinal,
             prefix=settings.etcd_prefix,
             directory=settings.data_dir,
             timeout=settings.store_timeout,
