@@ -9,6 +9,7 @@ the in-memory state that the sink maintains, so reads keep working while the sto
 
 from __future__ import annotations
 
+import contextlib
 from abc import ABC, abstractmethod
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -18,7 +19,7 @@ import structlog
 from rollbook.errors import Problem, bad_value
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
 
     from rollbook._shared.model.store_failures import EtcdSpace
 
@@ -85,8 +86,21 @@ class StoreExhaustedError(Problem):
 
 
 class RecordStore(ABC):
+    """A store of records.
+
+    A remote store sometimes has to reload all records, and then needs many calls to pass the differences to
+    the sink. Two callbacks let the sink hide the intermediate states from its readers.
+
+    Attributes:
+        on_outdated: Called with the keys that a reload will create, change, or delete, before the sink
+            receives any of those changes. The sink can discard their values.
+        on_reloaded: Called when the sink has received all records of one revision.
+    """
+
     def __init__(self) -> None:
         self._sink: Callable[[Sequence[KeyChange]], None] = lambda _: None
+        self.on_outdated: Callable[[Sequence[str]], None] = lambda _: None
+        self.on_reloaded: Callable[[], None] = lambda: None
 
     @property
     def failure(self) -> StoreOutcome | None:
@@ -123,8 +137,10 @@ class RecordStore(ABC):
         """
 
     @abstractmethod
-    async def open_store(self, sink: Callable[[Sequence[KeyChange]], None]) -> None:
-        """Open the store and pass all its records to the sink, in one or more calls.
+    async def open_store(self, sink: Callable[[Sequence[KeyChange]], None] | None) -> None:
+        """Open the store and pass all its records to the sink, in pages. The store does not retain them.
+
+        Callers that only need `read_pages`, `read_value`, and `write_batch` can pass ``None``.
 
         If a remote store is unavailable, this returns after a limited wait, having passed the records from
         the local copy if there is one. The sink receives the differences once the store becomes available.
@@ -144,6 +160,24 @@ class RecordStore(ABC):
         Raises:
             Problem: 503 ``store_unavailable``.
         """
+
+    async def read_pages(self) -> AsyncGenerator[list[KeyChange], None]:
+        """Yield all records in key order, in pages within the limits `MAX_CHANGES` and `MAX_BATCH_BYTES`.
+
+        The records come from one snapshot, which is taken when the first page is read. Reads and writes,
+        including the caller's own, can continue between pages. Use `contextlib.aclosing` to release the
+        snapshot when stopping early.
+
+        Raises:
+            Problem: 503 ``store_unavailable`` if the store fails or can no longer provide the snapshot.
+        """
+        async with contextlib.aclosing(self._read_snapshot()) as pages:
+            async for page in pages:
+                for batch in split_into_batches(page):
+                    yield batch
+
+    def _read_snapshot(self) -> AsyncGenerator[list[KeyChange], None]:
+        raise Problem("not_supported", "this store cannot list its records")
 
     @abstractmethod
     async def write_batch(
@@ -185,7 +219,8 @@ def measure_batch(changes: Sequence[KeyChange], expect: Mapping[str, bytes | Non
     return size
 
 
-def check_batch(changes: Sequence[KeyChange], expect: Mapping[str, bytes | None]) -> None:
+def check_batch(changes: Sequence[KeyChange], expect: Mapping[str, bytes | None]) -> int:
+    """Raise `Problem` unless the batch is within the limits, and return its size."""
     for name, count in (("changes", len(changes)), ("expect", len(expect))):
         if count > MAX_CHANGES:
             raise Problem(
@@ -206,6 +241,7 @@ def check_batch(changes: Sequence[KeyChange], expect: Mapping[str, bytes | None]
             field="changes",
             accepted=f"at most {MAX_BATCH_BYTES} bytes",
         )
+    return size
 
 
 def split_into_batches(

@@ -3,8 +3,8 @@
 The registry holds an exclusive lock on the database, so it serves a Unix socket next to the file for online
 backups and imports. The socket has the same restrictive permissions as the database.
 
-Messages are length-prefixed MessagePack. The registry first sends all records. The client then sends any
-number of batches, and receives a result for each.
+Messages are length-prefixed MessagePack. The registry first sends the protocol version, and then one response
+for each request. The client requests records one page at a time, so neither process has to hold all of them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import os
 import socket
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 import structlog
@@ -32,14 +32,15 @@ from rollbook_registry.records.stores.sqlite import SqliteStore
 from rollbook_registry.snapshots.files import PRIVATE_FILE_MODE
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+    from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
     from pathlib import Path
 
 log = structlog.get_logger("rollbook.registry")
 
-T = TypeVar("T")
-
 SOCKET_SUFFIX: Final = ".sock"
+
+PROTOCOL_VERSION: Final = 2
+"""Version 1 had no greeting. It began with a single message that contained all records."""
 
 _LENGTH_SIZE: Final = 8
 
@@ -56,14 +57,26 @@ except OSError as error:
 """
 
 
-class _WriteRequest(msgspec.Struct, array_like=True):
+class _WriteRequest(msgspec.Struct, array_like=True, tag="write"):
     changes: list[tuple[str, bytes | None]]
     expect: dict[str, bytes | None]
 
 
-class _WriteResponse(msgspec.Struct, array_like=True):
+class _ReadRequest(msgspec.Struct, array_like=True, tag="read"):
+    key: str
+
+
+class _PageRequest(msgspec.Struct, array_like=True, tag="page"):
+    """Requests the next page of the connection's snapshot. An empty page marks the end."""
+
+
+_Request = _WriteRequest | _ReadRequest | _PageRequest
+
+
+class _Response(msgspec.Struct, array_like=True):
     code: str = ""
     detail: str = ""
+    records: list[KeyChange] = []
 
 
 def store_socket_path(file: Path) -> Path:
@@ -77,7 +90,7 @@ async def _send_message(writer: asyncio.StreamWriter, message: object) -> None:
     await writer.drain()
 
 
-async def _receive_message(reader: asyncio.StreamReader, type_: type[T]) -> T:
+async def _receive_message(reader: asyncio.StreamReader, type_: Any) -> Any:
     size = int.from_bytes(await reader.readexactly(_LENGTH_SIZE), "big")
     return msgspec.msgpack.decode(await reader.readexactly(size), type=type_)
 
@@ -168,15 +181,69 @@ def _open_unix_socket(operation: Literal["bind", "connect"], path: Path) -> sock
 async def _serve_store_client(
     store: SqliteStore, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> None:
-    await _send_message(writer, await store.read_all_values())
-    while True:
-        batch = await _receive_message(reader, _WriteRequest)
-        response = _WriteResponse()
-        try:
-            await store.write_batch([KeyChange(*change) for change in batch.changes], expect=batch.expect)
-        except Problem as problem:
-            response = _WriteResponse(problem.code, problem.detail)
-        await _send_message(writer, response)
+    await _send_message(writer, PROTOCOL_VERSION)
+    async with contextlib.aclosing(store.read_pages()) as pages:
+        while True:
+            request: _Request = await _receive_message(reader, _Request)
+            response = _Response()
+            try:
+                if isinstance(request, _PageRequest):
+                    response.records = await anext(pages, [])
+                elif isinstance(request, _ReadRequest):
+                    response.records = [KeyChange(request.key, await store.read_value(request.key))]
+                else:
+                    changes = [KeyChange(*change) for change in request.changes]
+                    await store.write_batch(changes, expect=request.expect)
+            except Problem as problem:
+                response = _Response(problem.code, problem.detail)
+            await _send_message(writer, response)
+
+
+class _Connection:
+    """A client's connection to the registry."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._lock = asyncio.Lock()
+
+    @classmethod
+    async def connect(cls, file: Path) -> _Connection:
+        unix_socket = await asyncio.to_thread(_open_unix_socket, "connect", store_socket_path(file))
+        reader, writer = await asyncio.open_unix_connection(sock=unix_socket)
+        expected = msgspec.msgpack.encode(PROTOCOL_VERSION)
+        with contextlib.ExitStack() as stack:
+            stack.callback(writer.close)
+            size = int.from_bytes(await reader.readexactly(_LENGTH_SIZE), "big")
+            if size != len(expected) or await reader.readexactly(size) != expected:
+                raise Problem(
+                    "not_supported",
+                    f"the registry that serves {file} runs a different version; use the rollbook-records "
+                    "command of that version, or stop the registry first",
+                )
+            stack.pop_all()
+        return cls(reader, writer)
+
+    async def request(self, request: _Request) -> list[KeyChange]:
+        async with self._lock:
+            try:
+                await _send_message(self._writer, request)
+                response: _Response = await _receive_message(self._reader, _Response)
+            except (OSError, EOFError) as error:
+                text = f"lost the connection to the registry ({error})"
+                if isinstance(request, _WriteRequest):
+                    text = f"not acknowledged (uncertain): {text}; the write may have been committed"
+                raise Problem("store_unavailable", text) from None
+            except asyncio.CancelledError:
+                # Otherwise, the next request would receive the response to this one.
+                self.close()
+                raise
+        if response.code:
+            raise Problem(response.code, response.detail)
+        return response.records
+
+    def close(self) -> None:
+        self._writer.close()
 
 
 class SocketStore(RecordStore):
@@ -185,50 +252,55 @@ class SocketStore(RecordStore):
     def __init__(self, file: Path) -> None:
         super().__init__()
         self._file = file
-        self._known_records: dict[str, bytes] = {}
-        self._reader: asyncio.StreamReader
-        self._writer: asyncio.StreamWriter | None = None
+        self._connection: _Connection | None = None
 
-    async def open_store(self, sink: Callable[[Sequence[KeyChange]], None]) -> None:
+    async def open_store(self, sink: Callable[[Sequence[KeyChange]], None] | None) -> None:
         try:
-            connection = await asyncio.to_thread(_open_unix_socket, "connect", store_socket_path(self._file))
-            self._reader, self._writer = await asyncio.open_unix_connection(sock=connection)
-            self._known_records = await _receive_message(self._reader, dict[str, bytes])
+            self._connection = await _Connection.connect(self._file)
         except (OSError, EOFError) as error:
-            raise StoreOpenError(
-                StoreOutcome.CLOSED, f"cannot connect to a registry that serves {self._file}: {error}"
-            ) from None
-        sink([KeyChange(key, value) for key, value in self._known_records.items()])
+            raise StoreOpenError(StoreOutcome.CLOSED, self._describe_connect_error(error)) from None
+        if sink is None:
+            return
+        # A failure from here on is not a StoreOpenError, because callers respond to that by opening the file
+        # with the same sink, which already contains part of this snapshot.
+        try:
+            async with contextlib.aclosing(self.read_pages()) as pages:
+                async for page in pages:
+                    sink(page)
+        except BaseException:
+            await self.close()
+            raise
+
+    async def _read_snapshot(self) -> AsyncGenerator[list[KeyChange], None]:
+        # Each snapshot has its own connection, and the registry releases the snapshot when it closes.
+        try:
+            connection = await _Connection.connect(self._file)
+        except (OSError, EOFError) as error:
+            raise Problem("store_unavailable", self._describe_connect_error(error)) from None
+        with contextlib.closing(connection):
+            while page := await connection.request(_PageRequest()):
+                yield page
 
     async def read_value(self, key: str) -> bytes | None:
-        return self._known_records.get(key)
+        (record,) = await self._request(_ReadRequest(key), "read")
+        return record.value
 
     async def write_batch(
         self, changes: Sequence[KeyChange], *, expect: Mapping[str, bytes | None] | None = None
     ) -> None:
         check_batch(changes, expect or {})
-        if self._writer is None:
-            raise Problem("store_unavailable", f"{self._file} is not open")
-        try:
-            await _send_message(
-                self._writer,
-                _WriteRequest([(change.key, change.value) for change in changes], dict(expect or {})),
-            )
-            response = await _receive_message(self._reader, _WriteResponse)
-        except (OSError, EOFError) as error:
-            raise Problem(
-                "store_unavailable",
-                f"lost the connection to the registry; the write may have been committed: {error}",
-            ) from None
-        if response.code:
-            raise Problem(response.code, response.detail)
-        for change in changes:
-            if change.value is None:
-                self._known_records.pop(change.key, None)
-            else:
-                self._known_records[change.key] = change.value
+        request = _WriteRequest([(change.key, change.value) for change in changes], dict(expect or {}))
+        await self._request(request, "written")
 
     async def close(self) -> None:
-        if self._writer is not None:
-            self._writer.close()
-            self._writer = None
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
+
+    async def _request(self, request: _Request, action: str) -> list[KeyChange]:
+        if self._connection is None:
+            raise Problem("store_unavailable", f"nothing was {action} (closed): {self._file} is not open")
+        return await self._connection.request(request)
+
+    def _describe_connect_error(self, error: Exception) -> str:
+        return f"cannot connect to a registry that serves {self._file}: {error}"

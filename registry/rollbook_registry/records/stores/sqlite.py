@@ -29,14 +29,16 @@ from rollbook_registry.records.stores.interface import (
 )
 from rollbook_registry.records.stores.sqlite_database import (
     JobResult,
+    PageJob,
     ProbeJob,
     ReadJob,
     SqliteDatabase,
     WriteJob,
 )
+from rollbook_registry.records.stores.sqlite_snapshot import MAX_SAVED_BYTES, SqliteSnapshot
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
     from pathlib import Path
 
     from rollbook_registry.records.stores.sqlite_database import DatabaseJob
@@ -50,6 +52,8 @@ MOVED_SUFFIX: Final = ".moved"
 
 MAX_WAITING_JOBS: Final = 4096
 MAX_WRITES_PER_COMMIT: Final = 512
+MAX_BYTES_PER_COMMIT: Final = 4 * 1024 * 1024
+"""No more writes join a commit beyond this size, because the write-ahead log must hold a whole commit."""
 LOAD_CHUNK_SIZE: Final = 1000
 
 COLLECTING_ITERATIONS: Final = 10
@@ -70,10 +74,11 @@ class SqliteStore(RecordStore):
         *,
         setting: str = "--data-dir",
         timeout: float = 10.0,
+        is_cache: bool = False,
         count_outcome: Callable[[StoreOutcome], None] = lambda _: None,
     ) -> None:
         super().__init__()
-        self._database = SqliteDatabase(path, setting=setting)
+        self._database = SqliteDatabase(path, setting=setting, is_cache=is_cache)
         self._timeout = timeout
         self._count_outcome = count_outcome
         self._waiting_jobs: deque[DatabaseJob] = deque()
@@ -102,39 +107,67 @@ class SqliteStore(RecordStore):
         """The number of commits so far. Each commit costs one fsync and can contain many writes."""
         return self._database.commits
 
-    async def open_store(self, sink: Callable[[Sequence[KeyChange]], None]) -> None:
+    async def open_store(self, sink: Callable[[Sequence[KeyChange]], None] | None) -> None:
         loop = asyncio.get_running_loop()
-        loaded: asyncio.Future[list[KeyChange]] = loop.create_future()
+        opened: asyncio.Future[None] = loop.create_future()
         self._thread_ended = loop.create_future()
         # Use a daemon thread so that a hung disk cannot prevent the process from exiting.
         self._thread = threading.Thread(
-            target=self._run_database_thread, args=(loop, loaded), name="store", daemon=True
+            target=self._run_database_thread, args=(loop, opened), name="store", daemon=True
         )
         self._thread.start()
-        changes = await loaded
-        self._sink = sink
-        for start in range(0, len(changes), LOAD_CHUNK_SIZE):
-            sink(changes[start : start + LOAD_CHUNK_SIZE])
-            await asyncio.sleep(0)
+        await opened
+        if sink is not None:
+            self._sink = sink
+            await self._load_records()
         # Accept writes only now, so that the sink never receives a new value before the loaded one.
         self._is_open = True
+
+    async def _load_records(self) -> None:
+        """Pass all records to the sink. Loading has no timeout, because a slow disk should not be fatal."""
+        snapshot = SqliteSnapshot()
+        while not snapshot.is_finished:
+            job = PageJob(snapshot, limit=LOAD_CHUNK_SIZE, future=asyncio.get_running_loop().create_future())
+            with self._jobs_changed:
+                if self._is_closing:
+                    raise StoreOpenError(StoreOutcome.CLOSED, f"{self.path} was closed while it was loading")
+                self._waiting_jobs.append(job)
+                self._jobs_changed.notify()
+            result = await job.future
+            if result.outcome is not StoreOutcome.COMMITTED:
+                raise StoreOpenError(result.outcome, result.text)
+            if job.records:
+                self._sink(job.records)
 
     async def read_value(self, key: str) -> bytes | None:
         job = ReadJob(key, future=asyncio.get_running_loop().create_future())
         await self._run_job(job, "read")
-        return job.values[key]
+        return job.value
+
+    async def _read_snapshot(self) -> AsyncGenerator[list[KeyChange], None]:
+        snapshot = SqliteSnapshot()
+        while not snapshot.is_finished:
+            job = PageJob(snapshot, limit=LOAD_CHUNK_SIZE, future=asyncio.get_running_loop().create_future())
+            await self._run_job(job, "read")
+            if snapshot.has_expired:
+                raise Problem(
+                    "store_unavailable",
+                    f"more than {MAX_SAVED_BYTES} bytes of records changed before they could be read; try "
+                    "again when there are fewer writes",
+                )
+            yield job.records
 
     async def read_all_values(self) -> dict[str, bytes]:
-        job = ReadJob(None, future=asyncio.get_running_loop().create_future())
-        await self._run_job(job, "read")
-        return {key: value for key, value in job.values.items() if value is not None}
+        """Return all records at once. Use `read_pages` unless the store is known to be small."""
+        return {key: value or b"" async for page in self.read_pages() for key, value in page}
 
     async def write_batch(
         self, changes: Sequence[KeyChange], *, expect: Mapping[str, bytes | None] | None = None
     ) -> None:
-        check_batch(changes, expect or {})
+        size = check_batch(changes, expect or {})
         future: asyncio.Future[JobResult] = asyncio.get_running_loop().create_future()
-        await self._run_job(WriteJob(tuple(changes), expect=dict(expect or {}), future=future), "written")
+        job = WriteJob(tuple(changes), expect=dict(expect or {}), size=size, future=future)
+        await self._run_job(job, "written")
 
     async def close(self) -> None:
         with self._jobs_changed:
@@ -233,15 +266,13 @@ class SqliteStore(RecordStore):
 
     # --- the thread ------------------------------------------------------------------------------------
 
-    def _run_database_thread(
-        self, loop: asyncio.AbstractEventLoop, loaded: asyncio.Future[list[KeyChange]]
-    ) -> None:
+    def _run_database_thread(self, loop: asyncio.AbstractEventLoop, opened: asyncio.Future[None]) -> None:
         try:
-            changes = self._database.load_all_records()
+            self._database.open_file()
         except Exception as error:  # noqa: BLE001  # re-raised by open_store
-            _call_on_loop(loop, _resolve_future, loaded, error)
+            _call_on_loop(loop, _resolve_future, opened, error)
         else:
-            _call_on_loop(loop, _resolve_future, loaded, changes)
+            _call_on_loop(loop, _resolve_future, opened, None)
             while (jobs := self._take_jobs()) != []:
                 if jobs is None:
                     _call_on_loop(loop, self._report_if_failed, self._database.checkpoint_log())
@@ -269,10 +300,13 @@ class SqliteStore(RecordStore):
                     CHECKPOINT_DELAY if self._database.has_uncheckpointed_commits else None
                 ):
                     return None
-            return [
-                self._waiting_jobs.popleft()
-                for _ in range(min(len(self._waiting_jobs), MAX_WRITES_PER_COMMIT))
-            ]
+            jobs: list[DatabaseJob] = []
+            size = 0
+            while self._waiting_jobs and len(jobs) < MAX_WRITES_PER_COMMIT and size < MAX_BYTES_PER_COMMIT:
+                jobs.append(job := self._waiting_jobs.popleft())
+                if isinstance(job, WriteJob):
+                    size += job.size
+            return jobs
 
     # --- back on the event loop ------------------------------------------------------------------------
 
@@ -319,6 +353,6 @@ async def check_records_moved(directory: Path, *, remedy: str) -> None:
 def _count_file_records(path: Path) -> int:
     database = SqliteDatabase(path, setting="--data-dir")
     try:
-        return len(database.load_all_records())
+        return database.open_file()
     finally:
         database.close()

@@ -12,11 +12,13 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import itertools
 import os
 import sqlite3
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote
+from weakref import WeakSet
 
 import xxhash
 
@@ -30,8 +32,10 @@ from rollbook_registry.snapshots.files import PRIVATE_FILE_MODE, sync_directory
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Generator, Mapping, Sequence
     from pathlib import Path
+
+    from rollbook_registry.records.stores.sqlite_snapshot import SqliteSnapshot
 
 APPLICATION_ID: Final = 0x526C626B  # "Rlbk", stored in the SQLite file header
 SCHEMA_VERSION: Final = 1
@@ -41,6 +45,8 @@ MAX_PATH_BYTES: Final = 500
 """SQLite limits absolute paths to 512 bytes, including the suffixes of its journal files."""
 MAX_PARAMETERS: Final = 150
 """Maximum number of parameters per statement. SQLite copies all their values before it executes."""
+PAGE_BYTES: Final = 1024 * 1024
+"""A page of records ends once its values reach this size."""
 
 _SCHEMA_SQL: Final = f"""
 PRAGMA application_id = {APPLICATION_ID};
@@ -99,30 +105,43 @@ class JobResult(NamedTuple):
 
 
 class WriteJob:
-    __slots__ = ("changes", "expect", "future", "result")
+    __slots__ = ("changes", "expect", "future", "result", "size")
 
     def __init__(
         self,
         changes: Sequence[KeyChange],
         *,
         expect: Mapping[str, bytes | None],
+        size: int,
         future: asyncio.Future[JobResult],
     ) -> None:
         self.changes = changes
         self.expect = expect
+        self.size = size
         self.future = future
         self.result = JobResult(StoreOutcome.CLOSED)
 
 
 class ReadJob:
-    """Reads one key, or every key if ``key`` is ``None``."""
+    __slots__ = ("future", "key", "result", "value")
 
-    __slots__ = ("future", "key", "result", "values")
-
-    def __init__(self, key: str | None, *, future: asyncio.Future[JobResult]) -> None:
+    def __init__(self, key: str, *, future: asyncio.Future[JobResult]) -> None:
         self.key = key
         self.future = future
-        self.values: dict[str, bytes | None] = {}
+        self.value: bytes | None = None
+        self.result = JobResult(StoreOutcome.CLOSED)
+
+
+class PageJob:
+    """Reads the next page of a snapshot."""
+
+    __slots__ = ("future", "limit", "records", "result", "snapshot")
+
+    def __init__(self, snapshot: SqliteSnapshot, *, limit: int, future: asyncio.Future[JobResult]) -> None:
+        self.snapshot = snapshot
+        self.limit = limit
+        self.future = future
+        self.records: list[KeyChange] = []
         self.result = JobResult(StoreOutcome.CLOSED)
 
 
@@ -136,7 +155,7 @@ class ProbeJob:
         self.result = JobResult(StoreOutcome.CLOSED)
 
 
-DatabaseJob = WriteJob | ReadJob | ProbeJob
+DatabaseJob = WriteJob | ReadJob | PageJob | ProbeJob
 
 
 class _Transaction(NamedTuple):
@@ -147,10 +166,17 @@ class _Transaction(NamedTuple):
 
 
 class SqliteDatabase:
-    """The database file. It is not thread-safe. Error messages refer to its location as ``setting``."""
+    """The database file. It is not thread-safe. Error messages refer to its location as ``setting``.
 
-    def __init__(self, path: Path, *, setting: str) -> None:
+    If ``is_cache`` is true, the file is verified again whenever another process has modified it. SQLite would
+    otherwise keep using its cached pages, and the damage would go unnoticed until the next start.
+    """
+
+    def __init__(self, path: Path, *, setting: str, is_cache: bool = False) -> None:
         self.path = path
+        self._is_cache = is_cache
+        self._modified_at = 0
+        self._snapshots: WeakSet[SqliteSnapshot] = WeakSet()
         self.commits = 0
         self.has_uncheckpointed_commits = False
         self._setting = setting
@@ -163,20 +189,22 @@ class SqliteDatabase:
         self._committed_changes: list[KeyChange] = []
         self._failed_write_bytes = 0
 
-    def load_all_records(self) -> list[KeyChange]:
+    def open_file(self) -> int:
+        """Open or create the file, verify every record, and return the number of records."""
         try:
             self._create_file()
-            connection, changes, self._digest = self._open_connection()
+            self._connection, count, self._digest = self._open_connection()
         except (sqlite3.Error, OSError) as error:
             raise self._make_open_error(error) from error
-        self._connection = connection
-        return changes
+        self._note_own_modification()
+        return count
 
     def run_jobs(self, jobs: Sequence[DatabaseJob]) -> None:
         """Commit the writes, in one transaction if possible, then run the other jobs. Set each result."""
         writes = [job for job in jobs if isinstance(job, WriteJob)]
         if writes and (connection := self._connect_or_fail(writes)):
             self._run_write_jobs(connection, writes)
+            self._note_own_modification()
         # A failed write closes the connection, so the reads may have to reopen it.
         others = [job for job in jobs if not isinstance(job, WriteJob)]
         if others and (connection := self._connect_or_fail(others)):
@@ -185,10 +213,11 @@ class SqliteDatabase:
                     job.result = JobResult(
                         StoreOutcome.IO_ERROR, f"{self.path} was closed after a previous operation failed"
                     )
-                elif isinstance(job, ReadJob):
+                elif isinstance(job, ReadJob | PageJob):
                     job.result = self._run_read_job(connection, job)
                 else:
                     job.result = self._run_probe(connection)
+                    self._note_own_modification()
 
     def take_committed_changes(self) -> list[KeyChange]:
         """Return the changes committed since the last call, in order, including recovered transactions."""
@@ -200,7 +229,10 @@ class SqliteDatabase:
         self.has_uncheckpointed_commits = False
         if self._connection is not None:
             try:
+                is_intact = not self._was_modified_externally()
                 _checkpoint(self._connection)
+                if is_intact:
+                    self._note_own_modification()
             except sqlite3.Error as error:
                 return JobResult(_classify_error(error), f"{self.path}: checkpoint failed: {error}")
         return JobResult(StoreOutcome.COMMITTED)
@@ -232,18 +264,21 @@ class SqliteDatabase:
         new.rename(self.path)
         sync_directory(self.path.parent)
 
-    def _open_connection(self) -> tuple[sqlite3.Connection, list[KeyChange], int]:
+    def _open_connection(self) -> tuple[sqlite3.Connection, int, int]:
         connection = sqlite3.connect(
             f"file:{quote(str(self.path))}?mode=rw", uri=True, isolation_level=None, timeout=BUSY_TIMEOUT
         )
         try:
             for pragma in _PRAGMAS:
                 connection.execute(f"PRAGMA {pragma}")
+            if self._is_cache:
+                # Some builds overwrite freed pages by default, which sends all of them through the log.
+                connection.execute("PRAGMA secure_delete = FAST")
             self._check_database(connection)
             status = self.path.stat()
             self._inode = (status.st_dev, status.st_ino)
             self.has_uncheckpointed_commits = True
-            return connection, *self._read_all_records(connection)
+            return connection, *self._verify_records(connection)
         except BaseException:
             connection.close()
             raise
@@ -270,19 +305,48 @@ class SqliteDatabase:
         if found != "ok":
             raise self._make_damaged_error(str(found))
 
-    def _read_all_records(self, connection: sqlite3.Connection) -> tuple[list[KeyChange], int]:
-        changes = []
-        digest = 0
-        for key, value, known in connection.execute("SELECT key, value, sum FROM records ORDER BY key"):
-            if (
-                not isinstance(key, str)
-                or not isinstance(value, bytes)
-                or _compute_checksum(key, value) != known
-            ):
-                raise self._make_damaged_error(f"the record {key!r} does not match its checksum")
-            changes.append(KeyChange(key, value))
-            digest ^= int.from_bytes(known, "big")
-        return changes, digest
+    def _verify_records(self, connection: sqlite3.Connection) -> tuple[int, int]:
+        """Return the number of records and their digest."""
+        count = digest = 0
+        for _, checksum in self._iter_records(connection, after=None):
+            count += 1
+            digest ^= int.from_bytes(checksum, "big")
+        return count, digest
+
+    def _iter_records(
+        self, connection: sqlite3.Connection, *, after: str | None
+    ) -> Generator[tuple[KeyChange, bytes], None, None]:
+        if after is None:
+            rows = connection.execute("SELECT key, value, sum FROM records ORDER BY key")
+        else:
+            rows = connection.execute(
+                "SELECT key, value, sum FROM records WHERE key > ? ORDER BY key", (after,)
+            )
+        # An unfinished statement would keep a read transaction open, which prevents checkpoints.
+        with contextlib.closing(rows):
+            for key, value, known in rows:
+                if (
+                    not isinstance(key, str)
+                    or not isinstance(value, bytes)
+                    or _compute_checksum(key, value) != known
+                ):
+                    raise self._make_damaged_error(f"the record {key!r} does not match its checksum")
+                # Pages are looked up by key, so records that are out of order could be skipped.
+                if after is not None and key <= after:
+                    raise self._make_damaged_error(f"the record {key!r} is out of order")
+                after = key
+                yield KeyChange(key, value), known
+
+    def _note_own_modification(self) -> None:
+        if self._is_cache:
+            with contextlib.suppress(OSError):
+                self._modified_at = self.path.stat().st_mtime_ns
+
+    def _was_modified_externally(self) -> bool:
+        try:
+            return self._is_cache and self.path.stat().st_mtime_ns != self._modified_at
+        except OSError:
+            return True
 
     def _connect_or_fail(self, jobs: Sequence[DatabaseJob]) -> sqlite3.Connection | None:
         """Return the connection, or fail the jobs if the file cannot be opened. The next job tries again."""
@@ -302,7 +366,7 @@ class SqliteDatabase:
                 current_inode = (status.st_dev, status.st_ino)
             except FileNotFoundError:
                 current_inode = None
-            if current_inode == self._inode:
+            if current_inode == self._inode and not self._was_modified_externally():
                 return self._connection
             # The open file has been unlinked, so anything written to it would be lost when the process exits.
             self.close()
@@ -317,6 +381,7 @@ class SqliteDatabase:
                 raise
         self._in_doubt = None
         self._connection = connection
+        self._note_own_modification()
         return connection
 
     def _recover_transaction(self, connection: sqlite3.Connection, digest: int) -> None:
@@ -335,16 +400,30 @@ class SqliteDatabase:
 
     # --- reading and writing ---------------------------------------------------------------------------
 
-    def _run_read_job(self, connection: sqlite3.Connection, job: ReadJob) -> JobResult:
+    def _run_read_job(self, connection: sqlite3.Connection, job: ReadJob | PageJob) -> JobResult:
         try:
-            if job.key is None:
-                job.values = dict(self._read_all_records(connection)[0])
-            else:
-                job.values = {job.key: _select_value(connection, job.key)}
+            if isinstance(job, ReadJob):
+                job.value = _select_value(connection, job.key)
+            elif not job.snapshot.has_expired:
+                job.records = self._read_page(connection, job.snapshot, job.limit)
         except (sqlite3.Error, StoreOpenError) as error:
             self.close()
             return self._make_failed_result(error)
         return JobResult(StoreOutcome.COMMITTED)
+
+    def _read_page(
+        self, connection: sqlite3.Connection, snapshot: SqliteSnapshot, limit: int
+    ) -> list[KeyChange]:
+        self._snapshots.add(snapshot)
+        records: list[KeyChange] = []
+        size = 0
+        with contextlib.closing(self._iter_records(connection, after=snapshot.position)) as rows:
+            for record, _ in rows:
+                records.append(record)
+                size += len(record.value or b"")
+                if len(records) == limit or size >= PAGE_BYTES:
+                    return snapshot.restore_page(records, is_last=False)
+        return snapshot.restore_page(records, is_last=True)
 
     def _run_probe(self, connection: sqlite3.Connection) -> JobResult:
         try:
@@ -368,6 +447,9 @@ class SqliteDatabase:
 
     def _run_write_jobs(self, connection: sqlite3.Connection, writes: Sequence[WriteJob]) -> None:
         try:
+            for snapshot in self._snapshots:
+                keys = (change.key for write in writes for change in write.changes)
+                snapshot.save_values(keys, functools.partial(_select_value, connection))
             results, transaction = _prepare_transaction(connection, writes, self._digest)
             self._in_doubt = transaction
             connection.execute("COMMIT")
