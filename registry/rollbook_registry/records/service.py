@@ -64,12 +64,18 @@ class RecordService:
         self.unreadable_keys: set[str] = set()
         self.listeners: list[Callable[[Sequence[RecordChange]], None]] = []
         """Called with committed changes, after the catalog has applied them."""
+        self.outdated_listeners: list[Callable[[Sequence[RecordChange]], None]] = []
+        """Called with a deletion for each record that a reload is about to change. See `RecordStore`."""
+        self.reload_listeners: list[Callable[[], None]] = []
+        """Called when a reload is complete."""
         self.confirmation_listeners: list[Callable[[], None]] = []
         """Called when this replica is known to be current again, after `confirm_current` returned ``False``.
         """
         self._requested_confirmations = 0
 
     async def load_records(self) -> None:
+        self._store.on_outdated = self._announce_outdated
+        self._store.on_reloaded = self._announce_reloaded
         await self._store.open_store(self._apply_committed_changes)
         self._loaded = True
         # Hold back initial sync until the records are loaded. Otherwise, instance lists that lack their
@@ -98,6 +104,15 @@ class RecordService:
             self._start_override_cleanup()
         for listener in self.listeners:
             listener(records)
+
+    def _announce_outdated(self, keys: Sequence[str]) -> None:
+        records, _ = decode_records(KeyChange(key, None) for key in keys)
+        for listener in self.outdated_listeners:
+            listener(records)
+
+    def _announce_reloaded(self) -> None:
+        for listener in self.reload_listeners:
+            listener()
 
     # --- reading and writing ---------------------------------------------------------------------------
 

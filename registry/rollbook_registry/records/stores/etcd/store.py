@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import time
 from random import random
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -23,9 +24,11 @@ from rollbook_registry.records.stores.etcd import json_codec
 from rollbook_registry.records.stores.etcd.access import EtcdEndpoints
 from rollbook_registry.records.stores.etcd.client import EtcdClient, EtcdError, WriteProgress
 from rollbook_registry.records.stores.etcd.committer import EtcdCommitter
+from rollbook_registry.records.stores.etcd.loader import WatchCallbacks
 from rollbook_registry.records.stores.etcd.local_copy import EtcdCopy
+from rollbook_registry.records.stores.etcd.paging import decode_key_change
 from rollbook_registry.records.stores.etcd.read_confirmation import ReadConfirmer
-from rollbook_registry.records.stores.etcd.watcher import EtcdWatcher
+from rollbook_registry.records.stores.etcd.watcher import COPY_WAIT, EtcdWatcher
 from rollbook_registry.records.stores.health import StoreHealth
 from rollbook_registry.records.stores.interface import (
     KeyChange,
@@ -38,7 +41,7 @@ from rollbook_registry.records.stores.interface import (
 from rollbook_registry.records.stores.sqlite import check_records_moved
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
     from pathlib import Path
 
     from rollbook_registry.records.stores.etcd.access import EtcdAccess
@@ -48,7 +51,9 @@ log = structlog.get_logger("rollbook.registry")
 T = TypeVar("T")
 
 MAX_WAITING_REQUESTS: Final = 4096
-COPY_CHUNK_SIZE: Final = 1000
+
+MAX_START_WAITS: Final = 3
+"""A registry without a local copy waits up to this many times ``start_wait`` while records are arriving."""
 
 MAX_CONFIRMATION_TIME: Final = 2.5
 """Time limit for confirming a read, in seconds. Configuration clients time out after 3 seconds."""
@@ -93,14 +98,15 @@ class EtcdStore(RecordStore):
         self._count_outcome = count_outcome
         endpoints = EtcdEndpoints(access.endpoints, clock=time.monotonic, rng=random)
         self._client = EtcdClient(access, endpoints, timeout=answer_timeout)
+        self._copy = EtcdCopy(directory, origin=f"etcd {prefix}")
+        callbacks = WatchCallbacks(self._on_etcd_changes, self._announce_outdated, self._announce_reloaded)
         self._watcher = EtcdWatcher(
-            self._client, self._prefix, check_interval=check_interval, on_changes=self._on_etcd_changes
+            self._client, self._prefix, check_interval=check_interval, copy=self._copy, callbacks=callbacks
         )
         self._etcd_committer = EtcdCommitter(
             self._client, self._watcher, prefix=self._prefix, timeout=timeout
         )
         self._read_confirmer = ReadConfirmer(self._confirm_once)
-        self._copy = EtcdCopy(directory, origin=f"etcd {prefix}")
         self._stack = contextlib.AsyncExitStack()
         self._waiting_requests = 0
         self._idle = asyncio.Event()
@@ -134,22 +140,15 @@ class EtcdStore(RecordStore):
     def synced_store_revision(self) -> int:
         return self._watcher.synced_revision if self._watcher.loaded.is_set() else 0
 
-    async def open_store(self, sink: Callable[[Sequence[KeyChange]], None]) -> None:
+    async def open_store(self, sink: Callable[[Sequence[KeyChange]], None] | None) -> None:
         self._client.tls_context.check_certificate_files()
-        self._sink = sink
-        copied = await self._copy.load_copy()
+        if sink is not None:
+            self._sink = sink
         self._stack.push_async_callback(self._copy.close)
+        self._has_copy = await self._copy.load_copy(self._on_copied_records)
         await self._stack.enter_async_context(self._client)
-        if copied:
-            self._has_copy = True
-            self._watcher.synced_records.replace_all_records(
-                [(change.key.encode(), change.value or b"") for change in copied], revision=0
-            )
-            for start in range(0, len(copied), COPY_CHUNK_SIZE):
-                self._pass_to_sink(copied[start : start + COPY_CHUNK_SIZE])
-                await asyncio.sleep(0)
         for work, name in (
-            (self._copy.write_queued_changes(), "copy"),
+            (self._copy.write_queued_changes(self._read_synced_records), "copy"),
             (self._watcher.watch_etcd(), "etcd"),
             (self._etcd_committer.send_waiting_writes(), "commits"),
             (self._read_confirmer.serve_waiting_reads(), "confirmations"),
@@ -181,11 +180,22 @@ class EtcdStore(RecordStore):
         found = await self._run_counted(lambda progress: self._read_current_value(key, progress), "read")
         return found.kvs[0].value if found.kvs else None
 
+    async def _read_snapshot(self) -> AsyncGenerator[list[KeyChange], None]:
+        try:
+            self._check_available()
+            async for page in self._watcher.open_pages().read():
+                yield [change for record in page for change in decode_key_change(*record)]
+        except EtcdError as error:
+            raise Problem(
+                "store_unavailable", f"cannot read all records ({error.outcome.value}): {error}"
+            ) from error
+
     async def write_batch(
         self, changes: Sequence[KeyChange], *, expect: Mapping[str, bytes | None] | None = None
     ) -> None:
         check_batch(changes, expect or {})
         batch, expected = tuple(changes), dict(expect or {})
+        await self._copy.wait_for_room(COPY_WAIT)
         await self._run_counted(
             lambda progress: self._etcd_committer.commit_batch(batch, expected, progress), "written"
         )
@@ -205,6 +215,26 @@ class EtcdStore(RecordStore):
 
     async def _wait_until_loaded(self) -> None:
         """Wait a limited time for etcd. The registry can serve ephemeral instances without it."""
+        watcher = self._watcher
+        # A command has no data directory and nothing to serve, so it waits for as long as records arrive.
+        for _ in itertools.count() if self._directory is None else range(MAX_START_WAITS):
+            pages = watcher.loaded_page_count
+            await self._wait_once_until_loaded()
+            is_loading = watcher.loaded_page_count > pages and watcher.last_error is None
+            if watcher.loaded.is_set() or self._has_copy or not is_loading:
+                break
+        if not watcher.loaded.is_set():
+            delay = (
+                "is still sending records" if is_loading else f"did not respond within {self._start_wait:g} s"
+            )
+            (log.warning if is_loading else log.error)(
+                "store_not_loaded",
+                reason=str(watcher.last_error or f"etcd {delay}"),
+                shown="the local copy of the durable records" if self._has_copy else "no durable records",
+                effect="writes of durable records fail with 503 until etcd responds",
+            )
+
+    async def _wait_once_until_loaded(self) -> None:
         loop = asyncio.get_running_loop()
         until = loop.time() + self._start_wait
         watcher = self._watcher
@@ -212,13 +242,27 @@ class EtcdStore(RecordStore):
             await watcher.wait_for_progress(left)
             if watcher.last_error is not None and watcher.last_error.outcome is StoreOutcome.REFUSED:
                 raise StoreOpenError(StoreOutcome.REFUSED, f"etcd rejected the request: {watcher.last_error}")
-        if not watcher.loaded.is_set():
-            log.error(
-                "store_not_loaded",
-                reason=str(watcher.last_error or f"etcd did not respond within {self._start_wait:g} s"),
-                shown="the local copy of the durable records" if self._has_copy else "no durable records",
-                effect="writes of durable records fail with 503 until etcd responds",
-            )
+
+    def _on_copied_records(self, records: Sequence[KeyChange]) -> None:
+        synced = self._watcher.synced_records
+        self._pass_to_sink(synced.set_values((key.encode(), value) for key, value in records))
+
+    async def _read_synced_records(self) -> AsyncGenerator[list[KeyChange], None]:
+        """Yield the records that the sink has, for rebuilding the local copy.
+
+        Records that change in the meantime are omitted, because the copy receives them from the watch. The
+        first page is empty and only signals that etcd is available.
+        """
+        watcher = self._watcher
+        load_count, revision = watcher.load_count, watcher.synced_revision
+        if not revision or not watcher.is_watching:
+            raise EtcdError(StoreOutcome.NOT_LOADED, "the replica is not in sync with etcd")
+        yield []
+        async for page in watcher.open_pages(revision=watcher.synced_revision or revision).read():
+            if watcher.load_count != load_count:
+                raise EtcdError(StoreOutcome.NOT_LOADED, "the records are being reloaded from etcd")
+            current = (record for record in page if watcher.synced_records.has_value(*record))
+            yield [change for record in current for change in decode_key_change(*record)]
 
     # --- reading and writing ---------------------------------------------------------------------------
 
@@ -341,3 +385,9 @@ class EtcdStore(RecordStore):
     def _on_etcd_changes(self, changes: Sequence[KeyChange]) -> None:
         self._copy.queue_changes(changes)
         self._pass_to_sink(changes)
+
+    def _announce_outdated(self, keys: Sequence[str]) -> None:
+        self.on_outdated(keys)
+
+    def _announce_reloaded(self) -> None:
+        self.on_reloaded()

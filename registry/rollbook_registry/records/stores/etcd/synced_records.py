@@ -7,23 +7,36 @@ complete.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import itertools
+from typing import TYPE_CHECKING, Final
 
 import xxhash
 
-from rollbook_registry.records.stores.interface import KeyChange
+from rollbook_registry.records.stores.etcd.paging import decode_key_change
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from rollbook_registry.records.stores.etcd.json_codec import WatchEvent
+    from rollbook_registry.records.stores.interface import KeyChange
+
+SECTION_BYTES: Final = 8 * 1024 * 1024
+"""The average size of the values between two keys in `SyncedRecords.section_keys`."""
 
 
 class SyncedRecords:
+    """The records that the sink has received. Keys do not include the etcd prefix.
+
+    Attributes:
+        section_keys: Keys that divide the records into sections of similar size. Each key is chosen with a
+            probability proportional to the size of its value, which avoids sorting all keys.
+    """
+
     def __init__(self) -> None:
         self.cluster = ""
         self.revision = 0
-        self._digests: dict[bytes, int] = {}
+        self.section_keys: set[bytes] = set()
+        self._digests: dict[bytes, int | None] = {}
         self._partial_commit: list[WatchEvent] = []
 
     def __len__(self) -> int:
@@ -33,65 +46,53 @@ class SyncedRecords:
     def has_partial_commit(self) -> bool:
         return bool(self._partial_commit)
 
-    def replace_all_records(
-        self, records: Iterable[tuple[bytes, bytes]], *, revision: int, cluster: str = ""
-    ) -> list[KeyChange]:
-        """Replace the tracked records and return the differences.
+    def has_value(self, key: bytes, value: bytes) -> bool:
+        return self._digests.get(key) == xxhash.xxh3_128_intdigest(value)
 
-        ``records`` contains key-value pairs, with the etcd prefix removed from the keys.
-        """
-        before, self._digests = self._digests, {}
-        self._partial_commit.clear()
-        self.cluster, self.revision = cluster, revision
+    def copy_keys(self) -> dict[bytes, int | None]:
+        """Return a mapping with all keys. Copying a dictionary is much faster than building a set."""
+        return self._digests.copy()
+
+    def forget_values(self, keys: Iterable[bytes]) -> None:
+        """Note that the sink has discarded these values, so that the next load delivers them in any case."""
+        for key in keys:
+            if key in self._digests:
+                self._digests[key] = None
+
+    def set_values(self, records: Iterable[tuple[bytes, bytes | None]]) -> list[KeyChange]:
+        """Track new values and deletions, and return the changes that the caller must pass to the sink."""
         changes = []
         for key, value in records:
-            digest = self._digests[key] = xxhash.xxh3_128_intdigest(value)
-            if before.pop(key, None) != digest:
-                changes += _decode_key_change(key, value)
-        for key in before:
-            changes += _decode_key_change(key, None)
-        return changes
-
-    def apply_watch_events(
-        self, events: Sequence[WatchEvent], *, prefix_length: int, partial: bool = False
-    ) -> list[list[KeyChange]]:
-        """Apply watch events and return the changes of each complete commit.
-
-        If ``partial`` is true, the last commit may be incomplete and is held back until the rest arrives.
-        """
-        for event in events:
-            # Skip events that were already applied, which a new watch may repeat.
-            if event.kv.mod_revision > self.revision:
-                self._partial_commit.append(event)
-        if not self._partial_commit:
-            return []
-        last = self._partial_commit[-1].kv.mod_revision
-        commits: dict[int, list[KeyChange]] = {}
-        kept = []
-        for event in self._partial_commit:
-            revision = event.kv.mod_revision
-            if partial and revision == last:
-                kept.append(event)
-                continue
-            key = event.kv.key[prefix_length:]
-            value = None if event.type == "DELETE" else event.kv.value
+            self.section_keys.discard(key)
             if value is None:
                 self._digests.pop(key, None)
             else:
                 self._digests[key] = xxhash.xxh3_128_intdigest(value)
-            commits.setdefault(revision, []).extend(_decode_key_change(key, value))
-            self.revision = revision
-        self._partial_commit = kept
-        return list(commits.values())
+                if xxhash.xxh3_64_intdigest(key) % SECTION_BYTES < len(value):
+                    self.section_keys.add(key)
+            changes += decode_key_change(key, value)
+        return changes
+
+    def apply_watch_events(
+        self, events: Sequence[WatchEvent], *, prefix_length: int, partial: bool = False
+    ) -> Iterator[list[KeyChange]]:
+        """Yield the changes of each complete commit. The revision advances only as commits are consumed.
+
+        If ``partial`` is true, the last commit may be incomplete and is held back until the rest arrives.
+        """
+        # Skip events that were already applied, which a new watch may repeat.
+        waiting = self._partial_commit + [e for e in events if e.kv.mod_revision > self.revision]
+        commits = [list(group) for _, group in itertools.groupby(waiting, lambda e: e.kv.mod_revision)]
+        self._partial_commit = commits.pop() if partial and commits else []
+        for commit in commits:
+            # This replica may have applied one of its own commits while the caller was suspended.
+            if commit[0].kv.mod_revision > self.revision:
+                self.revision = commit[0].kv.mod_revision
+                yield self.set_values(
+                    (event.kv.key[prefix_length:], None if event.type == "DELETE" else event.kv.value)
+                    for event in commit
+                )
 
     def discard_partial_commit(self) -> None:
         """Drop buffered events when a watch ends. The next watch delivers the whole commit again."""
         self._partial_commit.clear()
-
-
-def _decode_key_change(key: bytes, value: bytes | None) -> list[KeyChange]:
-    # Rollbook only writes UTF-8 keys, so any other key belongs to another application.
-    try:
-        return [KeyChange(key.decode(), value)]
-    except UnicodeDecodeError:
-        return []

@@ -24,28 +24,36 @@ import structlog
 
 from rollbook_registry.records.stores.etcd import json_codec
 from rollbook_registry.records.stores.etcd.client import EtcdError
+from rollbook_registry.records.stores.etcd.loader import RecordLoader, TimeSlicer
+from rollbook_registry.records.stores.etcd.paging import RecordPages
 from rollbook_registry.records.stores.etcd.synced_records import SyncedRecords
 from rollbook_registry.records.stores.interface import StoreOutcome
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     from rollbook_registry.records.stores.etcd.client import EtcdClient
+    from rollbook_registry.records.stores.etcd.loader import WatchCallbacks
+    from rollbook_registry.records.stores.etcd.local_copy import EtcdCopy
     from rollbook_registry.records.stores.interface import KeyChange
 
 log = structlog.get_logger("rollbook.registry")
 
 LOAD_PAGE_SIZE: Final = 500
-LOAD_PAGE_BYTES: Final = 2 * 1024 * 1024
-"""Target size of a page. A limit on the count is not enough, because a record can exceed a megabyte."""
 
-SINK_CHUNK_SIZE: Final = 1000
+SINK_CHUNK_SIZE: Final = 16
+"""Records per call to the sink during a load. Decompressing and hashing one record can take 5 ms."""
+
+COPY_WAIT: Final = 0.5
+"""Maximum seconds that the watch waits for the local copy to write a batch."""
 
 CATCH_UP_TIMEOUT: Final = 1.0
 """Seconds that a watch may lag behind the current revision before the watcher investigates."""
 
 SCAN_TIMEOUT_FACTOR: Final = 5
 """Timeout multiplier for change scans, during which etcd reads every value at about 500 MB per second."""
+SECTION_SCAN_TIME: Final = 0.015
+"""The approximate number of seconds that etcd needs to scan one section of the records."""
 
 MIN_RETRY_DELAY: Final = 0.1
 MAX_RETRY_DELAY: Final = 1.0
@@ -58,7 +66,7 @@ class _ReloadRequiredError(Exception):
 
 
 class EtcdWatcher:
-    """Watches etcd and calls ``on_changes`` for each commit, in revision order."""
+    """Watches etcd and calls ``callbacks.on_changes`` for each commit, in revision order."""
 
     def __init__(
         self,
@@ -66,14 +74,20 @@ class EtcdWatcher:
         prefix: bytes,
         *,
         check_interval: float,
-        on_changes: Callable[[Sequence[KeyChange]], None],
+        copy: EtcdCopy,
+        callbacks: WatchCallbacks,
     ) -> None:
         self._client = client
         self._prefix = prefix
         self._range_end = json_codec.prefix_range_end(prefix)
         self._header_request = json_codec.encode_range_request(prefix, limit=1, keys_only=True)
         self._check_interval = check_interval
-        self._on_changes = on_changes
+        self._copy = copy
+        self._callbacks = callbacks
+        self._on_changes = callbacks.on_changes
+        self.load_count = 0
+        """The number of loads that have been started."""
+        self.loaded_page_count = 0
         self.synced_records = SyncedRecords()
         self.loaded = asyncio.Event()
         self.is_watching = False
@@ -108,7 +122,7 @@ class EtcdWatcher:
 
     async def wait_for_foreign_revision(self, revision: int) -> None:
         """Wait for a revision that the watch may never report, because another application created it."""
-        pause = 0.005
+        pause = min(CATCH_UP_TIMEOUT, 0.005 + SECTION_SCAN_TIME * len(self.synced_records.section_keys))
         while self.synced_revision < revision:
             # Give the watch a chance first. It usually delivers the revision promptly, whereas the fallback
             # makes etcd scan every record.
@@ -147,6 +161,13 @@ class EtcdWatcher:
             for committed in mirror.apply_watch_events(events, prefix_length=0):
                 self._on_changes(committed)
             self._notify_progress()
+
+    def open_pages(self, url: str = "", *, revision: int = 0) -> RecordPages:
+        """Prepare to read all records from a member, by default the preferred one."""
+        url = url or self._client.endpoints.list_by_preference()[0]
+        return RecordPages(
+            self._client, url, prefix=self._prefix, max_records=LOAD_PAGE_SIZE, revision=revision
+        )
 
     # --- running ---------------------------------------------------------------------------------------
 
@@ -235,55 +256,44 @@ class EtcdWatcher:
 
     async def _load_all_records(self, url: str) -> None:
         """Read all records at a single revision, and deliver the differences to the sink."""
-        records: list[tuple[bytes, bytes]] = []
-        key, header, limit = self._prefix, json_codec.ResponseHeader(), LOAD_PAGE_SIZE
-        while True:
-            body = json_codec.encode_range_request(
-                key, self._range_end, revision=header.revision, limit=limit
-            )
-            try:
-                page = await self._fetch_range(url, body)
-            except EtcdError as error:
-                if error.outcome is not StoreOutcome.TIMEOUT or limit == 1:
-                    raise
-                # This page may hold much larger records than the previous one, so retry with fewer records.
-                limit = max(1, limit // 10)
-                continue
-            if not header.revision:
-                header = page.header
-            records += [(record.key[len(self._prefix) :], record.value) for record in page.kvs]
-            if not page.more:
-                break
-            key = page.kvs[-1].key + b"\0"
-            average = sum(len(record.value) for record in page.kvs) // len(page.kvs)
-            limit = max(1, min(LOAD_PAGE_SIZE, LOAD_PAGE_BYTES // (average + 1)))
-        changes = self.synced_records.replace_all_records(
-            records, revision=header.revision, cluster=header.cluster_id
-        )
-        self._confirmed_revision = 0
+        # This remains set if the load fails, because the sink may then be between two revisions.
         self._is_reloading = True
+        self.load_count += 1
+        pages, synced = self.open_pages(url), self.synced_records
+        loader = RecordLoader(
+            pages, synced=synced, copy=self._copy, callbacks=self._callbacks, chunk_size=SINK_CHUNK_SIZE
+        )
         try:
-            for start in range(0, len(changes), SINK_CHUNK_SIZE):
-                self._on_changes(changes[start : start + SINK_CHUNK_SIZE])
-                await asyncio.sleep(0)
-        finally:
-            self._is_reloading = False
+            await loader.load(self._count_loaded_page)
+        except EtcdError as error:
+            _reload_if_compacted(url, error)
+            raise
+        synced.cluster, synced.revision = pages.header.cluster_id, pages.header.revision
+        self._confirmed_revision = 0
+        self._is_reloading = False
         self.loaded.set()
+        self._copy.mark_loaded()
+        self._callbacks.on_reloaded()
         self._notify_progress()
-        log.info("store_loaded", endpoint=url, records=len(records), changed=len(changes))
+        log.info("store_loaded", endpoint=url, records=len(synced), changed=loader.change_count)
+
+    def _count_loaded_page(self) -> None:
+        self.loaded_page_count += 1
 
     async def _read_watch_stream(self, url: str, stream: aiohttp.StreamReader) -> None:
         lines = json_codec.LineSplitter()
         try:
             async for data in stream.iter_any():
                 for line in lines.feed(data):
-                    self._apply_watch_line(url, json_codec.decode_watch_line(line))
+                    await self._apply_watch_line(url, json_codec.decode_watch_line(line))
+                    # While this waits, flow control leaves the rest of a backlog in etcd.
+                    await self._copy.wait_for_room(COPY_WAIT)
                     await asyncio.sleep(0)
         except (aiohttp.ClientError, OSError, ValueError, msgspec.MsgspecError) as error:
             raise EtcdError(StoreOutcome.UNREACHABLE, f"{url}: the watch failed: {error}") from error
         raise EtcdError(StoreOutcome.UNREACHABLE, f"{url} closed the watch")
 
-    def _apply_watch_line(self, url: str, line: json_codec.WatchLine) -> None:
+    async def _apply_watch_line(self, url: str, line: json_codec.WatchLine) -> None:
         if line.error is not None:
             raise EtcdError(StoreOutcome.UNREACHABLE, f"{url}: {line.error.message}", fault=line.error)
         response = line.result or json_codec.WatchResponse()
@@ -297,10 +307,12 @@ class EtcdWatcher:
                 StoreOutcome.REFUSED,
                 f"{url} canceled the watch: {response.cancel_reason or 'no reason given'}",
             )
+        slicer = TimeSlicer()
         for changes in self.synced_records.apply_watch_events(
             response.events, prefix_length=len(self._prefix), partial=response.fragment
         ):
             self._on_changes(changes)
+            await slicer.pause_if_due()
         if response.events:
             self._notify_progress()
 
@@ -334,27 +346,41 @@ class EtcdWatcher:
 
         Creations and updates show up as a newer modification revision, and deletions as a different count.
         """
-        at, count = self.synced_records.revision, len(self.synced_records)
+        synced = self.synced_records
+        at = synced.revision
+
+        def has_moved() -> bool:
+            return self._is_reloading or synced.revision != at
+
+        if has_moved():
+            return False
+        # Counting is cheap, because it only uses etcd's index.
+        found = await self._scan_range(url, self._prefix, self._range_end, revision=revision)
+        if found.count != len(synced):
+            return False
+        # To filter by revision, etcd loads every value in the range into memory, so keep the ranges small.
+        bounds = [self._prefix, *sorted(self._prefix + key for key in synced.section_keys), self._range_end]
+        for key, end in itertools.pairwise(bounds):
+            if has_moved() or (await self._scan_range(url, key, end, revision=revision, since=at + 1)).kvs:
+                return False
+        if has_moved():
+            return False
+        self._confirmed_revision = max(self._confirmed_revision, revision)
+        self._notify_progress()
+        return True
+
+    async def _scan_range(
+        self, url: str, key: bytes, end: bytes, *, revision: int, since: int = 0
+    ) -> json_codec.RangeResponse:
         body = json_codec.encode_range_request(
-            self._prefix, self._range_end, revision=revision, limit=1, min_mod_revision=at + 1, keys_only=True
+            key, end, revision=revision, limit=1, min_mod_revision=since, keys_only=True
         )
         timeout = SCAN_TIMEOUT_FACTOR * self._client.timeout
         if url:
-            found = await self._fetch_range(url, body, timeout=timeout)
-        else:
-            found = await self._client.request_any_member(
-                json_codec.RANGE_PATH, body, json_codec.decode_range_response, timeout=timeout
-            )
-        unchanged = (
-            not found.kvs
-            and found.count == count
-            and self.synced_records.revision == at
-            and not self._is_reloading
+            return await self._fetch_range(url, body, timeout=timeout)
+        return await self._client.request_any_member(
+            json_codec.RANGE_PATH, body, json_codec.decode_range_response, timeout=timeout
         )
-        if unchanged:
-            self._confirmed_revision = max(self._confirmed_revision, revision)
-            self._notify_progress()
-        return unchanged
 
     async def wait_for_progress(self, seconds: float | None) -> bool:
         moved = self._progressed
@@ -392,9 +418,13 @@ class EtcdWatcher:
                 url, json_codec.RANGE_PATH, body, json_codec.decode_range_response, timeout=timeout
             )
         except EtcdError as error:
-            if error.has_text(COMPACTED_ERROR_TEXT):
-                raise _ReloadRequiredError(f"{url} compacted the revision that was being read") from error
+            _reload_if_compacted(url, error)
             raise
+
+
+def _reload_if_compacted(url: str, error: EtcdError) -> None:
+    if error.has_text(COMPACTED_ERROR_TEXT):
+        raise _ReloadRequiredError(f"{url} compacted the revision that was being read") from error
 
 
 def _explain_reset(header: json_codec.ResponseHeader, *, cluster: str, revision: int) -> str:

@@ -8,12 +8,20 @@ import functools
 
 import pytest
 from aiohttp import web
+from structlog.testing import capture_logs
 
 from ports import free_port
 from recordsink import RecordSink
 from rollbook.errors import Problem
 from rollbook_registry.records.stores import health
-from rollbook_registry.records.stores.etcd import json_codec, local_copy, watcher
+from rollbook_registry.records.stores.etcd import (
+    json_codec,
+    loader,
+    local_copy,
+    paging,
+    synced_records,
+    watcher,
+)
 from rollbook_registry.records.stores.etcd import store as module
 from rollbook_registry.records.stores.etcd.access import EtcdAccess
 from rollbook_registry.records.stores.etcd.read_confirmation import ReadConfirmer
@@ -832,6 +840,130 @@ async def test_a_failing_copy_is_reported_and_catches_up(etcd, serve, open_store
     await stop()
     _, copied = await open_store(url, start_wait=0.1)
     assert copied == {"a": b"1", "b": b"2"}
+
+
+@pytest.mark.usefixtures("quick_retries")
+@pytest.mark.parametrize("damage", ["deleted", "overwritten", "truncated"])
+async def test_a_copy_that_is_damaged_while_running_is_rebuilt(
+    etcd, serve, open_store, tmp_path, monkeypatch, damage
+):
+    monkeypatch.setattr(local_copy, "MAX_DAMAGED_FILE_BYTES", 50_000)
+    for name in ("CHECK_INTERVAL", "REBUILD_DELAY"):
+        monkeypatch.setattr(local_copy, name, 0.01)
+    monkeypatch.setattr("rollbook_registry.records.stores.sqlite.CHECKPOINT_DELAY", 0.01)
+    etcd.commit(put(**{f"k{n}": b"v" * 1000 for n in range(100)}))
+    url, stop = await serve()
+    store, _ = await open_store(url)
+    await store.close()
+    store, memory = await open_store(url)
+    file = tmp_path / "data/etcd-copy.db"
+    with capture_logs() as logged:
+        if damage == "deleted":
+            file.unlink()
+        else:
+            file.write_bytes(b"x" * file.stat().st_size if damage == "overwritten" else b"")
+        await until(lambda: any(entry["event"] == "store_copy_rebuilt" for entry in logged))
+    assert store.copy_failure is None
+    await store.write_batch([KeyChange("k0", None), KeyChange("later", b"1")])
+    await store.close()
+    await stop()
+    assert sum(path.stat().st_size for path in file.parent.iterdir() if path != file) <= 50_000
+    _, copied = await open_store(url, start_wait=0.1)
+    assert copied == memory
+
+
+@pytest.mark.usefixtures("quick_retries")
+async def test_a_copy_that_falls_behind_drops_its_queue_and_is_rebuilt_during_writes(
+    etcd, serve, open_store, monkeypatch
+):
+    monkeypatch.setattr(local_copy, "MAX_QUEUE_BYTES", 100_000)
+    monkeypatch.setattr(local_copy, "FULL_QUEUE_BYTES", 10_000)
+    url, stop = await serve()
+    store, memory = await open_store(url)
+    answer = etcd._range
+
+    def change_records_between_pages(request):
+        found = answer(request)
+        if not request["keys_only"]:
+            etcd.commit(put(k00=b"%d" % etcd.revision, k98=None, k99=b"%d" % etcd.revision))
+        return found
+
+    monkeypatch.setattr(etcd, "_range", change_records_between_pages)
+    with capture_logs() as logged:
+        etcd.commit(put(**{f"k{n:02}": b"v" * 1000 for n in range(100)}))
+        await until(lambda: any(entry["event"] == "store_copy_rebuilt" for entry in logged))
+    await store.confirm_current()
+    await store.close()
+    await stop()
+    _, copied = await open_store(url, start_wait=0.1)
+    assert copied == memory
+    assert len(copied) == 99
+
+
+async def test_a_partly_loaded_copy_is_not_used(etcd, serve, open_store, monkeypatch):
+    monkeypatch.setattr(loader, "MAX_BUFFERED_BYTES", 0)
+    etcd.commit(put(**{f"k{n}": b"v" for n in range(10)}))
+    etcd.faults[RANGE] = [None, None, *["hang"] * 100]
+    url, _ = await serve()
+    store, memory = await open_store(url, start_wait=0.3)
+    await memory.until(lambda: memory)
+    assert store.state is StoreState.UNKNOWN
+    await store.close()
+    store, memory = await open_store(url, start_wait=0.1)
+    assert (store.state, memory) == (StoreState.UNKNOWN, {})
+
+
+async def test_a_page_that_runs_into_large_records_is_abandoned(etcd, serve, open_store, monkeypatch):
+    monkeypatch.setattr(paging, "PAGE_BYTES", 10_000)
+    monkeypatch.setattr(paging, "MAX_RESPONSE_BYTES", 40_000)
+    records = {f"a{n}": b"v" for n in range(70)} | {f"b{n}": b"v" * 10_000 for n in range(40)}
+    etcd.commit(put(**records, c=b"v" * 100_000))
+    decode, sizes = json_codec.decode_range_response, []
+    monkeypatch.setattr(
+        json_codec, "decode_range_response", lambda data: sizes.append(len(data)) or decode(data)
+    )
+    url, _ = await serve()
+    _, memory = await open_store(url, answer_timeout=5.0)
+    assert memory == records | {"c": b"v" * 100_000}
+    # Only the one record that exceeds the limit by itself needs a larger response.
+    assert sum(size > 40_000 for size in sizes) == 1
+
+
+async def test_pages_come_from_one_revision_until_etcd_compacts_it(etcd, one):
+    store, _ = one
+    records = [KeyChange(f"k{n:02}", b"old") for n in range(20)]
+    await store.write_batch(records)
+    found = []
+    async for page in store.read_pages():
+        found += page
+        await store.write_batch([KeyChange("k18", None), KeyChange("k19", b"new"), KeyChange("z", b"new")])
+    assert found == records
+    pages = store.read_pages()
+    await anext(pages)
+    etcd.commit(put(z=None))
+    etcd.compact()
+    assert "compacted" in await refusal(anext(pages))
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+async def test_a_scan_for_changes_covers_all_records_in_sections(etcd, one, monkeypatch, is_changed):
+    monkeypatch.setattr(synced_records, "SECTION_BYTES", 1000)
+    store, _ = one
+    await store.write_batch([KeyChange(f"k{n:02}", b"v" * 100) for n in range(100)])
+    etcd.deaf = True
+    answer, counts = etcd._range, []
+
+    def count_scanned_records(request):
+        found = answer(request)
+        if request["min_mod_revision"] != "0":
+            counts.append(int(found["count"]))
+        return found
+
+    monkeypatch.setattr(etcd, "_range", count_scanned_records)
+    revision = etcd.commit(put(k99=b"new") if is_changed else {b"/other": b"new"})
+    assert await store._watcher._confirm_unchanged(revision) is not is_changed
+    assert max(counts) < 50
+    assert sum(counts) >= 100
 
 
 async def test_records_left_in_a_single_replicas_file_stop_the_start(etcd, serve, open_store, tmp_path):
