@@ -5,6 +5,9 @@ Only committed records change the catalog, so all replicas go through the same s
 A version's metadata and content are separate records, which can arrive separately during a reload from etcd.
 A version is served only when the MD5 hashes of the two match. Until then, reads fail with 503 rather than
 report a missing configuration, because clients respond to "not found" by deleting their cached copy.
+
+The same applies to every configuration that a reload changes, until the whole reload is complete. Readers
+therefore never see two revisions side by side, and the old content can be freed before the new one arrives.
 """
 
 from __future__ import annotations
@@ -19,17 +22,19 @@ from rollbook_registry.configs.records import (
     FORMAL,
     ConfigChange,
     ConfigHistoryChange,
+    ConfigRecord,
     ConfigTextChange,
     HistoryKey,
     VersionKey,
     restore_content,
 )
+from rollbook_registry.configs.sizes import measure_entry, measure_record
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from rollbook._shared.configs.models import ConfigKey
-    from rollbook_registry.configs.records import ConfigRecord, HistoryRecord
+    from rollbook_registry.configs.records import HistoryRecord
     from rollbook_registry.records.record_kind import RecordChange
 
 MIN_HISTORY_VERSIONS: Final = 30
@@ -38,9 +43,6 @@ MIN_HISTORY_AGE: Final = 30 * 86_400.0
 MAX_HISTORY_BYTES: Final = 2 * 1024 * 1024
 """Limit on the stored size of one history. The oldest versions are dropped first, but three always remain."""
 ALWAYS_KEPT_VERSIONS: Final = 3
-
-_RECORD_BYTES: Final = 1024
-"""The approximate size of a record, excluding its content and schema."""
 
 
 class ConfigClient(NamedTuple):
@@ -70,6 +72,13 @@ class StoredConfig(NamedTuple):
         return f"StoredConfig({self.key}, version={self.record.version})"  # content may be secret
 
 
+class CatalogGrowth(NamedTuple):
+    """A change in the number of configurations and in their size in bytes. Both can be negative."""
+
+    configs: int
+    size: int
+
+
 class _Version:
     """The records of one version. ``served`` holds the latest metadata and content that match each other."""
 
@@ -83,18 +92,20 @@ class _Version:
         self.history: dict[int, HistoryRecord] = {}  # oldest first
         self.history_bytes = 0
 
-    def replace_entry(self, number: int, entry: HistoryRecord | None) -> int:
+    def replace_entry(self, key: HistoryKey, entry: HistoryRecord | None) -> int:
         """Add, replace, or remove a history entry. Return the change in the history's size, in bytes."""
-        before = self.history.pop(number, None)
-        growth = -_entry_size(before) if before is not None else 0
+        number = key.version
+        growth = measure_entry(key.config, entry) - measure_entry(key.config, self.history.pop(number, None))
         if entry is not None:
-            growth += _entry_size(entry)
             is_newest = not self.history or number > next(reversed(self.history))
             self.history[number] = entry
             if not is_newest:
                 self.history = dict(sorted(self.history.items()))
         self.history_bytes += growth
         return growth
+
+
+_NO_VERSION: Final = _Version()
 
 
 class ConfigCatalog:
@@ -111,6 +122,7 @@ class ConfigCatalog:
         self.counts: Counter[str] = Counter()
         self.stored_bytes = 0
         self.unreadable: frozenset[ConfigKey] = frozenset()
+        self._reloading: set[ConfigKey] = set()
 
     def __len__(self) -> int:
         """Return the number of configurations that have a regular version or a gray release."""
@@ -126,7 +138,8 @@ class ConfigCatalog:
                 self._apply_history_change(change)
             elif isinstance(change, ConfigChange):
                 version = touched[change.key] = self._find_or_add_version(*change.key)
-                self.stored_bytes += _record_size(change.record) - _record_size(version.record)
+                self.stored_bytes -= measure_record(change.key.config, version.record)
+                self.stored_bytes += measure_record(change.key.config, change.record)
                 version.record = change.record
             elif isinstance(change, ConfigTextChange):
                 version = touched[change.key] = self._find_or_add_version(*change.key)
@@ -145,7 +158,39 @@ class ConfigCatalog:
                     self.counts[config.namespace] += is_served - was_served
             if version.record is None:
                 self._drop_empty(config, key.gray)
-        return list(changed)
+        return [key for key in changed if key not in self._reloading] if self._reloading else list(changed)
+
+    def discard_outdated(self, deletions: Sequence[RecordChange]) -> None:
+        """Free records that a reload will replace, and stop serving their configurations until it ends."""
+        for change in deletions:
+            if isinstance(change, ConfigChange | ConfigTextChange | ConfigHistoryChange):
+                self._reloading.add(change.key.config)
+        self.apply_changes(deletions)
+
+    def finish_reload(self) -> list[ConfigKey]:
+        """Serve the reloaded configurations again, and return them."""
+        reloaded, self._reloading = self._reloading, set()
+        return list(reloaded)
+
+    def measure_growth(self, changes: Iterable[RecordChange]) -> CatalogGrowth:
+        """Return how much the catalog would grow if the changes were applied."""
+        size = 0
+        exists: dict[ConfigKey, dict[str, bool]] = {}
+        for key, new in changes:
+            versions = self._configs.get(key.config, {})
+            version = versions.get(key.gray, _NO_VERSION)
+            if isinstance(key, HistoryKey):
+                size += measure_entry(key.config, new)
+                size -= measure_entry(key.config, version.history.get(key.version))
+            elif isinstance(new, ConfigRecord):
+                # A record always changes together with its content, and holds the size of that content.
+                size += measure_record(key.config, new) + new.size
+                size -= measure_record(key.config, version.record) + len(version.content)
+                if key.config not in exists:
+                    exists[key.config] = {name: one.served is not None for name, one in versions.items()}
+                exists[key.config][key.gray] = not new.is_deleted
+        count = sum(any(after.values()) - self._is_served(config) for config, after in exists.items())
+        return CatalogGrowth(count, size)
 
     def _find_or_add_version(self, config: ConfigKey, gray: str) -> _Version:
         versions = self._configs.get(config)
@@ -167,9 +212,9 @@ class ConfigCatalog:
         return version.served != before
 
     def _apply_history_change(self, change: ConfigHistoryChange) -> None:
-        config, gray, number = change.key
+        config, gray, _ = change.key
         version = self._find_or_add_version(config, gray)
-        self.stored_bytes += version.replace_entry(number, change.entry)
+        self.stored_bytes += version.replace_entry(change.key, change.entry)
         if version.record is None:
             self._drop_empty(config, gray)
 
@@ -236,7 +281,17 @@ class ConfigCatalog:
         formal = self.find_record(VersionKey(config.key.config))
         return (formal if formal is not None and not formal.is_deleted else config.record).type
 
+    def _check_complete(self) -> None:
+        """Raise 503 ``store_unavailable`` if a list would be incomplete because of a reload."""
+        if self._reloading:
+            raise Problem("store_unavailable", "configurations are being reloaded from etcd; try again")
+
+    def _check_loaded(self, key: ConfigKey) -> None:
+        if self._reloading and key in self._reloading:
+            raise Problem("store_unavailable", f"{key} is being reloaded from etcd; try again")
+
     def _check_readable(self, key: ConfigKey) -> None:
+        self._check_loaded(key)
         if self.unreadable and key in self.unreadable:
             raise Problem(
                 "store_unavailable",
@@ -246,6 +301,7 @@ class ConfigCatalog:
 
     def has_config(self, key: ConfigKey) -> bool:
         """Return whether a configuration has a regular version or a gray release."""
+        self._check_loaded(key)
         return self._is_served(key)
 
     def find_record(self, key: VersionKey) -> ConfigRecord | None:
@@ -256,14 +312,17 @@ class ConfigCatalog:
 
     def gray_versions(self, key: ConfigKey) -> list[StoredConfig]:
         """Return the gray releases in order of precedence. A client receives the first that matches."""
+        self._check_loaded(key)
         return self._grays_by_priority(self._configs.get(key, {}))
 
     def version_keys(self, key: ConfigKey) -> list[VersionKey]:
         """Return the keys of a configuration's versions, including deleted versions that are retained."""
+        self._check_loaded(key)
         return [VersionKey(key, gray) for gray in self._configs.get(key, ())]
 
     def iter_configs(self, namespace: str | None = None) -> Iterator[StoredConfig]:
         """Yield the regular version of each configuration, in no particular order."""
+        self._check_complete()
         for key, versions in self._configs.items():
             formal = versions.get(FORMAL)
             if formal is not None and formal.served is not None and namespace in {None, key.namespace}:
@@ -275,6 +334,7 @@ class ConfigCatalog:
 
     def iter_deleted(self) -> Iterator[tuple[VersionKey, ConfigRecord]]:
         """Yield the deleted versions whose records are still retained."""
+        self._check_complete()
         for key, versions in self._configs.items():
             for gray, version in versions.items():
                 if version.record is not None and version.record.is_deleted:
@@ -288,7 +348,7 @@ class ConfigCatalog:
         removable = []
         for key, record in sorted(self.iter_deleted(), key=lambda item: item[1].changed_at):
             removable.append((key, record))
-            size -= self._configs[key.config][key.gray].history_bytes + _record_size(record)
+            size -= self._configs[key.config][key.gray].history_bytes + measure_record(key.config, record)
             if size <= 0:
                 return removable
         return []
@@ -297,6 +357,7 @@ class ConfigCatalog:
 
     def history(self, key: VersionKey) -> list[HistoryRecord]:
         """Return the earlier versions, newest first."""
+        self._check_loaded(key.config)
         version = self._configs.get(key.config, {}).get(key.gray)
         if version is None:
             return []
@@ -311,6 +372,7 @@ class ConfigCatalog:
             Problem: 500 ``internal`` if the content cannot be reconstructed, for example because a later
                 history entry is missing.
         """
+        self._check_loaded(key.config)
         version = self._configs.get(key.config, {}).get(key.gray)
         current = version.served if version is not None else None
         if current is not None and current.record.version == key.version:
@@ -345,13 +407,5 @@ class ConfigCatalog:
                 break
             expired.append(HistoryKey(key.config, key.gray, number))
             left -= 1
-            size -= _entry_size(entry)
+            size -= measure_entry(key.config, entry)
         return expired
-
-
-def _record_size(record: ConfigRecord | None) -> int:
-    return len(record.schema) + _RECORD_BYTES if record is not None else 0
-
-
-def _entry_size(entry: HistoryRecord) -> int:
-    return len(entry.middle) + _record_size(entry)

@@ -78,6 +78,8 @@ class ConfigCenter:
         self._readable_counts = ReadableCounts(self.catalog, self.access)
         self._record_service = record_service
         record_service.listeners.append(self._apply_records)
+        record_service.outdated_listeners.append(self.catalog.discard_outdated)
+        record_service.reload_listeners.append(self._finish_reload)
         # Recheck all listeners after an outage, because clients may have subscribed with content that differs
         # from this replica's last known content.
         record_service.confirmation_listeners.append(self.subscriptions.notify_all_changes)
@@ -85,18 +87,23 @@ class ConfigCenter:
     def _apply_records(self, changes: Sequence[RecordChange]) -> None:
         self.catalog.unreadable = find_unreadable_configs(self._record_service.unreadable_keys)
         permissions_differ = self.access.apply_changes(changes)
-        changed = self.catalog.apply_changes(changes)
-        if changed:
-            self._readable_counts.invalidate()
-        self.subscriptions.notify_changes(changed, published=True)
-        for notify_changes in self.change_listeners:
-            notify_changes(changed)
+        self._notify_changes(self.catalog.apply_changes(changes))
         if permissions_differ and self.needs_confirmation:
             # Confirm that this replica is current before rechecking listeners. Otherwise, it could push
             # content that is older than what clients received from other replicas.
             self._record_service.request_confirmation()
         elif permissions_differ:
             self.subscriptions.notify_all_changes()
+
+    def _finish_reload(self) -> None:
+        self._notify_changes(self.catalog.finish_reload())
+
+    def _notify_changes(self, changed: Sequence[ConfigKey]) -> None:
+        if changed:
+            self._readable_counts.invalidate()
+        self.subscriptions.notify_changes(changed, published=True)
+        for notify_changes in self.change_listeners:
+            notify_changes(changed)
 
     def check_enabled(self) -> None:
         if not self.enabled:

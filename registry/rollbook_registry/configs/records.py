@@ -35,7 +35,7 @@ MAX_GRAY_VERSIONS: Final = 10
 """Maximum number of gray releases per configuration. Nacos has the same limit."""
 
 MAX_PLAIN_TEXT: Final = 64 * 1024
-"""Content above this many bytes is stored compressed, since JSON escaping could expand it sixfold."""
+"""Content above this many bytes is stored compressed, as is content that JSON escaping would inflate."""
 
 SMALL_TEXT: Final = 256
 """Diffs of up to this many bytes are compressed with a small window."""
@@ -174,9 +174,13 @@ class ConfigHistoryChange(NamedTuple):
 
 
 def pack_content(content: bytes) -> ConfigText:
-    if len(content) <= MAX_PLAIN_TEXT:
-        return ConfigText(text=content.decode())
-    return ConfigText(packed=zlib.compress(content, 1))
+    """Choose a stored form that is at most a third larger than the content, apart from a few bytes."""
+    text = ConfigText(text=content.decode()) if len(content) <= MAX_PLAIN_TEXT else None
+    if text is None or len(msgspec.json.encode(text)) > len(content) * 4 // 3 + TINY_TEXT:
+        text = ConfigText(packed=zlib.compress(content, 1))
+    # Fill the cached property, so that the catalog shares the caller's bytes instead of making a copy.
+    text.__dict__["content"] = bytes(content)
+    return text
 
 
 def _decompress(data: bytes) -> bytes:

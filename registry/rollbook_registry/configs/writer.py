@@ -4,6 +4,9 @@ Each change is a compare-and-swap on the metadata records that it was planned ag
 different replicas cannot lose an update. On a conflict, the writer plans the change again. Within a replica,
 per-configuration locks prevent such conflicts.
 
+The limits take this replica's writes in flight into account, but not those of other replicas. Enforcing them
+exactly across replicas would require all writes to update one shared record.
+
 A write returns only after the catalog has applied it, so a client can immediately read what it published.
 """
 
@@ -20,6 +23,7 @@ import structlog
 
 from rollbook._shared.configs.models import check_config_content
 from rollbook.errors import Problem, bad_value
+from rollbook_registry.configs.catalog import CatalogGrowth
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.planner import ConfigPlanner, NoRoom, WritePlan
 from rollbook_registry.configs.records import (
@@ -89,7 +93,12 @@ class ConfigWriter:
         self._planner = ConfigPlanner(catalog, wall=wall, max_configs=max_configs, max_bytes=max_bytes)
         self._history = HistoryReader(catalog)
         self._wall = wall
+        self._max_configs = max_configs
         self._max_bytes = max_bytes
+        # Writes in flight count toward the limits, so that concurrent requests cannot exceed them together.
+        self._pending_configs = 0
+        self._pending_bytes = 0
+        self._write_finished = asyncio.Event()
         self.change_counts: Counter[str] = Counter()
         """The number of versions ``published`` and ``deleted`` through this replica."""
         self._locks: WeakValueDictionary[ConfigKey, asyncio.Lock] = WeakValueDictionary()
@@ -295,20 +304,69 @@ class ConfigWriter:
             await self._record_service.require_current()
         for _ in range(MAX_ATTEMPTS):
             try:
-                changes, result = plan()
+                (changes, result), growth = await self._plan_within_limits(plan)
             except NoRoom as full:
                 await self._make_room(full.missing_bytes)
                 continue
             if not changes:
                 return result
             with contextlib.suppress(_Conflict):
-                await self._commit(changes)
+                self._pending_configs += growth.configs
+                self._pending_bytes += growth.size
+                try:
+                    await self._commit(changes)
+                finally:
+                    self._pending_configs -= growth.configs
+                    self._pending_bytes -= growth.size
+                    self._write_finished.set()
+                    self._write_finished.clear()
                 self._record_changes(changes)
                 return result
         names = ", ".join(map(str, keys))
         raise Problem(
             "conflict", f"the write to {names} repeatedly conflicted with concurrent changes; try again"
         )
+
+    async def _plan_within_limits(
+        self, plan: Callable[[], WritePlan[T]]
+    ) -> tuple[WritePlan[T], CatalogGrowth]:
+        """Return a plan that fits as a whole, and the room to reserve for it.
+
+        If only the writes in flight are in the way, wait for their outcome instead of rejecting the plan.
+        """
+        while True:
+            planned = plan()
+            growth = self._measure_plan(planned.changes)
+            self._check_limits(growth)
+            if self._fits_with_pending(growth):
+                return planned, growth
+            while not self._fits_with_pending(growth) and (self._pending_configs or self._pending_bytes):
+                await self._write_finished.wait()
+
+    def _measure_plan(self, changes: Sequence[RecordChange]) -> CatalogGrowth:
+        # A deletion adds a history entry and a tombstone, but it must succeed because it is how users free
+        # space. Those records are purged as soon as another write needs the room.
+        if not any(isinstance(change, ConfigTextChange) and change.text is not None for change in changes):
+            return CatalogGrowth(0, 0)
+        growth = self._catalog.measure_growth(changes)
+        return CatalogGrowth(max(0, growth.configs), max(0, growth.size))
+
+    def _check_limits(self, growth: CatalogGrowth) -> None:
+        if growth.configs and len(self._catalog) + growth.configs > self._max_configs:
+            raise Problem(
+                "limit_reached",
+                f"configuration limit reached: there are already {len(self._catalog)} configurations, and "
+                f"{growth.configs} more would exceed the limit of {self._max_configs} (--max-configs)",
+            )
+        missing = self._catalog.stored_bytes + growth.size - self._max_bytes
+        if growth.size and missing > 0:
+            raise NoRoom(missing)
+
+    def _fits_with_pending(self, growth: CatalogGrowth) -> bool:
+        if growth.configs and len(self._catalog) + self._pending_configs + growth.configs > self._max_configs:
+            return False
+        size = self._catalog.stored_bytes + self._pending_bytes + growth.size
+        return not growth.size or size <= self._max_bytes
 
     def _record_changes(self, changes: Iterable[RecordChange]) -> None:
         for change in changes:

@@ -415,6 +415,7 @@ class RecordsApi:
         """Delete an instance's override."""
         await self._authorize(request, "delete an override")
         ref = parameters.build_instance_ref(values)
+        self._record_service.check_records_known()
         self._check_override_exists(ref)
         await self._record_service.write_records(OverrideChange(ref, None))
         return web.Response(status=204)

@@ -57,7 +57,7 @@ class RefusingStore(RecordStore):
         self._directory = directory
         self._reason = reason
 
-    async def open_store(self, sink: Callable[[Sequence[KeyChange]], None]) -> None:
+    async def open_store(self, sink: Callable[[Sequence[KeyChange]], None] | None) -> None:
         del sink
         await check_records_moved(
             self._directory,

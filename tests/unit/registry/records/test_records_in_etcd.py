@@ -128,7 +128,8 @@ async def test_without_etcd_and_a_copy_only_instances_with_heartbeats_are_known(
         assert (await registry.problem("GET", path))["code"] == "store_unavailable"
     # A deletion must not report success now.
     definition = f"{INSTANCES}/10.0.0.1:8080:DEFAULT/definition"
-    for path in (definition, "/services/orders/settings", "/namespaces/dev"):
+    override = f"{INSTANCES}/10.0.0.1:8080:DEFAULT/override"
+    for path in (definition, override, "/services/orders/settings", "/namespaces/dev"):
         assert (await registry.problem("DELETE", path))["code"] == "store_unavailable"
     with pytest.raises(Problem, match="not loaded yet"):
         await registry.server.logins.log_in("nacos", "correct horse", peer="127.0.0.1")

@@ -77,6 +77,10 @@ class NoLeaderError(EtcdError):
     pass
 
 
+class ResponseTooLargeError(EtcdError):
+    pass
+
+
 class WriteProgress:
     __slots__ = ("committed", "sent")
 
@@ -125,9 +129,10 @@ class EtcdClient:
         decode: Callable[[bytes], T],
         *,
         timeout: float | None = None,
+        max_bytes: int | None = None,
     ) -> T:
         async with self._limit_request(url, timeout or self.timeout):
-            response = await self._request_with_login(url, path, body, decode)
+            response = await self._request_with_login(url, path, body, decode, max_bytes)
         self.endpoints.mark_endpoint_available(url)
         return response
 
@@ -229,24 +234,33 @@ class EtcdClient:
 
     # --- internals -------------------------------------------------------------------------------------
 
-    async def _request_with_login(self, url: str, path: str, body: bytes, decode: Callable[[bytes], T]) -> T:
+    async def _request_with_login(
+        self, url: str, path: str, body: bytes, decode: Callable[[bytes], T], max_bytes: int | None = None
+    ) -> T:
         token = await self._get_or_fetch_token(url)
         try:
-            return await self._request_once(url, path, body, decode, token)
+            return await self._request_once(url, path, body, decode, token, max_bytes)
         except EtcdError as error:
             if not (token or self._access.user) or not any(map(error.has_text, _STALE_TOKEN_TEXTS)):
                 raise
         # Retrying is safe because etcd validates the token before it executes a request.
         if self._token == token:
             self._token = ""
-        return await self._request_once(url, path, body, decode, await self._get_or_fetch_token(url))
+        token = await self._get_or_fetch_token(url)
+        return await self._request_once(url, path, body, decode, token, max_bytes)
 
     async def _request_once(
-        self, url: str, path: str, body: bytes, decode: Callable[[bytes], T], token: str
+        self,
+        url: str,
+        path: str,
+        body: bytes,
+        decode: Callable[[bytes], T],
+        token: str,
+        max_bytes: int | None = None,
     ) -> T:
         try:
             async with self._open_post_request(url, path, body, token) as response:
-                data = await response.read()
+                data = await (response.read() if max_bytes is None else _read_at_most(response, max_bytes))
                 if response.status != HTTPStatus.OK:
                     raise _make_etcd_error(url, data)
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
@@ -335,6 +349,17 @@ class EtcdClient:
         # These errors apply to the whole etcd cluster, so switching to another member would not help.
         if error.outcome not in {StoreOutcome.REFUSED, StoreOutcome.DISK_FULL}:
             self.endpoints.mark_endpoint_failed(url)
+
+
+async def _read_at_most(response: aiohttp.ClientResponse, max_bytes: int) -> bytes:
+    chunks, size = [], 0
+    async for chunk in response.content.iter_any():
+        chunks.append(chunk)
+        size += len(chunk)
+        if size > max_bytes:
+            response.close()
+            raise ResponseTooLargeError(StoreOutcome.REFUSED, f"the response exceeds {max_bytes} bytes")
+    return b"".join(chunks)
 
 
 def _make_etcd_error(url: str, data: bytes) -> EtcdError:

@@ -14,6 +14,7 @@ import structlog
 
 from rollbook._shared.model.store_failures import EtcdSpace
 from rollbook.errors import Problem
+from rollbook_registry.essential_tasks import start_essential_task
 from rollbook_registry.records.stores.etcd.client import EtcdError
 from rollbook_registry.records.stores.etcd.maintenance_api import EtcdMaintenanceApi
 from rollbook_registry.records.stores.etcd.space_planner import (
@@ -69,9 +70,9 @@ class MonitoredEtcdStore(EtcdStore):
     def etcd_space(self) -> EtcdSpace | None:
         return self._space
 
-    async def open_store(self, sink: Callable[[Sequence[KeyChange]], None]) -> None:
+    async def open_store(self, sink: Callable[[Sequence[KeyChange]], None] | None) -> None:
         await super().open_store(sink)
-        self._monitor = asyncio.create_task(self._monitor_space(), name="etcd space")
+        self._monitor = start_essential_task(self._monitor_space(), "etcd space")
 
     async def write_batch(
         self, changes: Sequence[KeyChange], *, expect: Mapping[str, bytes | None] | None = None

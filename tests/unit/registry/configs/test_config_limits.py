@@ -1,0 +1,99 @@
+"""The limits on the number and size of configurations hold for batches, concurrent writes, and metadata."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+import msgspec
+import pytest
+
+from configkit import ALICE, KEY, open_config_center
+from memorykit import make_content
+from rollbook.errors import Problem
+from rollbook_registry.configs.records import BETA, ConfigText, GrayRule, pack_content
+from rollbook_registry.configs.sizes import RECORD_BYTES
+from rollbook_registry.configs.write_request import ConfigDetails, ConfigWrite
+
+KEYS = [KEY._replace(data_id=f"{number}.txt") for number in range(30)]
+CONTENT = b"x" * 1000
+ROOM_FOR_TEN = [
+    ({"max_configs": 10}, "--max-configs"),
+    ({"max_config_bytes": 10 * (RECORD_BYTES + len(CONTENT))}, "--max-config-bytes"),
+]
+
+
+@pytest.mark.parametrize(("limit", "flag"), ROOM_FOR_TEN)
+async def test_a_batch_that_exceeds_a_limit_writes_nothing(tmp_path, limit, flag):
+    async with open_config_center(tmp_path, **limit) as center:
+        writes = [ConfigWrite(key, CONTENT) for key in KEYS]
+        with pytest.raises(Problem, match=flag) as caught:
+            await center.writer.write_all(writes[:11], author=ALICE)
+        assert (caught.value.code, center.catalog.stored_bytes) == ("limit_reached", 0)
+        await center.writer.write_all(writes[:10], author=ALICE)
+        assert len(center.catalog) == 10
+
+
+@pytest.mark.parametrize(("limit", "flag"), ROOM_FOR_TEN)
+async def test_concurrent_writers_fill_a_limit_exactly(tmp_path, limit, flag):
+    async with open_config_center(tmp_path, **limit) as center:
+        writes = (center.writer.publish(key, CONTENT, author=ALICE) for key in KEYS)
+        results = await asyncio.gather(*writes, return_exceptions=True)
+        assert sum(isinstance(result, Problem) and flag in result.detail for result in results) == 20
+        assert len(center.catalog) == 10
+
+
+async def test_a_canceled_write_releases_its_room(tmp_path):
+    async with open_config_center(tmp_path, max_configs=1) as center:
+        first, second = (
+            asyncio.create_task(center.writer.publish(key, CONTENT, author=ALICE)) for key in KEYS[:2]
+        )
+        await asyncio.sleep(0)
+        first.cancel()
+        assert (await second).content == CONTENT
+
+
+async def test_rule_changes_stop_at_the_limit_but_deletions_succeed(tmp_path):
+    async def change_rule_repeatedly():
+        for number in range(100):
+            await center.writer.change_rule(KEY, BETA, GrayRule(ips=(f"10.0.1.{number}",)), author=ALICE)
+
+    async with open_config_center(tmp_path, max_config_bytes=10_000) as center:
+        await center.writer.publish(KEY, b"1", author=ALICE, gray=BETA, rule=GrayRule(ips=("10.0.0.1",)))
+        with pytest.raises(Problem, match="--max-config-bytes"):
+            await change_rule_repeatedly()
+        assert 10_000 - 2 * RECORD_BYTES < center.catalog.stored_bytes <= 10_000
+        assert await center.writer.delete(KEY, author=ALICE)
+        await center.writer.publish(KEYS[0], b"x" * 8000, author=ALICE)
+        assert center.catalog.stored_bytes <= 10_000
+
+
+@pytest.mark.parametrize(
+    "details",
+    [
+        ConfigDetails(),
+        ConfigDetails(schema="\x01" * 30_000),
+        ConfigDetails(description="\U0001f600" * 1024),
+        ConfigDetails(encrypted_data_key='"' * 4096),
+    ],
+    ids=["none", "schema", "description", "data key"],
+)
+async def test_the_counted_size_bounds_the_stored_size(tmp_path, details):
+    key = KEY._replace(data_id="n" * 250, group="g" * 120)
+    async with open_config_center(tmp_path) as center:
+        for number in range(5):
+            content = make_content("escapes", 5000, number).encode()
+            await center.writer.publish(key, content, author=ALICE, details=details)
+        stored = await center._record_service._store.read_all_values()
+        assert (
+            sum(len(name) + len(value) for name, value in stored.items()) < 1.35 * center.catalog.stored_bytes
+        )
+
+
+@pytest.mark.parametrize("alphabet", [b"abc\n", b'"\\', bytes(range(1, 32)), bytes(range(1, 128))])
+@pytest.mark.parametrize("size", [1, 100, 25_000, 100_000])
+def test_escaping_never_inflates_content_by_more_than_base64_does(alphabet, size):
+    content = bytes(random.Random(1).choices(alphabet, k=size))
+    stored = msgspec.json.encode(pack_content(content))
+    assert len(stored) <= size * 4 / 3 + 64
+    assert msgspec.json.decode(stored, type=ConfigText).content == content

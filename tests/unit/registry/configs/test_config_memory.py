@@ -1,0 +1,39 @@
+"""A registry process with SQLite holds only one copy of its configurations, including at startup."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from memorykit import MAX_MEMORY_RATIO, MeasuredRegistry, Shape, measure_files
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads the peak memory from /proc")
+
+
+@pytest.mark.parametrize(
+    "shape",
+    [
+        Shape("text", 25_000, 2400),
+        *(
+            pytest.param(shape, marks=pytest.mark.thorough)
+            for shape in (
+                Shape("chinese", 25_000, 4000),
+                Shape("emoji", 25_000, 4000),
+                Shape("escapes", 25_000, 4000),
+                Shape.largest_files("text", 150),
+                Shape.largest_files("random", 150),
+            )
+        ),
+    ],
+    ids=lambda shape: f"{shape.kind}-{shape.size}",
+)
+async def test_peak_memory_is_proportional_to_the_content(tmp_path, shape):
+    async with MeasuredRegistry(tmp_path) as registry:
+        limit = registry.peak_mib() + MAX_MEMORY_RATIO * shape.mib
+        await registry.fill(shape)
+        assert registry.peak_mib() < limit
+    async with MeasuredRegistry(tmp_path) as registry:
+        assert await registry.has_content(shape)
+        assert registry.peak_mib() < limit
+    assert measure_files(tmp_path / "book", "rulings.db") < 1.4 * shape.mib
