@@ -304,10 +304,11 @@ class ConfigWriter:
             await self._record_service.require_current()
         for _ in range(MAX_ATTEMPTS):
             try:
-                (changes, result), growth = await self._plan_within_limits(plan)
+                planned, growth = await self._plan_within_limits(plan)
             except NoRoom as full:
                 await self._make_room(full.missing_bytes)
                 continue
+            changes, result = planned.changes, planned.result
             if not changes:
                 return result
             with contextlib.suppress(_Conflict):

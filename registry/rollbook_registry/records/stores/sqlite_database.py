@@ -16,9 +16,9 @@ import functools
 import itertools
 import os
 import sqlite3
+import weakref
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote
-from weakref import WeakSet
 
 import xxhash
 
@@ -176,7 +176,8 @@ class SqliteDatabase:
         self.path = path
         self._is_cache = is_cache
         self._modified_at = 0
-        self._snapshots: WeakSet[SqliteSnapshot] = WeakSet()
+        self._snapshots: list[weakref.ref[SqliteSnapshot]] = []
+        """Readers abandon snapshots on the event loop, and a WeakSet is not safe to share between threads."""
         self.commits = 0
         self.has_uncheckpointed_commits = False
         self._setting = setting
@@ -414,7 +415,8 @@ class SqliteDatabase:
     def _read_page(
         self, connection: sqlite3.Connection, snapshot: SqliteSnapshot, limit: int
     ) -> list[KeyChange]:
-        self._snapshots.add(snapshot)
+        if snapshot.position is None:
+            self._snapshots = [*map(weakref.ref, self._list_snapshots()), weakref.ref(snapshot)]
         records: list[KeyChange] = []
         size = 0
         with contextlib.closing(self._iter_records(connection, after=snapshot.position)) as rows:
@@ -424,6 +426,9 @@ class SqliteDatabase:
                 if len(records) == limit or size >= PAGE_BYTES:
                     return snapshot.restore_page(records, is_last=False)
         return snapshot.restore_page(records, is_last=True)
+
+    def _list_snapshots(self) -> list[SqliteSnapshot]:
+        return [snapshot for reference in self._snapshots if (snapshot := reference()) is not None]
 
     def _run_probe(self, connection: sqlite3.Connection) -> JobResult:
         try:
@@ -447,7 +452,7 @@ class SqliteDatabase:
 
     def _run_write_jobs(self, connection: sqlite3.Connection, writes: Sequence[WriteJob]) -> None:
         try:
-            for snapshot in self._snapshots:
+            for snapshot in self._list_snapshots():
                 keys = (change.key for write in writes for change in write.changes)
                 snapshot.save_values(keys, functools.partial(_select_value, connection))
             results, transaction = _prepare_transaction(connection, writes, self._digest)
