@@ -8,15 +8,16 @@ because stale content could revert an application's settings.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
+from rollbook._shared.program.heap import trim_heap
 from rollbook.errors import Problem
 from rollbook_registry.auth.config_access import READ, ConfigAccess
 from rollbook_registry.configs.catalog import ANY_CLIENT, ConfigCatalog, StoredConfig
 from rollbook_registry.configs.listening import describe_listeners, list_client_configs
 from rollbook_registry.configs.metrics import ConfigCollector, make_rollout_histogram
 from rollbook_registry.configs.readable_counts import ReadableCounts
-from rollbook_registry.configs.records import FORMAL, find_unreadable_configs
+from rollbook_registry.configs.records import FORMAL, ConfigTextChange, find_unreadable_configs
 from rollbook_registry.configs.subscriptions import ConfigSubscriptions
 from rollbook_registry.configs.writer import ConfigWriter
 from rollbook_registry.pacing import select_paced
@@ -35,6 +36,14 @@ if TYPE_CHECKING:
     from rollbook_registry.records.record_kind import RecordChange
     from rollbook_registry.records.service import RecordService
     from rollbook_registry.settings import RegistrySettings
+
+
+WIDE_BYTES_PER_TRIM: Final = 4 * 1024 * 1024
+"""Bytes of non-ASCII content after which free heap pages are returned to the operating system.
+
+Decoding such content creates temporary strings of a different size. They leave gaps between the stored
+contents that the allocator cannot reuse, which would add more than half to the memory used by Chinese text.
+"""
 
 
 class ConfigCenter:
@@ -77,6 +86,7 @@ class ConfigCenter:
         self.change_listeners: list[Callable[[Sequence[ConfigKey]], None]] = []
         self._readable_counts = ReadableCounts(self.catalog, self.access)
         self._record_service = record_service
+        self._wide_bytes = 0
         record_service.listeners.append(self._apply_records)
         record_service.outdated_listeners.append(self.catalog.discard_outdated)
         record_service.reload_listeners.append(self._finish_reload)
@@ -88,12 +98,21 @@ class ConfigCenter:
         self.catalog.unreadable = find_unreadable_configs(self._record_service.unreadable_keys)
         permissions_differ = self.access.apply_changes(changes)
         self._notify_changes(self.catalog.apply_changes(changes))
+        self._trim_after_wide_text(changes)
         if permissions_differ and self.needs_confirmation:
             # Confirm that this replica is current before rechecking listeners. Otherwise, it could push
             # content that is older than what clients received from other replicas.
             self._record_service.request_confirmation()
         elif permissions_differ:
             self.subscriptions.notify_all_changes()
+
+    def _trim_after_wide_text(self, changes: Sequence[RecordChange]) -> None:
+        for change in changes:
+            if isinstance(change, ConfigTextChange) and change.text and not change.text.text.isascii():
+                self._wide_bytes += len(change.text.content)
+        if self._wide_bytes > WIDE_BYTES_PER_TRIM:
+            self._wide_bytes = 0
+            trim_heap()
 
     def _finish_reload(self) -> None:
         self._notify_changes(self.catalog.finish_reload())

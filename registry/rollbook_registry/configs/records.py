@@ -118,7 +118,7 @@ class ConfigText(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     @functools.cached_property
     def content(self) -> bytes:
         """The content as bytes. Raises `Problem` if the compressed data is corrupted."""
-        return _decompress(self.packed) if self.packed else self.text.encode()
+        return _copy_exactly(_decompress(self.packed) if self.packed else self.text.encode())
 
     @functools.cached_property
     def md5(self) -> str:
@@ -178,9 +178,18 @@ def pack_content(content: bytes) -> ConfigText:
     text = ConfigText(text=content.decode()) if len(content) <= MAX_PLAIN_TEXT else None
     if text is None or len(msgspec.json.encode(text)) > len(content) * 4 // 3 + TINY_TEXT:
         text = ConfigText(packed=zlib.compress(content, 1))
-    # Fill the cached property, so that the catalog shares the caller's bytes instead of making a copy.
-    text.__dict__["content"] = bytes(content)
+    # Fill the cached property, so that the content does not have to be decoded again.
+    text.__dict__["content"] = _copy_exactly(content)
     return text
+
+
+def _copy_exactly(data: bytes) -> bytes:
+    """Move long-lived bytes into an allocation of their exact size.
+
+    Encoders and zlib allocate a generous buffer and then shrink it. The gap that this leaves is too small for
+    the next buffer, so keeping their results would more than double the memory used by content with emoji.
+    """
+    return memoryview(data).tobytes()
 
 
 def _decompress(data: bytes) -> bytes:
@@ -206,7 +215,7 @@ def make_history_record(
         replaced_at=replaced_at,
         prefix=prefix,
         suffix=suffix,
-        middle=_compress(content[prefix : len(content) - suffix]),
+        middle=_copy_exactly(_compress(content[prefix : len(content) - suffix])),
     )
 
 

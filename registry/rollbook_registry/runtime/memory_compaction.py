@@ -20,6 +20,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
+from rollbook._shared.program.heap import trim_heap
+
 if TYPE_CHECKING:
     from collections import deque
     from collections.abc import Callable, Sequence
@@ -76,7 +78,7 @@ class MemoryCompaction:
         for function in self._cached_functions:
             function.cache_clear()
         self._rebuild_containers()
-        _trim_heap()
+        trim_heap()
         self._most_instances = 0
         log.info("memory_returned", seconds=round(time.perf_counter() - began, 3))
 
@@ -90,12 +92,3 @@ class MemoryCompaction:
                 container.update(former)
             else:
                 container.extend(former)
-
-
-def _trim_heap() -> None:
-    """Release free heap pages, which glibc would otherwise keep."""
-    import ctypes  # noqa: PLC0415  # ctypes uses memory too, and few registries ever need it
-
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-    if trim is not None:
-        trim(0)

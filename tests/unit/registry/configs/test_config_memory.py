@@ -18,8 +18,8 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads the peak 
         *(
             pytest.param(shape, marks=pytest.mark.thorough)
             for shape in (
-                Shape("chinese", 25_000, 4000),
-                Shape("emoji", 25_000, 4000),
+                Shape("chinese", 25_000, 8000),
+                Shape("emoji", 25_000, 6000),
                 Shape("escapes", 25_000, 4000),
                 Shape.largest_files("text", 150),
                 Shape.largest_files("random", 150),
