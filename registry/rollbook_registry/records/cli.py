@@ -22,8 +22,9 @@ from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem
 from rollbook_registry.records.codec import decode_records
 from rollbook_registry.records.export import encode_export, parse_export, plan_import
+from rollbook_registry.records.move import Mover, check_copy_complete
+from rollbook_registry.records.stores.checked_etcd import make_etcd_store_without_copy
 from rollbook_registry.records.stores.etcd.local_copy import ORIGIN_KEY
-from rollbook_registry.records.stores.etcd.store import EtcdStore
 from rollbook_registry.records.stores.interface import (
     MAX_BATCH_BYTES,
     KeyChange,
@@ -34,6 +35,8 @@ from rollbook_registry.records.stores.interface import (
     split_into_batches,
 )
 from rollbook_registry.records.stores.local_socket import SocketStore, store_socket_path
+from rollbook_registry.records.stores.location_checks import find_other_place
+from rollbook_registry.records.stores.move_state import describe_etcd, read_marker, remove_marker
 from rollbook_registry.records.stores.sqlite import MOVED_SUFFIX, RECORDS_FILE, SqliteStore
 from rollbook_registry.settings import RegistrySettings
 
@@ -41,9 +44,18 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 
     from rollbook_registry.records.export import ImportPlan
+    from rollbook_registry.records.move_plan import Side
     from rollbook_registry.records.stores.interface import RecordStore
 
 ETCD_PLACE: Final = "etcd"
+NO_PLACE: Final = "none"
+
+_PREFER_OPTION: Final = click.option(
+    "--prefer",
+    type=click.Choice(["sqlite", "etcd"], case_sensitive=False),
+    help="The side to keep for records that both sides have changed. By default, the command lists such "
+    "records and fails without making changes.",
+)
 
 _PLACE_HELP: Final = (
     "PLACE is either 'etcd', which uses the --etcd-* options, or the path of a registry's SQLite database, "
@@ -66,8 +78,7 @@ async def open_records(
             else:
                 found[change.key] = change.value
 
-    place = place or (ETCD_PLACE if settings.etcd_endpoints else str(settings.data_dir / RECORDS_FILE))
-    store = _make_store_for_place(place, settings)
+    store = _make_store_for_place(_resolve_place(place, settings), settings)
     if use_socket and isinstance(store, SqliteStore) and store_socket_path(store.path).exists():
         running = SocketStore(store.path)
         # A registry that was killed leaves a stale socket behind. Fall back to opening the file.
@@ -84,19 +95,16 @@ async def open_records(
         await store.close()
 
 
+def _resolve_place(place: str, settings: RegistrySettings) -> str:
+    return place or (ETCD_PLACE if settings.etcd_endpoints else str(settings.data_dir / RECORDS_FILE))
+
+
 def _make_store_for_place(place: str, settings: RegistrySettings) -> RecordStore:
     if place != ETCD_PLACE:
         return SqliteStore(Path(place), setting="PLACE", timeout=settings.store_timeout)
     if not settings.etcd_endpoints:
         raise click.UsageError("--etcd-endpoints is required when PLACE is etcd")
-    return EtcdStore(
-        settings.etcd_access,
-        prefix=settings.etcd_prefix,
-        directory=None,
-        timeout=settings.store_timeout,
-        answer_timeout=settings.etcd_timeout,
-        start_wait=settings.etcd_start_wait,
-    )
+    return make_etcd_store_without_copy(settings)
 
 
 async def apply_import_plan(store: RecordStore, plan: ImportPlan, existing: Mapping[str, bytes]) -> None:
@@ -172,9 +180,7 @@ def export(place: str, **values: Any) -> None:
     """
 
     async def work(settings: RegistrySettings) -> str:
-        if (file := _find_missing_file(place, settings)) is not None:
-            raise click.UsageError(f"{file} does not exist")
-        async with open_records(place, settings) as (_, existing):
+        async with _open_existing_records(place, settings) as (_, existing):
             for line in encode_export(existing):
                 sys.stdout.buffer.write(line)
             sys.stdout.buffer.flush()
@@ -221,8 +227,11 @@ def import_(
         wanted = parse_export(sys.stdin.buffer.read(), keep_unreadable=keep_unreadable)
         for note in wanted.notes:
             click.echo(note, err=True)
-        if dry_run and _find_missing_file(place, settings) is not None:
-            return _print_import_plan(plan_import(wanted.records, {}), {})
+        if (file := _find_missing_file(place, settings)) is not None:
+            if dry_run:
+                return _print_import_plan(plan_import(wanted.records, {}), {})
+            # Importing into a database that was moved away is a deliberate return to it.
+            remove_marker(file)
         async with open_records(place, settings) as (store, existing):
             plan = plan_import(wanted.records, existing, overwrite=overwrite, replace=replace)
             if dry_run:
@@ -234,32 +243,90 @@ def import_(
 
 
 @main.command(epilog=_PLACE_HELP)
-@click.argument("file", type=click.Path(path_type=Path))
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @click.argument("place", default="")
+@_PREFER_OPTION
+@click.option("--if-empty", is_flag=True, help="Do nothing if PLACE already contains records.")
 @_add_store_options
-def move(file: Path, place: str, **values: Any) -> None:
+def move(file: Path, place: str, *, prefer: Side | None, if_empty: bool, **values: Any) -> None:
     """Move the records in the SQLite database FILE into PLACE.
 
     FILE must not be in use by a registry, and is renamed to FILE.moved afterward. If FILE does not exist, the
     command does nothing, so you can run it before every start of the registry.
+
+    If the records have been moved before, the changes and deletions that either side has made since then are
+    merged. It is safe to repeat a move that was interrupted.
     """
     if not file.exists():
         click.echo(f"{file} does not exist; nothing to move", err=True)
         return
 
     async def work(settings: RegistrySettings) -> str:
-        source = open_records(str(file), settings, use_socket=False)
-        async with source as (_, wanted), open_records(place, settings) as (store, existing):
-            plan = plan_import(wanted, existing)
-            await apply_import_plan(store, plan, existing)
-            return _summarize_import(plan)
+        mover = _make_mover(file, place, settings, prefer=prefer)
+        plan = await mover.move_out(open_records(place, settings), if_empty=if_empty)
+        if plan is None:
+            return f"{mover.place} already contains records; nothing to move"
+        return f"{_summarize_import(plan)}; renamed {file} to {file.name}{MOVED_SUFFIX}"
 
-    report = _run_records_command(work, values)
-    try:
-        file.rename(file.with_name(file.name + MOVED_SUFFIX))
-    except OSError as error:
-        raise click.ClickException(f"{report}; cannot rename {file}: {error.strerror}") from None
-    click.echo(f"{report}; renamed {file} to {file.name}{MOVED_SUFFIX}", err=True)
+    click.echo(_run_records_command(work, values), err=True)
+
+
+@main.command("move-back")
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@click.argument("place", default=ETCD_PLACE)
+@_PREFER_OPTION
+@_add_store_options
+def move_back(file: Path, place: str, *, prefer: Side | None, **values: Any) -> None:
+    """Move the records from etcd back into the SQLite database FILE.
+
+    Stop all registries first. The records also remain in etcd, where a later `move` brings them up to date.
+    If they have already been moved back, the command does nothing, so you can run it before every start of
+    the registry.
+
+    PLACE defaults to 'etcd', which uses the --etcd-* options. If etcd is gone, pass the path of the
+    registry's local copy (etcd-copy.db) instead, or 'none' to let the registry start without the records.
+    """
+
+    async def work(settings: RegistrySettings) -> str:
+        mover = _make_mover(file, place, settings, prefer=prefer)
+        if place != NO_PLACE and _find_missing_file(place, settings) and not find_other_place(file):
+            return f"{place} does not exist, and the records have not left {file}; nothing to move"
+        check_copy_complete(Path(place))
+        count = await mover.move_back(None if place == NO_PLACE else _open_existing_records(place, settings))
+        if count is None:
+            return f"the records are already in {file}; nothing to move"
+        return f"{file} now contains {format_count(count, 'record')}"
+
+    click.echo(_run_records_command(work, values), err=True)
+
+
+def _make_mover(file: Path, place: str, settings: RegistrySettings, *, prefer: Side | None) -> Mover:
+    place = _resolve_place(place, settings)
+    if place == ETCD_PLACE:
+        place = describe_etcd(settings.etcd_endpoints, settings.etcd_prefix)
+    elif Path(place).resolve() == file.resolve():
+        raise click.UsageError(f"FILE and PLACE are both {file}; set --etcd-endpoints or name another PLACE")
+    return Mover(
+        file=file,
+        place=place,
+        prefer=prefer,
+        open_file=lambda path: open_records(str(path.absolute()), settings, use_socket=False),
+        apply_plan=apply_import_plan,
+        report=lambda text: click.echo(text, err=True),
+    )
+
+
+@contextlib.asynccontextmanager
+async def _open_existing_records(
+    place: str, settings: RegistrySettings
+) -> AsyncIterator[tuple[RecordStore, dict[str, bytes]]]:
+    if (file := _find_missing_file(place, settings)) is not None:
+        moved_to = read_marker(file)
+        raise click.UsageError(
+            f"{file} does not exist" + (f"; its records were moved to {moved_to}" if moved_to else "")
+        )
+    async with open_records(place, settings) as opened:
+        yield opened
 
 
 def _print_import_plan(plan: ImportPlan, existing: Mapping[str, bytes]) -> str:

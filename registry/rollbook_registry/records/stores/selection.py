@@ -1,20 +1,22 @@
 """Chooses the record store.
 
 The registry uses etcd if it is configured, and SQLite otherwise. Several replicas cannot share a SQLite
-database, so without etcd they get a store that rejects writes.
+database, so without etcd they get a store that rejects writes. Whichever store is chosen, it refuses
+to open if the records are known to be in another (see `location_checks`).
 """
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
 from rollbook_registry.records.stores.interface import RecordStore, check_batch
+from rollbook_registry.records.stores.location_checks import check_start_without_etcd
 from rollbook_registry.records.stores.sqlite import RECORDS_FILE, SqliteStore, check_records_moved
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
-    from pathlib import Path
 
     from rollbook_registry.records.stores.interface import KeyChange, StoreOutcome
     from rollbook_registry.settings import RegistrySettings
@@ -24,43 +26,45 @@ def make_store(
     settings: RegistrySettings, count_outcome: Callable[[StoreOutcome], None], *, replicas: int = 1
 ) -> RecordStore:
     if settings.etcd_endpoints:
-        from rollbook_registry.records.stores.etcd.monitored_store import MonitoredEtcdStore  # noqa: PLC0415  # saves memory
+        from rollbook_registry.records.stores.checked_etcd import CheckedEtcdStore  # noqa: PLC0415  # saves memory
 
-        return MonitoredEtcdStore(
-            settings.etcd_access,
-            maintains=settings.etcd_maintenance,
-            ordinal=settings.replica_ordinal,
-            prefix=settings.etcd_prefix,
-            directory=settings.data_dir,
-            timeout=settings.store_timeout,
-            answer_timeout=settings.etcd_timeout,
-            check_interval=settings.etcd_look_interval,
-            start_wait=settings.etcd_start_wait,
-            count_outcome=count_outcome,
-        )
+        return CheckedEtcdStore(settings, count_outcome)
     if replicas > 1:
         return RefusingStore(
-            settings.data_dir,
+            settings,
             "cannot write durable records (persistent instances, overrides, settings, namespaces, users): "
             f"{replicas} replicas need etcd to share them; set --etcd-endpoints",
         )
-    return SqliteStore(
-        settings.data_dir / RECORDS_FILE, timeout=settings.store_timeout, count_outcome=count_outcome
-    )
+    return CheckedSqliteStore(settings, count_outcome)
+
+
+class CheckedSqliteStore(SqliteStore):
+    """The SQLite store of a registry, which refuses to open while the records are in etcd."""
+
+    def __init__(self, settings: RegistrySettings, count_outcome: Callable[[StoreOutcome], None]) -> None:
+        super().__init__(
+            settings.data_dir / RECORDS_FILE, timeout=settings.store_timeout, count_outcome=count_outcome
+        )
+        self._settings = settings
+
+    async def open_store(self, sink: Callable[[Sequence[KeyChange]], None] | None) -> None:
+        await asyncio.to_thread(check_start_without_etcd, self._settings)
+        await super().open_store(sink)
 
 
 class RefusingStore(RecordStore):
     """An empty store for several replicas without etcd. It rejects writes with the message ``reason``."""
 
-    def __init__(self, directory: Path, reason: str) -> None:
+    def __init__(self, settings: RegistrySettings, reason: str) -> None:
         super().__init__()
-        self._directory = directory
+        self._settings = settings
         self._reason = reason
 
     async def open_store(self, sink: Callable[[Sequence[KeyChange]], None] | None) -> None:
         del sink
+        await asyncio.to_thread(check_start_without_etcd, self._settings)
         await check_records_moved(
-            self._directory,
+            self._settings.data_dir,
             remedy=(
                 "several replicas cannot share this file, so set --etcd-endpoints and copy the records to "
                 "etcd with rollbook-records"
