@@ -830,15 +830,21 @@ def test_cert_manager_issues_a_certificate_for_the_clients_hostname(objects):
 
 
 @contextlib.contextmanager
-def api_server(objects, values, more_answers=None):
+def api_server(objects, values, more_answers=None, *, ready=1):
     """An API server that knows only the registry's StatefulSet, as installed with these values."""
     registry = objects(values)["StatefulSet/rollbook-registry"]
-    registry["status"] = {"currentRevision": "a", "updateRevision": "a"}
+    registry["status"] = {"currentRevision": "a", "updateRevision": "a", "readyReplicas": ready}
+    registry["metadata"]["uid"] = "1"
     apps = {"groupVersion": "apps/v1", "version": "v1"}
     answers = {
         # Helm 4 requests the server's version and API groups before it renders the chart.
         "/version": {"major": "1", "minor": "30", "gitVersion": "v1.30.0"},
         "/apis": {"kind": "APIGroupList", "groups": [{"name": "apps", "versions": [apps]}]},
+        "/api/v1": {
+            "kind": "APIResourceList",
+            "groupVersion": "v1",
+            "resources": [{"name": "configmaps", "namespaced": True, "kind": "ConfigMap"}],
+        },
         "/apis/apps/v1": {
             "kind": "APIResourceList",
             "groupVersion": "apps/v1",
@@ -872,11 +878,11 @@ def api_server(objects, values, more_answers=None):
 def upgrade(objects, render):
     """Render an upgrade from some values to others. Returns the error, or an empty string."""
 
-    def upgraded(before, values):
+    def upgraded(before, values, **status):
         # Helm 4 would go on to validate the objects, which the fake API server does not support. This object
         # stops it after the chart's own checks have run.
         stop = {"extraObjects": [{"stop": "{{ fail `all checks passed` }}"}]}
-        with api_server(objects, before) as url:
+        with api_server(objects, before, **status) as url:
             done = render(values | stop, more=("--dry-run=server", "--kube-apiserver", url))
         assert done.returncode != 0
         return "" if "all checks passed" in done.stderr else done.stderr
@@ -946,6 +952,63 @@ def on_etcd(**values):
 def test_a_change_to_an_empty_store_is_refused(upgrade, before, values, refused):
     error = upgrade(before, values)
     assert "set store.etcd.moved=true" in error if refused else not error, error
+
+
+def with_volume(*, replicas=1, **etcd):
+    return {"registry": {"replicas": replicas, "persistence": {"enabled": True}}, "store": {"etcd": etcd}}
+
+
+AT = ["https://a:2379"]
+
+
+@pytest.mark.parametrize(
+    ("before", "values", "complaint"),
+    [
+        (with_volume(endpoints=AT), with_volume(), "store.etcd.moveBack=true"),
+        (with_volume(endpoints=AT), with_volume(moved=True), ""),
+        (with_volume(endpoints=AT), with_volume(endpoints=AT, moveBack=True), ""),
+        (with_volume(endpoints=AT), with_volume(moveBack=True), "no etcd is configured to read"),
+        (on_etcd(), on_etcd(moveBack=True), "requires registry.replicas=1"),
+        (with_volume(endpoints=AT, moveBack=True), with_volume(), ""),
+        (with_volume(endpoints=AT, moveBack=True), with_volume(endpoints=AT), ""),
+        (with_volume(endpoints=AT, moveBack=True), with_volume(endpoints=AT, replicas=3), "outdated records"),
+        (with_volume(endpoints=AT, replicas=3), with_volume(endpoints=AT), "registry.scaleDown=true"),
+        (with_volume(endpoints=AT), {"store": {"etcd": {"endpoints": AT}}}, "records are safe in etcd"),
+    ],
+)
+def test_leaving_etcd_is_allowed_only_in_an_order_that_keeps_the_records(upgrade, before, values, complaint):
+    error = upgrade(before, values)
+    assert complaint in error if complaint else not error, error
+
+
+def test_etcd_is_not_removed_before_the_records_are_back_in_sqlite(upgrade):
+    error = upgrade(with_volume(endpoints=AT, moveBack=True), with_volume(), ready=0)
+    assert "have not been moved back to SQLite yet" in error
+
+
+@pytest.mark.parametrize(
+    ("etcd", "commands"),
+    [
+        ({}, []),
+        ({"endpoints": AT}, ["move rulings.db"]),
+        ({"endpoints": AT, "prefer": "etcd"}, ["move rulings.db --prefer=etcd"]),
+        ({"endpoints": AT, "moved": True}, ["move etcd-copy.db --if-empty", "move rulings.db"]),
+        ({"endpoints": AT, "moveBack": True}, ["move-back rulings.db"]),
+        ({"moved": True}, ["move-back rulings.db etcd-copy.db"]),
+    ],
+)
+def test_init_containers_move_the_records_to_the_store_in_use(objects, etcd, commands):
+    pod = objects(with_volume(**etcd))["StatefulSet/rollbook-registry"]["spec"]["template"]["spec"]
+    found = [" ".join(one["args"]).replace("/var/lib/rollbook/", "") for one in pod.get("initContainers", [])]
+    assert found == commands
+    uses_etcd = "ROLLBOOK_ETCD_ENDPOINTS" in {variable["name"] for variable in pod["containers"][0]["env"]}
+    assert uses_etcd is ("endpoints" in etcd and "moveBack" not in etcd)
+
+
+def test_scaling_down_changes_nothing_but_the_number_of_pods(objects):
+    expected = objects(HA)
+    expected["StatefulSet/rollbook-registry"]["spec"]["replicas"] = 1
+    assert objects(HA | {"registry": {"replicas": 3, "scaleDown": True}}) == expected
 
 
 def test_the_webhook_creates_its_own_certificate_unless_one_is_given(objects):

@@ -81,6 +81,6 @@ def test_the_high_availability_guide_keeps_the_values_the_records_and_the_traffi
             replicas.append(registry["status"]["readyReplicas"])
             image = registry["spec"]["template"]["spec"]["containers"][0]["image"]
             assert image.startswith("registry.example.com/")
-    assert replicas == [1, 3, 3, 1]
+    assert replicas == [1, 3, 3, 1, 1, 1, 1]
     assert "Set before scaling" in shell(f"{CLI} namespace get")
     assert json.loads(shell(STATS))["failed"] == 0

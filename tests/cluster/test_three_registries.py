@@ -235,7 +235,7 @@ def test_an_etcd_member_with_a_lost_volume_is_replaced_by_two_commands(three_reg
 @pytest.mark.parametrize(
     ("values", "message"),
     [
-        ("registry.replicas=1", r"has 3 replicas.*scale statefulset/rollbook-registry --replicas=1"),
+        ("registry.replicas=1", r"has 3 replicas.*--set registry\.scaleDown=true"),
         ("etcd.replicas=1", r"etcd\.replicas is 1, but the installed etcd has 3 members"),
         ("etcd.enabled=false,store.required=false", r"Export them first"),
     ],

@@ -301,3 +301,30 @@ The etcd connection settings. They are environment variables rather than flags s
   readOnly: true
 {{- end }}
 {{- end -}}
+
+{{/*
+The `rollbook-records` commands that run before a registry with a persistent volume starts, as a JSON list of
+container names and arguments. Each command does nothing if the records are already where they belong.
+*/}}
+{{- define "rollbook.recordMoves" -}}
+{{- $etcd := .Values.store.etcd -}}
+{{- $file := "/var/lib/rollbook/rulings.db" -}}
+{{- $copy := "/var/lib/rollbook/etcd-copy.db" -}}
+{{- $prefer := list -}}
+{{- with $etcd.prefer -}}{{- $prefer = list (printf "--prefer=%s" .) -}}{{- end -}}
+{{- $moves := list -}}
+{{- if not .Values.registry.persistence.enabled -}}
+{{- else if include "rollbook.etcdEndpoints" . | fromJsonArray -}}
+{{- if $etcd.moved -}}
+{{- $moves = append $moves (dict "name" "records-copy" "args" (list "move" $copy "--if-empty")) -}}
+{{- end -}}
+{{- $command := "move" -}}
+{{- if $etcd.moveBack -}}{{- $command = "move-back" -}}{{- end -}}
+{{- $moves = append $moves (dict "name" "records" "args" (concat (list $command $file) $prefer)) -}}
+{{- else if $etcd.moved -}}
+{{- /* Several replicas without etcd cannot store durable records. */ -}}
+{{- $source := ternary "none" $copy (gt (int .Values.registry.replicas) 1) -}}
+{{- $moves = append $moves (dict "name" "records" "args" (concat (list "move-back" $file $source) $prefer)) -}}
+{{- end -}}
+{{- toJson $moves -}}
+{{- end -}}

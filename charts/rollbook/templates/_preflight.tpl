@@ -89,6 +89,14 @@ Argument: (list "1.5Gi" units), where units maps each suffix to its multiplier.
 {{- if and .Values.etcd.enabled (eq (mod (int .Values.etcd.replicas) 2) 0) -}}
 {{- fail (printf "\n\ninvalid etcd.replicas %d: must be 1, 3, or 5. An even number of members does not improve fault tolerance." (int .Values.etcd.replicas)) -}}
 {{- end -}}
+{{- if $etcd.moveBack -}}
+{{- if not (or .Values.etcd.enabled $etcd.endpoints) -}}
+{{- fail "\n\nstore.etcd.moveBack is true, but no etcd is configured to read the durable records from. Keep your etcd settings for the upgrade that moves the records, and remove them together with store.etcd.moveBack afterward." -}}
+{{- end -}}
+{{- if or (gt (int .Values.registry.replicas) 1) (not .Values.registry.persistence.enabled) -}}
+{{- fail "\n\nstore.etcd.moveBack requires registry.replicas=1 and registry.persistence.enabled=true, because it moves the durable records to a SQLite database on the registry's volume. See docs/guides/high-availability.md." -}}
+{{- end -}}
+{{- end -}}
 {{- if and $etcd.login.user (not $etcd.login.existingSecret) -}}
 {{- fail "\n\nstore.etcd.login.user requires a password. Set store.etcd.login.existingSecret to the name of a Secret that contains it." -}}
 {{- end -}}
@@ -105,7 +113,23 @@ skip them. See docs/guides/high-availability.md for the safe procedures.
 {{- $name := include "rollbook.fullname" . -}}
 {{- $wanted := int .Values.registry.replicas -}}
 {{- $registry := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-registry" $name) -}}
+{{- $wantsEtcd := include "rollbook.etcdEndpoints" . | fromJsonArray -}}
+{{- $usesEtcd := false -}}
+{{- $movedBack := false -}}
 {{- if $registry -}}
+{{- range (first $registry.spec.template.spec.containers).env -}}
+{{- if eq .name "ROLLBOOK_ETCD_ENDPOINTS" -}}{{- $usesEtcd = true -}}{{- end -}}
+{{- end -}}
+{{- range $registry.spec.template.spec.initContainers -}}
+{{- if has "move-back" (.args | default list) -}}{{- $movedBack = true -}}{{- end -}}
+{{- end -}}
+{{- $rolledBack := and (not $usesEtcd) (not $registry.spec.volumeClaimTemplates) (lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-records-moved" $name)) -}}
+{{- if and $rolledBack (not $wantsEtcd) (not .Values.store.etcd.moved) -}}
+{{- fail "\n\nThe durable records are stored in etcd, but the release was rolled back to a revision without it. Upgrade with your etcd settings and registry.replicas=1, or roll back to the last revision that used etcd. To start without the records, set store.etcd.moved=true for this upgrade." -}}
+{{- end -}}
+{{- if and $movedBack (not $wantsEtcd) (not .Values.store.etcd.moved) (or (ne $registry.status.currentRevision $registry.status.updateRevision) (not $registry.status.readyReplicas)) -}}
+{{- fail (printf "\n\nThe durable records have not been moved back to SQLite yet, so etcd is still needed. Check the progress of the move, and upgrade again once the registry is ready:\n\n  kubectl --namespace %s logs %s-registry-0 -c records\n" .Release.Namespace $name) -}}
+{{- end -}}
 {{- $there := int $registry.spec.replicas -}}
 {{- $peers := "" -}}
 {{- range (first $registry.spec.template.spec.containers).args -}}
@@ -114,18 +138,24 @@ skip them. See docs/guides/high-availability.md for the safe procedures.
 {{- if and (eq $there 1) (gt $wanted 1) -}}
 {{- if not $peers -}}
 {{- $records := "" -}}
-{{- if not $registry.spec.volumeClaimTemplates -}}
+{{- if not (or $registry.spec.volumeClaimTemplates $rolledBack) -}}
 {{- $inside := printf "%s-registry-0 -c registry -- rollbook-records" $name -}}
-{{- $records = printf " The registry has no persistent volume, so the first upgrade will delete its durable records. Export them beforehand:\n\n  kubectl --namespace %s exec %s export > records\n\nImport them after the first upgrade:\n\n  kubectl --namespace %s exec -i %s import < records\n" .Release.Namespace $inside .Release.Namespace $inside -}}
+{{- $records = printf " The registry has no persistent volume, so the first upgrade will delete its durable records. Export them beforehand:\n\n  kubectl --namespace %s exec %s export > records\n\nImport them after the first upgrade:\n\n  kubectl --namespace %s exec -i %s import --overwrite < records\n" .Release.Namespace $inside .Release.Namespace $inside -}}
 {{- end -}}
 {{- fail (printf "\n\nThe running registry does not have replication enabled, so new replicas would start without its data. Scale up in two steps: first upgrade with the same values plus --set registry.replicas=1 --wait, and then upgrade with registry.replicas=%d.%s" $wanted $records) -}}
+{{- end -}}
+{{- if and $movedBack $wantsEtcd -}}
+{{- fail (printf "\n\nThe durable records are stored in SQLite, so new replicas would start with outdated records from etcd. First upgrade with the same values plus --set registry.replicas=1 --wait, and then upgrade with registry.replicas=%d." $wanted) -}}
 {{- end -}}
 {{- if ne $registry.status.currentRevision $registry.status.updateRevision -}}
 {{- fail (printf "\n\nThe rollout that enables replication has not finished. Wait for it, and then upgrade again:\n\n  kubectl --namespace %s rollout status statefulset/%s-registry\n" .Release.Namespace $name) -}}
 {{- end -}}
 {{- end -}}
 {{- if and (gt $there 1) (eq $wanted 1) -}}
-{{- fail (printf "\n\nThe registry has %d replicas, and upgrading directly to one would stop all of them at the same time. Scale it down first:\n\n  kubectl --namespace %s scale statefulset/%s-registry --replicas=1\n\nWait for the other replicas to terminate, and then upgrade again." $there .Release.Namespace $name) -}}
+{{- fail (printf "\n\nThe registry has %d replicas, and upgrading directly to one would stop all of them at the same time. Scale it down first by upgrading with your current values (including registry.replicas=%d) plus --set registry.scaleDown=true --wait. Once the other replicas have terminated, upgrade with registry.replicas=1 and without registry.scaleDown." $there $there) -}}
+{{- end -}}
+{{- if and $usesEtcd (not $wantsEtcd) $registry.spec.volumeClaimTemplates .Values.registry.persistence.enabled (not .Values.store.etcd.moved) -}}
+{{- fail "\n\nThe durable records are stored in etcd, but these values configure no etcd. Move the records back to SQLite first: upgrade with your etcd settings plus --set registry.replicas=1,store.etcd.moveBack=true --wait, as described in docs/guides/high-availability.md. If etcd is gone, set store.etcd.moved=true for this upgrade to continue with the registry's local copy." -}}
 {{- end -}}
 {{- include "rollbook.preflightEtcd" (dict "root" . "registry" $registry) -}}
 {{- $bound := false -}}
@@ -138,16 +168,23 @@ skip them. See docs/guides/high-availability.md for the safe procedures.
 {{- end -}}
 {{- if ne .Values.registry.persistence.enabled (not (empty $registry.spec.volumeClaimTemplates)) -}}
 {{- $name = printf "%s-registry" $name -}}
+{{- $claims := "" -}}
+{{- if $registry.spec.volumeClaimTemplates -}}
+{{- $claims = printf "\nFinally, delete the old volumes, so that their outdated records cannot be used again:\n\n  kubectl --namespace %s delete pvc -l app.kubernetes.io/instance=%s,app.kubernetes.io/component=registry\n" .Release.Namespace .Release.Name -}}
+{{- end -}}
+{{- if and $usesEtcd $wantsEtcd -}}
+{{- fail (printf "\n\nregistry.persistence.enabled cannot be changed to %v in place, because the volume claims of a StatefulSet are immutable. The durable records are safe in etcd. Delete the StatefulSet and upgrade again. Sidecars serve cached data while the registry is down.\n\n  kubectl --namespace %s delete statefulset %s\n%s" .Values.registry.persistence.enabled .Release.Namespace $name $claims) -}}
+{{- end -}}
 {{- $inside := printf "%s-0 -c registry -- rollbook-records" $name -}}
-{{- fail (printf "\n\nregistry.persistence.enabled cannot be changed to %v in place, because the volume claims of a StatefulSet are immutable. Export the durable records and delete the StatefulSet. Sidecars serve cached data while the registry is down.\n\n  kubectl --namespace %s exec %s export > records\n  kubectl --namespace %s delete statefulset %s\n\nThen upgrade again with --wait, and import the records:\n\n  kubectl --namespace %s exec -i %s import < records\n" .Values.registry.persistence.enabled .Release.Namespace $inside .Release.Namespace $name .Release.Namespace $inside) -}}
+{{- fail (printf "\n\nregistry.persistence.enabled cannot be changed to %v in place, because the volume claims of a StatefulSet are immutable. Export the durable records and delete the StatefulSet. Sidecars serve cached data while the registry is down.\n\n  kubectl --namespace %s exec %s export > records\n  kubectl --namespace %s delete statefulset %s\n\nThen upgrade again with --wait, and import the records:\n\n  kubectl --namespace %s exec -i %s import --replace < records\n%s" .Values.registry.persistence.enabled .Release.Namespace $inside .Release.Namespace $name .Release.Namespace $inside $claims) -}}
 {{- end -}}
 {{- end -}}
 {{- $etcd := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-etcd" $name) -}}
 {{- if $etcd -}}
-{{- if not .Values.etcd.enabled -}}
-{{- fail (printf "\n\netcd.enabled is false, but the bundled etcd is still installed and holds the durable records. Export them first, as described in docs/guides/backup-and-restore.md. Then delete etcd and upgrade again:\n\n  kubectl --namespace %s delete statefulset/%s-etcd\n" .Release.Namespace $name) -}}
+{{- if and (not .Values.etcd.enabled) (not $movedBack) -}}
+{{- fail (printf "\n\netcd.enabled is false, but the bundled etcd is still installed and holds the durable records. To keep them in SQLite, follow docs/guides/high-availability.md. To move them to another etcd, use a backup. Export them first, as described in docs/guides/backup-and-restore.md. Then delete etcd and upgrade again:\n\n  kubectl --namespace %s delete statefulset/%s-etcd\n" .Release.Namespace $name) -}}
 {{- end -}}
-{{- if lt (int .Values.etcd.replicas) (int $etcd.spec.replicas) -}}
+{{- if and .Values.etcd.enabled (lt (int .Values.etcd.replicas) (int $etcd.spec.replicas)) -}}
 {{- fail (printf "\n\netcd.replicas is %d, but the installed etcd has %d members. Scaling it down in place can cause it to lose quorum. To move to a smaller etcd cluster, follow docs/guides/high-availability.md." (int .Values.etcd.replicas) (int $etcd.spec.replicas)) -}}
 {{- end -}}
 {{- end -}}

@@ -1,6 +1,7 @@
 {{- $about := dict "root" $ "component" "registry" -}}
 {{- $replicated := include "rollbook.replicated" . -}}
 {{- $store := include "rollbook.etcdEndpoints" . | fromJsonArray -}}
+{{- $moves := include "rollbook.recordMoves" . | fromJsonArray -}}
 {{- $peers := printf "%s-registry-peers" (include "rollbook.fullname" .) -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -10,7 +11,7 @@ metadata:
   labels:
     {{- include "rollbook.labels" $about | nindent 4 }}
 spec:
-  replicas: {{ .Values.registry.replicas }}
+  replicas: {{ if .Values.registry.scaleDown }}1{{ else }}{{ .Values.registry.replicas }}{{ end }}
   serviceName: {{ $peers }}
   # Start all replicas in parallel, because a new replica needs data from its peers to become ready.
   podManagementPolicy: Parallel
@@ -22,7 +23,7 @@ spec:
       {{- include "rollbook.podMetadata" $about | nindent 6 }}
     spec:
       {{- include "rollbook.pod" $about | nindent 6 }}
-      {{- if or .Values.etcd.enabled (and $store .Values.registry.persistence.enabled) }}
+      {{- if or .Values.etcd.enabled $moves }}
       initContainers:
         {{- if .Values.etcd.enabled }}
         # Generates the client certificate that the bundled etcd requires.
@@ -42,15 +43,19 @@ spec:
               mountPath: /etc/rollbook/peers
               readOnly: true
         {{- end }}
-        {{- if and $store .Values.registry.persistence.enabled }}
-        # If the volume contains durable records in SQLite, this container migrates them to etcd.
-        - name: records
+        {{- range $moves }}
+        # Moves the durable records on the volume to the store that the registry is about to use.
+        - name: {{ .name }}
+          {{- $args := .args }}
+          {{- with $ }}
           image: {{ include "rollbook.image" (dict "root" $ "image" .Values.registry.image) }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: ["rollbook-records"]
-          args: ["move", "/var/lib/rollbook/rulings.db"]
+          args: {{ toJson $args }}
+          {{- if $store }}
           env:
             {{- include "rollbook.etcdEnv" . | nindent 12 }}
+          {{- end }}
           resources:
             {{- toYaml .Values.registry.resources | nindent 12 }}
           securityContext:
@@ -58,9 +63,12 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/lib/rollbook
+            {{- if $store }}
             {{- with include "rollbook.etcdMounts" . }}
             {{- . | nindent 12 }}
             {{- end }}
+            {{- end }}
+          {{- end }}
         {{- end }}
       {{- end }}
       containers:
@@ -133,8 +141,17 @@ spec:
             - name: ROLLBOOK_AT
               value: localhost:8848
             {{- end }}
-            {{- if $store }}
+            {{- if and $store (not .Values.store.etcd.moveBack) }}
             {{- include "rollbook.etcdEnv" . | nindent 12 }}
+            {{- else if not .Values.registry.persistence.enabled }}
+            # This ConfigMap exists only if a later revision has moved the durable records to etcd. It keeps
+            # the registry from starting empty after a rollback to this revision.
+            - name: ROLLBOOK_RECORDS_MOVED_NOTICE
+              valueFrom:
+                configMapKeyRef:
+                  name: {{ include "rollbook.fullname" . }}-records-moved
+                  key: notice
+                  optional: true
             {{- end }}
             {{- with .Values.registry.extraEnv }}
             {{- toYaml . | nindent 12 }}

@@ -1,0 +1,160 @@
+"""Moves the durable records between SQLite and etcd with Helm, including rollbacks that skip the move."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from clusters import Helm
+from clusters.tools import CommandError
+from scenes import etcd
+from scenes.config_center import VALUES, config_center, md5
+from scenes.release import RELEASE_NAMESPACE, installed, upgrade
+from scenes.stage import Stage, wait_until
+from scenes.volumes import volumes
+
+pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1500)]
+
+SMALL = ("--set", "webhook.replicas=1,webhook.drainSeconds=0,registry.drainSeconds=0")
+ETCD = (
+    *SMALL,
+    *("--set", "etcd.enabled=true,etcd.replicas=1"),
+    *("--set-json", 'etcd.settings={"unsafe-no-fsync":true}'),
+)
+THREE = ("--set", "registry.replicas=3")
+REGISTRY = "statefulset/rollbook-registry"
+
+
+@pytest.fixture
+def release(cluster, images, kubectl):
+    """A kubectl for the namespace of the release, on a cluster that can run etcd."""
+    etcd.lend_image(cluster)
+    return kubectl.within(RELEASE_NAMESPACE)
+
+
+def roll_back(helm, revision, *more):
+    helm("rollback", "rollbook", str(revision), "--namespace", RELEASE_NAMESPACE, *more, timeout=400)
+
+
+def wait_for_refusal(release):
+    """Wait until the first registry has refused to start, and return its log."""
+
+    def refusal():
+        try:
+            log = release("logs", "rollbook-registry-0", "-c", "registry")
+        except CommandError:
+            return None
+        return log if "cannot_start" in log else None
+
+    return wait_until(refusal, what="the registry refuses to start", seconds=180, every=1)
+
+
+def records(release, *arguments, given=None):
+    command = ("exec", "-i", "rollbook-registry-0", "-c", "registry", "--", "rollbook-records")
+    return release(*command, *arguments, input=given)
+
+
+def test_configurations_survive_a_rollback_the_way_back_and_a_second_move(
+    cluster, release, kubectl, helm, namespace
+):
+    def assert_contents(**expected):
+        registry.wait_until_ready()
+        found = {name: registry.request("GET", f"/configs/{name}.yaml") for name in expected}
+        assert {name: body if status == 200 else status for name, (status, body) in found.items()} == expected
+
+    def wait_for_file(content):
+        wait_until(
+            lambda: stage.config_digests("reader", "orders.yaml") == [md5(content)],
+            what="the sidecar has written the file",
+            seconds=120,
+        )
+
+    with config_center(cluster, kubectl, helm, *SMALL) as registry:
+        for name in ("orders", "first", "second"):
+            registry.call("PUT", f"/configs/{name}.yaml", "v: 1\n")
+        stage = Stage(kubectl, namespace)
+        stage.pod("reader", "configs.py", {"rollbook.io/configs": "orders.yaml?"})
+        upgrade(helm, *VALUES, *ETCD)
+        upgrade(helm, *VALUES, *ETCD, *THREE)
+        registry.wait_until_ready()
+        registry.call("PUT", "/configs/orders.yaml", "v: 2\n")
+        registry.call("DELETE", "/configs/first.yaml")
+        wait_for_file("v: 2\n")
+
+        roll_back(helm, 1)
+        assert "store.etcd.moveBack=true" in wait_for_refusal(release)
+        roll_back(helm, 3, "--wait", "--timeout", "300s")
+        release("rollout", "status", REGISTRY, "--timeout=120s")
+        assert_contents(orders="v: 2\n", first=404, second="v: 1\n")
+
+        # The way back also works directly from the failed rollback.
+        roll_back(helm, 1)
+        wait_for_refusal(release)
+        upgrade(helm, *VALUES, *ETCD, "--set", "store.etcd.moveBack=true")
+        upgrade(helm, *VALUES, *SMALL)
+        assert release("get", "statefulset/rollbook-etcd", "--ignore-not-found") == ""
+        assert_contents(orders="v: 2\n", first=404, second="v: 1\n")
+
+        # The etcd volume was retained, so the second move finds outdated records there.
+        registry.call("PUT", "/configs/orders.yaml", "v: 3\n")
+        registry.call("DELETE", "/configs/second.yaml")
+        upgrade(helm, *VALUES, *ETCD)
+        assert_contents(orders="v: 3\n", first=404, second=404)
+        wait_for_file("v: 3\n")
+        assert [line for line in stage.lines("reader") if "orders.yaml" not in line["files"]] == []
+
+
+def test_a_registry_without_a_volume_does_not_start_empty_after_a_rollback(cluster, release, kubectl, helm):
+    record = json.dumps({"key": "namespace/shop", "value": {"title": "Written in etcd"}})
+    notice = ("get", "configmap/rollbook-records-moved", "--ignore-not-found")
+    with volumes(cluster, kubectl), installed(helm, *SMALL):
+        upgrade(helm, *ETCD)
+        records(release, "import", given=record)
+        roll_back(helm, 1)
+        assert "delete configmap rollbook-records-moved" in wait_for_refusal(release)
+        with pytest.raises(CommandError, match="rolled back to a revision without it"):
+            upgrade(helm, *SMALL)
+        upgrade(helm, *ETCD)
+        assert "Written in etcd" in records(release, "export")
+
+        # Leaving etcd deliberately removes the notice.
+        release("delete", "statefulset/rollbook-etcd")
+        upgrade(helm, *SMALL)
+        assert release(*notice) == ""
+        roll_back(helm, 2)
+        assert release(*notice) != ""
+    wait_until(lambda: release(*notice) == "", what="uninstalling removes the notice", seconds=60)
+
+
+@pytest.mark.parametrize("program", ["helm3", "helm"])
+def test_helm_scales_down_to_one_registry_and_up_again(cluster, images, kubectl, program):
+    helm, release = Helm(cluster, program), kubectl.within(RELEASE_NAMESPACE)
+    values = ("--set", "store.required=false,webhook.enabled=false,registry.drainSeconds=0")
+
+    def first_pod():
+        return release.json("get", "pod/rollbook-registry-0")["metadata"]["uid"]
+
+    with installed(helm, *values, *THREE):
+        before = first_pod()
+        upgrade(helm, *values, *THREE, "--set", "registry.scaleDown=true")
+        release(
+            "wait", "--for=delete", "pod/rollbook-registry-1", "pod/rollbook-registry-2", "--timeout=120s"
+        )
+        assert first_pod() == before
+        upgrade(helm, *values)
+        upgrade(helm, *values, *THREE)
+        assert release.json("get", REGISTRY)["status"]["readyReplicas"] == 3
+
+
+def test_force_conflicts_recovers_from_kubectl_scale(images, kubectl, helm):
+    release = kubectl.within(RELEASE_NAMESPACE)
+    values = ("--set", "store.required=false,webhook.enabled=false,registry.drainSeconds=0")
+    with installed(helm, *values, *THREE):
+        release("scale", REGISTRY, "--replicas=1")
+        upgrade(helm, *values)
+        with pytest.raises(CommandError, match=r"conflict.*\.spec\.replicas"):
+            upgrade(helm, *values, *THREE)
+        upgrade(helm, *values, *THREE, "--force-conflicts")
+        upgrade(helm, *values, *THREE, "--set", "registry.scaleDown=true")
+        assert release.json("get", REGISTRY)["spec"]["replicas"] == 1
