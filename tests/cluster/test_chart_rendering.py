@@ -630,7 +630,8 @@ def test_each_part_accepts_its_arguments(any_objects, monkeypatch, key, cli, set
     (tmp_path / "ca.crt").write_text(Authority(tmp_path).pem)
     arguments = [text.replace("/etc/rollbook/tls", str(tmp_path)) for text in container["args"]]
     for variable, value in variables(container).items():
-        monkeypatch.setenv(variable, value)
+        if value is not None:  # Optional references to other objects are normally unset.
+            monkeypatch.setenv(variable, value)
     # In a pod, the hostname ends with the ordinal.
     monkeypatch.setenv("ROLLBOOK_ORDINAL", "0")
     command = importlib.import_module(cli).main
