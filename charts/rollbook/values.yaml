@@ -92,6 +92,8 @@ networkPolicy:
 registry:
   # -- Number of registry replicas. Use an odd number up to 9. To run more than one, start from `values-ha.yaml`. To scale an existing installation, follow `docs/guides/high-availability.md`.
   replicas: 1
+  # -- Stop all registry replicas except the first, without restarting it. Set this for one upgrade before you lower `registry.replicas` to 1; see `docs/guides/high-availability.md`.
+  scaleDown: false
   image:
     # -- Repository of the registry image.
     repository: rollbook/registry
@@ -218,8 +220,12 @@ store:
     endpoints: []
     # -- Prefix for all keys in etcd. Defaults to `/rollbook/<Kubernetes namespace>/<release>/`.
     prefix: ""
-    # -- Confirm that this upgrade intentionally switches to a different etcd cluster or key prefix. Set it for that upgrade only. Durable records are not copied automatically; see `docs/guides/high-availability.md`.
+    # -- Confirm that this upgrade intentionally switches to a different etcd cluster or key prefix. Set it for that upgrade only. If the new location is empty, a registry with a persistent volume fills it from its local copy; otherwise, you must import the durable records. See `docs/guides/high-availability.md`.
     moved: false
+    # -- Move the durable records from etcd back to SQLite on the registry's persistent volume. Keep etcd configured for this upgrade, and remove both settings in the next one.
+    moveBack: false
+    # -- The side to keep when a move finds records that were changed both in SQLite and in etcd: `sqlite` or `etcd`. If empty, the move fails and lists those records. Set it for one upgrade only.
+    prefer: ""
     tls:
       # -- Name of a Secret that contains the external etcd's CA certificate in `ca.crt`. If empty, the registry trusts the system CAs in its image.
       existingSecret: ""

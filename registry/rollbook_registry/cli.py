@@ -115,7 +115,7 @@ OPTION_GROUPS: Final = (
     OptionGroup(
         "Storage",
         common="--data-dir --etcd-endpoints",
-        advanced="--snapshot-interval --store-timeout --etcd-*",
+        advanced="--snapshot-interval --store-timeout --etcd-* --records-moved-notice",
     ),
     OptionGroup(
         "Access control",

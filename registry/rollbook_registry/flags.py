@@ -47,6 +47,11 @@ class RegistryFlags:
         maximum=300.0,
         formula="With etcd, use at least 8s, because etcd takes 5 to 7 seconds to report a lost write.",
     )
+    records_moved_notice: str = setting(
+        "",
+        "If set, a registry without --etcd-endpoints refuses to start and logs this text. The Helm chart "
+        "sets it for a registry that has no persistent volume and whose durable records are in etcd.",
+    )
     etcd_endpoints: tuple[str, ...] = setting(
         (),
         "Comma-separated URLs of the etcd members in which replicas share their durable records. If empty, "

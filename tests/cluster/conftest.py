@@ -53,6 +53,7 @@ ORDER = {
     "test_manual.py": 2,
     "test_upgrade.py": 2,
     "test_configs.py": 2,
+    "test_rollback.py": 2,
     "test_uninstall.py": 4,
 }
 """The order of test files; files that are not listed have rank 3 and share the default installation.

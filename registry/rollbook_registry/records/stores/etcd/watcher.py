@@ -81,6 +81,9 @@ class EtcdWatcher:
         self._prefix = prefix
         self._range_end = json_codec.prefix_range_end(prefix)
         self._header_request = json_codec.encode_range_request(prefix, limit=1, keys_only=True)
+        self._count_request = json_codec.encode_range_request(
+            prefix, self._range_end, limit=1, keys_only=True
+        )
         self._check_interval = check_interval
         self._copy = copy
         self._callbacks = callbacks
@@ -91,6 +94,8 @@ class EtcdWatcher:
         self.synced_records = SyncedRecords()
         self.loaded = asyncio.Event()
         self.is_watching = False
+        self.expects_records = False
+        """Whether an empty etcd at the next load means that it has lost the synced records."""
         self.last_error: EtcdError | None = None
         self.failed_at = math.inf
         """The event loop time at which the current etcd outage began, or infinity if there is none."""
@@ -213,7 +218,9 @@ class EtcdWatcher:
     async def _watch_member(self, url: str) -> None:
         header = await self._fetch_current_header(url)
         if not self.synced_records.cluster:
+            await self._check_records_exist(url, header)
             await self._load_all_records(url)
+            self.expects_records = False
         body = json_codec.encode_watch_request(
             self._prefix, self._range_end, start=self.synced_records.revision + 1
         )
@@ -236,6 +243,18 @@ class EtcdWatcher:
             finally:
                 reading.cancel()
                 await asyncio.gather(reading, return_exceptions=True)
+
+    async def _check_records_exist(self, url: str, header: json_codec.ResponseHeader) -> None:
+        """Keep the known records if etcd has lost them, because clients would delete their copies too."""
+        # Nothing has ever been written to an etcd at revision 1, so nobody has deleted the records.
+        suspect = self.synced_records and (self.expects_records or header.revision <= 1)
+        if suspect and not (await self._fetch_range(url, self._count_request)).count:
+            raise EtcdError(
+                StoreOutcome.NOT_LOADED,
+                f"etcd has no records under {self._prefix.decode()}, but this registry knows of "
+                f"{len(self.synced_records)} and keeps serving them; restore etcd with `rollbook-records "
+                "import`, as described in docs/guides/high-availability.md",
+            )
 
     def _on_watch_healthy(self) -> None:
         self.is_watching = self._has_watched = True
@@ -407,6 +426,7 @@ class EtcdWatcher:
             url, json_codec.RANGE_PATH, self._header_request, json_codec.decode_range_response
         )
         if reason := _explain_reset(answer.header, cluster=cluster, revision=revision):
+            self.expects_records = True
             raise _ReloadRequiredError(reason)
         return answer.header
 
