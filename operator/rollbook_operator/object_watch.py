@@ -14,12 +14,22 @@ from rollbook._shared.kubernetes.kubernetes_api import WATCH_TIMEOUT, KubeError
 from rollbook_operator import retry
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import AsyncIterator, Iterable, Mapping
 
     from rollbook._shared.kubernetes.kubernetes_api import KubeApi
 
 WATCH_PAUSE: Final = 0.1
 """Seconds between watch requests. Avoids a busy loop if the API server closes every watch immediately."""
+
+
+def strip_metadata(item: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of an object for caching, without its annotations and ``managedFields``.
+
+    These are often larger than the rest of the object, because ``kubectl apply`` copies the entire manifest
+    into an annotation.
+    """
+    kept = {name: v for name, v in item["metadata"].items() if name not in {"annotations", "managedFields"}}
+    return {**item, "metadata": kept}
 
 
 class ObjectWatch:
@@ -45,6 +55,10 @@ class ObjectWatch:
         self._relist = relist
         self._timeout = timeout
         self._query = query
+
+    def list_pages(self) -> AsyncIterator[dict[str, Any]]:
+        query: dict[str, Any] = self._query
+        return self._kube.list_pages(self._path, metadata_only=self._metadata_only, **query)
 
     def handle_page(self, items: Iterable[dict[str, Any]]) -> None:
         for item in items:
@@ -88,7 +102,7 @@ class ObjectWatch:
 
     async def _list_objects(self) -> str:
         version = ""
-        async for page in self._kube.list_pages(self._path, metadata_only=self._metadata_only, **self._query):
+        async for page in self.list_pages():
             # All pages belong to the same snapshot, so the first page's version applies to the whole list.
             version = version or page["metadata"]["resourceVersion"]
             self.handle_page(page["items"])

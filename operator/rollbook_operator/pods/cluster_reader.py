@@ -43,7 +43,7 @@ class ClusterReader:
         return await self._get_or_none(f"/api/v1/namespaces/{namespace}/pods/{name}")
 
     async def list_objects(
-        self, path: str, *, metadata_only: bool = False, **query: str
+        self, path: str, *, metadata_only: bool = False, **query: Any
     ) -> AsyncIterator[dict[str, Any]]:
         """Yield all objects at an API path.
 

@@ -154,7 +154,7 @@ class NoDiffStorage(kopf.DiffBaseStorage):
 def create_kopf_settings() -> kopf.OperatorSettings:
     settings = kopf.OperatorSettings()
     settings.watching.label_selectors["", "v1", "pods"] = MANAGED_SELECTOR
-    settings.watching.chunk_size = int(kubernetes_api.LIST_PAGE_SIZE)
+    settings.watching.chunk_size = kubernetes_api.LIST_PAGE_SIZE
     settings.watching.server_timeout = kubernetes_api.WATCH_TIMEOUT
     settings.watching.inactivity_timeout = kubernetes_api.WATCH_READ_TIMEOUT
     settings.networking.request_timeout = 30.0

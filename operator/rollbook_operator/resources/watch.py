@@ -14,7 +14,7 @@ import structlog
 
 from rollbook._shared.kubernetes.kubernetes_api import KubeError
 from rollbook_operator import retry
-from rollbook_operator.object_watch import ObjectWatch
+from rollbook_operator.object_watch import ObjectWatch, strip_metadata
 from rollbook_operator.resources.kinds import API_PATH, ResourceKind, ResourceName, resource_name
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ class ResourceWatch(ObjectWatch):
         self._listed: dict[ResourceName, dict[str, Any]] = {}
 
     def handle_page(self, items: Iterable[dict[str, Any]]) -> None:
-        self._listed.update({resource_name(item): item for item in items})
+        self._listed.update({resource_name(item): strip_metadata(item) for item in items})
 
     def handle_list_end(self) -> None:
         listed, self._listed = self._listed, {}
@@ -59,7 +59,7 @@ class ResourceWatch(ObjectWatch):
         if change == "DELETED":
             self._controller.remove_resource(self.kind, item)
         else:
-            self._controller.observe_resource(self.kind, item)
+            self._controller.observe_resource(self.kind, strip_metadata(item))
 
     async def handle_error(self, error: Exception, failures: int) -> None:
         self._listed = {}

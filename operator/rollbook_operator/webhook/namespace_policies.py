@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 from rollbook_operator import retry
-from rollbook_operator.object_watch import ObjectWatch
+from rollbook_operator.object_watch import ObjectWatch, strip_metadata
 from rollbook_operator.webhook.sidecar_resources import ResourcePolicies
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class _PolicyWatch(ObjectWatch):
 
     def handle_page(self, items: Iterable[dict[str, Any]]) -> None:
         for item in items:
-            self._listed[item["metadata"]["namespace"]][item["metadata"]["name"]] = item
+            self._listed[item["metadata"]["namespace"]][item["metadata"]["name"]] = strip_metadata(item)
 
     def handle_list_end(self) -> None:
         self.policies, self._listed = self._listed, defaultdict(dict)
@@ -64,7 +64,7 @@ class _PolicyWatch(ObjectWatch):
         if change == "DELETED":
             policies.pop(item["metadata"]["name"], None)
         else:
-            policies[item["metadata"]["name"]] = item
+            policies[item["metadata"]["name"]] = strip_metadata(item)
 
     async def handle_error(self, error: Exception, failures: int) -> None:
         self._listed.clear()

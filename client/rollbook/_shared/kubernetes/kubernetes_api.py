@@ -24,7 +24,12 @@ from rollbook._shared.kubernetes.service_account import SERVICE_ACCOUNT_DIR, Tok
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Mapping
 
-LIST_PAGE_SIZE: Final = "500"
+LIST_PAGE_SIZE: Final = 500
+
+MAX_PAGE_BYTES: Final = 8 * 1024 * 1024
+"""Maximum size of a page with more than one object. The API server itself limits only the object count."""
+
+REQUEST_TIMEOUT: Final = 30.0
 
 WATCH_TIMEOUT: Final = 60
 """Seconds after which the API server is asked to close a watch.
@@ -181,27 +186,60 @@ class KubeApi:
         return await self.request("GET", path, params=params, accept=accept)
 
     async def list_pages(
-        self, path: str, *, metadata_only: bool = False, **params: str
+        self,
+        path: str,
+        *,
+        metadata_only: bool = False,
+        page_size: int = LIST_PAGE_SIZE,
+        decode: Callable[[bytes], Any] = json.loads,
+        **params: str,
     ) -> AsyncIterator[dict[str, Any]]:
         """Yield the pages of a list from a consistent snapshot.
 
-        A ``KubeError`` with status 410 means that the snapshot expired between two pages.
+        A page that exceeds ``MAX_PAGE_BYTES`` is abandoned and requested again with fewer objects, so memory
+        use depends on neither the number of objects nor their size. A ``KubeError`` with status 410 means
+        that the snapshot expired between two pages.
         """
-        query = {"limit": LIST_PAGE_SIZE, **params}
+        accept = _JSON
+        if metadata_only:
+            accept, decode = _ACCEPT_METADATA_LIST, _decode_metadata_list
+        limit = page_size
         while True:
-            page = await self.request(
-                "GET",
-                path,
-                params=query,
-                accept=_ACCEPT_METADATA_LIST if metadata_only else _JSON,
-                decode=_decode_metadata_list if metadata_only else json.loads,
-            )
+            body = await self._read_page(path, params, accept=accept, limit=limit)
+            if body is None:
+                limit = max(1, limit // 8)
+                continue
+            if len(body) < MAX_PAGE_BYTES // 4:
+                limit = min(page_size, limit * 2)
+            page = decode(body)
+            del body
             page["items"] = page.get("items") or []
             yield page
             token = page["metadata"].get("continue")
             if not token:
                 return
-            query["continue"] = token
+            params["continue"] = token
+
+    async def _read_page(
+        self, path: str, params: Mapping[str, str], *, accept: str, limit: int
+    ) -> bytes | None:
+        """Return the body of one page, or ``None`` if it is too large and a lower limit is possible."""
+        async with await self._send_request(
+            "GET",
+            path,
+            params={"limit": str(limit), **params},
+            headers={"Accept": accept},
+            timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT),
+        ) as response:
+            await _raise_kube_error(response)
+            chunks, size = [], 0
+            async for chunk in response.content.iter_any():
+                size += len(chunk)
+                if size > MAX_PAGE_BYTES and limit > 1:
+                    response.close()
+                    return None
+                chunks.append(chunk)
+            return b"".join(chunks)
 
     async def request(
         self,
@@ -212,8 +250,7 @@ class KubeApi:
         body: Any = None,
         content_type: str = _JSON,
         accept: str = _JSON,
-        decode: Callable[[bytes], Any] = json.loads,
-        timeout: float = 30.0,
+        timeout: float = REQUEST_TIMEOUT,
     ) -> Any:
         async with await self._send_request(
             method,
@@ -224,7 +261,7 @@ class KubeApi:
             timeout=aiohttp.ClientTimeout(total=timeout),
         ) as response:
             await _raise_kube_error(response)
-            return decode(await response.read())
+            return json.loads(await response.read())
 
     async def watch(
         self, path: str, *, metadata_only: bool = False, timeout: int = 3600, **params: str

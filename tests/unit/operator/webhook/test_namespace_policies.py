@@ -65,6 +65,20 @@ async def test_policies_are_kept_by_namespace(following, eventually):
     await eventually(lambda: not policies.get_policies("new").limit_ranges)
 
 
+async def test_annotations_and_managed_fields_are_not_cached(following, eventually):
+    server, policies = following
+    bulky = an_object("bulky", "new")
+    bulky["metadata"] |= {"annotations": {"note": "x" * 1000}, "managedFields": [{"manager": "kubectl"}]}
+    server.lists["/api/v1/resourcequotas"].append(bulky)
+    server.events["/api/v1/resourcequotas"].put_nowait(None)
+    server.events["/api/v1/limitranges"].put_nowait({"type": "ADDED", "object": bulky})
+    await eventually(
+        lambda: policies.get_policies("new").limit_ranges and policies.get_policies("new").quotas
+    )
+    found = policies.get_policies("new")
+    assert found.limit_ranges == found.quotas == (an_object("bulky", "new"),)
+
+
 async def test_ended_watch_is_followed_by_a_new_list(following, eventually):
     server, policies = following
     await eventually(lambda: policies.get_policies("shop").is_complete)

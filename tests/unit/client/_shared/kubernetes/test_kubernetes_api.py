@@ -7,6 +7,7 @@ import ssl
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
+from kubernetes.aio.client import Configuration
 from kubernetes.aio.config import incluster_config
 
 from rollbook._shared.kubernetes import kubernetes_api, service_account
@@ -45,3 +46,27 @@ def test_outside_a_cluster_there_is_no_service_account(monkeypatch):
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     with pytest.raises(LookupError, match="not running in a Kubernetes cluster"):
         KubeApi.in_cluster()
+
+
+async def test_pages_shrink_for_large_objects_and_grow_again(monkeypatch):
+    monkeypatch.setattr(kubernetes_api, "MAX_PAGE_BYTES", 10_000)
+    objects = ["small"] * 100 + ["x" * 3000] * 20 + ["x" * 20_000] + ["small"] * 1000
+
+    async def list_objects(request):
+        start = int(request.query.get("continue", 0))
+        end = start + int(request.query["limit"])
+        metadata = {"continue": str(end)} if end < len(objects) else {}
+        response = web.json_response({"metadata": metadata, "items": objects[start:end]})
+        response.enable_compression()
+        return response
+
+    app = web.Application()
+    app.router.add_get("/objects", list_objects)
+    async with (
+        TestServer(app, host="127.0.0.1") as server,
+        KubeApi(Configuration(host=str(server.make_url("")))) as kube,
+    ):
+        pages = [page["items"] async for page in kube.list_pages("/objects", page_size=50)]
+    assert [item for page in pages for item in page] == objects
+    assert all(len(page) == 1 or sum(map(len, page)) <= 10_000 for page in pages)
+    assert len(pages[-2]) == 50
