@@ -1,17 +1,18 @@
 """Builds the status conditions of custom resources, and decides which transitions produce an Event.
 
-Condition types and reasons are part of the API, whereas messages are meant only for people. This module
-performs no I/O.
+Condition types and reasons are part of the API, whereas messages are meant only for people. The one
+exception is the message of `owner_condition`, which the operator reads back. This module performs no I/O.
 """
 
 from __future__ import annotations
 
 import datetime as dt
+import re
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from rollbook._shared.model.record_models import ServiceSettings
 from rollbook.balance.strategies import STRATEGIES
-from rollbook_operator.resources.kinds import ResourceKind, resource_name
+from rollbook_operator.resources.kinds import ResourceKind, ResourceName, resource_name
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
 READY: Final = "Ready"
 HEALTHY: Final = "Healthy"
 CONFLICTED: Final = "Conflicted"
+
+OWNED_ELSEWHERE: Final = "OwnedByAnotherNamespace"
+_OWNER_MESSAGE: Final = re.compile(r"(?P<record>.+) belongs to (?P<namespace>[^/ ]+)/(?P<name>\S+)")
 
 MAX_MESSAGE_CHARS: Final = 2048
 
@@ -53,6 +57,13 @@ class ResourceCondition(NamedTuple):
     is_warning: bool = False
 
 
+class RecordOwner(NamedTuple):
+    """The resource in another Kubernetes namespace that owns, or last owned, a record."""
+
+    record: str
+    owner: ResourceName
+
+
 def applied_condition(kind: ResourceKind, record: object = None) -> ResourceCondition:
     if kind is ResourceKind.POLICY:
         message = "the policy is stored in the registry and is sent to the service's subscribers"
@@ -76,6 +87,34 @@ def conflict_condition(kind: ResourceKind, winner: CustomResource) -> ResourceCo
         f"the older {kind.manifest_kind} {resource_name(winner)} already {what}",
         is_warning=True,
     )
+
+
+def transfer_condition(kind: ResourceKind, owner: ResourceName) -> ResourceCondition:
+    what = "this service's settings belong" if kind is ResourceKind.POLICY else "this instance belongs"
+    return ResourceCondition(
+        READY,
+        "False",
+        "Conflict",
+        f"{what} to the {kind.manifest_kind} {owner} in another Kubernetes namespace; to take over, have "
+        "that resource deleted, then delete all resources that report this conflict and recreate this one",
+        is_warning=True,
+    )
+
+
+def owner_condition(found: RecordOwner) -> ResourceCondition:
+    """Return the condition that remembers a record's owner after the record has been deleted.
+
+    It is separate from ``Ready``, which is replaced during a registry outage.
+    """
+    return ResourceCondition(CONFLICTED, "True", OWNED_ELSEWHERE, f"{found.record} belongs to {found.owner}")
+
+
+def read_owner_condition(resource: CustomResource) -> RecordOwner | None:
+    condition = previous_condition(resource, CONFLICTED)
+    if condition is None or condition.reason != OWNED_ELSEWHERE:
+        return None
+    match = _OWNER_MESSAGE.fullmatch(condition.message)
+    return RecordOwner(match["record"], ResourceName(match["namespace"], match["name"])) if match else None
 
 
 def error_condition(problem: Problem) -> ResourceCondition:

@@ -25,6 +25,7 @@ from rollbook._shared.kubernetes.namespace_rules import NO_NAMESPACE_RULES
 from rollbook._shared.model.identifiers import format_url_host
 from rollbook_operator import retry
 from rollbook_operator.event_recorder import ObjectReference
+from rollbook_operator.object_watch import strip_metadata
 from rollbook_operator.pods.controller import resource_version
 from rollbook_operator.resources import conditions, specs
 from rollbook_operator.resources.conditions import EPOCH_SUPERSEDED, HEALTHY
@@ -338,13 +339,14 @@ class ResourceController:
             if {"ip", "port"} <= spec.keys()
             else {}
         )
-        return StatusUpdate(ResourceKind.EXTERNAL, resource, [*map(self._unless_outage, shown)], address)
+        shown = [*map(self._unless_outage, shown), *records.owner_conditions(resource)]
+        return StatusUpdate(ResourceKind.EXTERNAL, resource, shown, address)
 
     def _policy_status(self, resource: CustomResource) -> StatusUpdate:
-        condition = self._record_reconciler.policies.record_condition(
-            resource_name(resource), self._record_reconciler.last_error
-        )
-        return StatusUpdate(ResourceKind.POLICY, resource, [self._unless_outage(condition)], {})
+        records = self._record_reconciler.policies
+        condition = records.record_condition(resource_name(resource), self._record_reconciler.last_error)
+        shown = [self._unless_outage(condition), *records.owner_conditions(resource)]
+        return StatusUpdate(ResourceKind.POLICY, resource, shown, {})
 
     def _registration_statuses(self, resources: Iterable[CustomResource]) -> Iterator[StatusUpdate]:
         all_counts = count_pods(
@@ -445,7 +447,7 @@ class ResourceController:
             )
         # Update the cache now, because the watch event may not arrive before the next round.
         if name in self._resources[kind]:
-            self.observe_resource(kind, written)
+            self.observe_resource(kind, strip_metadata(written))
 
 
 def _is_valid_registration(registration: CustomResource) -> bool:

@@ -1,8 +1,13 @@
 """Keeps the registry's durable records in sync with ExternalInstance and ServicePolicy resources.
 
-Each resource claims one record. If several resources claim the same record, the oldest takes precedence. The
-operator marks the records that it writes with a metadata key, and it deletes only marked records that no
-resource claims any longer. Records that were created in other ways are never deleted.
+Each resource claims one record. The operator marks the records that it writes with a metadata key that names
+the resource, and it deletes only marked records that no resource claims any longer. Records that were created
+in other ways are never deleted.
+
+A record belongs to the Kubernetes namespace of the resource that wrote it, and only resources in that
+namespace can claim it. Among those, or if the record has no owner, the oldest resource takes precedence. The
+registry does not remember deleted records, so a resource that was denied a record keeps the owner's name in
+its status. This stops a waiting copy from taking over while the owner is being recreated.
 
 The registry's records are cached between rounds, and so are rejected writes. A rejected write is retried only
 when the desired record changes or the cache is refreshed.
@@ -23,8 +28,10 @@ from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
 from rollbook._shared.model.record_models import RESOURCE_METADATA_KEY
 from rollbook.errors import Problem
 from rollbook_operator.resources import conditions, specs
+from rollbook_operator.resources.conditions import RecordOwner
 from rollbook_operator.resources.kinds import (
     ResourceKind,
+    ResourceName,
     precedence_key,
     resource_generation,
     resource_name,
@@ -38,7 +45,7 @@ if TYPE_CHECKING:
     from rollbook._shared.model.record_models import PersistentInstance, ServiceSettings
     from rollbook.model import EntryRef
     from rollbook_operator.resources.conditions import ResourceCondition
-    from rollbook_operator.resources.kinds import CustomResource, ResourceGeneration, ResourceName
+    from rollbook_operator.resources.kinds import CustomResource, ResourceGeneration
     from rollbook_operator.resources.registry_client import RegistryClient
 
 K = TypeVar("K")
@@ -49,7 +56,9 @@ log = structlog.get_logger("rollbook.operator")
 MAX_CONCURRENT_REQUESTS: Final = 16
 
 
-async def run_concurrently(calls: Iterable[Callable[[], Awaitable[Any]]]) -> None:
+async def run_concurrently(
+    calls: Iterable[Callable[[], Awaitable[Any]]], limit: int = MAX_CONCURRENT_REQUESTS
+) -> None:
     """Start the calls in order, several at a time, so that the registry can commit them with one disk sync.
 
     After a call fails, no more calls are started. The first error is raised once the calls in flight have
@@ -67,7 +76,7 @@ async def run_concurrently(calls: Iterable[Callable[[], Awaitable[Any]]]) -> Non
             except Exception as error:  # noqa: BLE001  # re-raised below
                 errors.append(error)
 
-    await asyncio.gather(*(work() for _ in range(MAX_CONCURRENT_REQUESTS)))
+    await asyncio.gather(*(work() for _ in range(limit)))
     if errors:
         raise errors[0]
 
@@ -80,12 +89,14 @@ class ResourceClaims(Generic[K, V]):
         desired: the records that should exist in the registry.
         keys_by_resource: the record key of each resource whose claim succeeded.
         conflicts: maps each resource that lost a conflict to the older resource that won.
+        denied: the owner for each resource whose record belongs to another Kubernetes namespace.
         invalid: the error for each resource whose spec is invalid or whose write was forbidden.
     """
 
     desired: dict[K, V] = dataclasses.field(default_factory=dict)
     keys_by_resource: dict[ResourceName, K] = dataclasses.field(default_factory=dict)
     conflicts: dict[ResourceName, CustomResource] = dataclasses.field(default_factory=dict)
+    denied: dict[ResourceName, RecordOwner] = dataclasses.field(default_factory=dict)
     invalid: dict[ResourceName, Problem] = dataclasses.field(default_factory=dict)
 
 
@@ -94,6 +105,7 @@ def resolve_claims(
     parse_spec: Callable[[CustomResource, str], tuple[K, V]],
     forbidden: Mapping[ResourceGeneration, Problem] = MappingProxyType({}),
     namespace_rules: NamespaceRules = NO_NAMESPACE_RULES,
+    find_owner: Callable[[K], RecordOwner | None] = lambda _: None,
 ) -> ResourceClaims[K, V]:
     """Assign each record to the oldest resource that claims it and is allowed to write it."""
     claims: ResourceClaims[K, V] = ResourceClaims()
@@ -112,7 +124,10 @@ def resolve_claims(
             # The resource may have been stored under a different version of the CRD schema.
             claims.invalid[name] = Problem("bad_value", f"cannot parse the spec: {error!r}", field="spec")
             continue
-        if key in holders:
+        found = find_owner(key)
+        if found is not None and found.owner.namespace != name.namespace:
+            claims.denied[name] = found
+        elif key in holders:
             claims.conflicts[name] = holders[key]
         else:
             holders[key] = resource
@@ -128,6 +143,10 @@ def claim_external_instance(
     return definition.entry.ref, definition
 
 
+def _describe_service(key: ServiceKey) -> str:
+    return f"{key.namespace}/{key.group}/{key.name}"
+
+
 class RecordSet(Generic[K, V]):
     """Tracks the desired records of one kind, the records in the registry, and any rejected writes."""
 
@@ -136,12 +155,14 @@ class RecordSet(Generic[K, V]):
         kind: ResourceKind,
         parse_spec: Callable[[CustomResource, str], tuple[K, V]],
         *,
+        describe_key: Callable[[K], str],
         get_metadata: Callable[[V], Mapping[str, str]],
         save: Callable[[K, V], Awaitable[None]],
         delete: Callable[[K], Awaitable[None]],
     ) -> None:
         self.kind = kind
         self._parse_spec = parse_spec
+        self._describe_key = describe_key
         self._get_metadata = get_metadata
         self._save = save
         self._delete = delete
@@ -149,6 +170,8 @@ class RecordSet(Generic[K, V]):
         self.records: dict[K, V] = {}
         self._refused: dict[K, tuple[V, Problem]] = {}
         self._forbidden: dict[ResourceGeneration, Problem] = {}
+        self._denials: dict[str, RecordOwner | None] = {}
+        """The owner that each resource lost to, by UID. A resource's status can lag behind this value."""
 
     def replace_records(self, records: dict[K, V]) -> None:
         self.records = records
@@ -156,7 +179,33 @@ class RecordSet(Generic[K, V]):
         self._forbidden.clear()
 
     def resolve_claims(self, resources: Collection[CustomResource], namespace_rules: NamespaceRules) -> None:
-        self.claims = resolve_claims(resources, self._parse_spec, self._forbidden, namespace_rules)
+        denials = {each["metadata"]["uid"]: self._find_denial(each) for each in resources}
+        remembered = {found.record: found for found in denials.values() if found is not None}
+
+        def find_owner(key: K) -> RecordOwner | None:
+            record, description = self.records.get(key), self._describe_key(key)
+            marker = self._get_metadata(record).get(RESOURCE_METADATA_KEY, "") if record is not None else ""
+            namespace, separator, name = marker.partition("/")
+            if separator:
+                return RecordOwner(description, ResourceName(namespace, name))
+            return remembered.get(description)
+
+        self.claims = resolve_claims(
+            resources, self._parse_spec, self._forbidden, namespace_rules, find_owner
+        )
+        for resource in resources:
+            # A resource that is invalid for a while must not forget the owner.
+            if (name := resource_name(resource)) not in self.claims.invalid:
+                denials[resource["metadata"]["uid"]] = self.claims.denied.get(name)
+        self._denials = denials
+
+    def _find_denial(self, resource: CustomResource) -> RecordOwner | None:
+        uid = resource["metadata"]["uid"]
+        return self._denials[uid] if uid in self._denials else conditions.read_owner_condition(resource)
+
+    def owner_conditions(self, resource: CustomResource) -> list[ResourceCondition]:
+        found = self._find_denial(resource)
+        return [conditions.owner_condition(found)] if found is not None else []
 
     def exclude_forbidden(self, resources: Collection[CustomResource]) -> bool:
         """Exclude resources whose writes were forbidden, and return whether there were any.
@@ -202,6 +251,8 @@ class RecordSet(Generic[K, V]):
     def record_condition(self, name: ResourceName, last_error: Problem | None) -> ResourceCondition:
         """Return the ``Ready`` condition, which reports whether the resource's record is in the registry."""
         claims = self.claims
+        if name in claims.denied:
+            return conditions.transfer_condition(self.kind, claims.denied[name].owner)
         if name in claims.conflicts:
             return conditions.conflict_condition(self.kind, claims.conflicts[name])
         problem = claims.invalid.get(name)
@@ -231,6 +282,7 @@ class RecordReconciler:
         self.external: RecordSet[EntryRef, PersistentInstance] = RecordSet(
             ResourceKind.EXTERNAL,
             claim_external_instance,
+            describe_key=lambda ref: f"{_describe_service(ref.service_key)}/{ref.key}",
             get_metadata=lambda definition: definition.entry.metadata,
             save=lambda _, definition: registry_client.save_persistent_instance(definition),
             delete=registry_client.discard_persistent_instance,
@@ -238,6 +290,7 @@ class RecordReconciler:
         self.policies: RecordSet[ServiceKey, ServiceSettings] = RecordSet(
             ResourceKind.POLICY,
             specs.parse_service_policy,
+            describe_key=_describe_service,
             get_metadata=lambda settings: settings.metadata,
             save=registry_client.save_service_settings,
             delete=lambda key: registry_client.save_service_settings(key, None),
@@ -284,6 +337,8 @@ class RecordReconciler:
             while any(each.exclude_forbidden(resources[each.kind]) for each in self._record_sets):
                 self._resolve_claims(resources)
                 await self._write_missing_records()
+            if any(each.claims.conflicts for each in self._record_sets):
+                self._resolve_claims(resources)  # The winners have become owners by writing their records.
             await run_concurrently(
                 request
                 for record_set in self._record_sets

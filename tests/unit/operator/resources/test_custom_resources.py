@@ -425,6 +425,56 @@ async def test_forbidden_resource_does_not_block_an_allowed_one():
     assert reconciler.external.record_condition(ResourceName("shop", "rightful"), None).reason == "Conflict"
 
 
+@pytest.mark.parametrize("restart", [False, True], ids=["same operator", "new operator"])
+@pytest.mark.parametrize("argument", ["external", "policies"])
+async def test_a_record_moves_to_another_namespace_only_deliberately(argument, restart):
+    client = FakeRegistryClient()
+    reconciler = RecordReconciler(client)
+    spec = {"service": "db", **({"ip": "fd00::1", "port": 5432} if argument == "external" else {})}
+    owner, copy = resource("owner", age=30, **spec), resource("copy", where="preview", age=1, **spec)
+
+    async def find_owners(*resources):
+        """Reconcile, update the statuses as the controller does, and return the owners in the registry."""
+        nonlocal reconciler
+        if restart:
+            reconciler = RecordReconciler(client)
+        await reconcile(reconciler, **{argument: resources})
+        for each in resources:
+            shown = getattr(reconciler, argument).owner_conditions(each)
+            if restart:
+                each["status"] = conditions.make_resource_status(each, shown, NOW)
+        records = [
+            *(i.entry for i in client.there.persistent_instances.values()),
+            *client.there.settings.values(),
+        ]
+        return [record.metadata[RESOURCE_METADATA_KEY] for record in records]
+
+    assert await find_owners(owner) == ["shop/owner"]
+    assert await find_owners(owner, copy) == ["shop/owner"], "the copy is older"
+    ready = getattr(reconciler, argument).record_condition(ResourceName("preview", "copy"), None)
+    assert (ready.reason, "shop/owner in another Kubernetes namespace" in ready.message) == ("Conflict", True)
+    assert await find_owners(owner | {"spec": {}}, copy) == [], "the owner is invalid"
+    assert await find_owners(copy) == [], "the owner is deleted"
+    valid, copy["spec"] = copy["spec"], {}
+    assert await find_owners(copy) == []
+    copy["spec"] = valid
+    assert await find_owners(copy, resource("third", where="lab", **spec)) == []
+    assert await find_owners(resource("renamed", age=59, **spec), copy) == ["shop/renamed"]
+    assert await find_owners(copy) == []
+    assert await find_owners(resource("recreated", where="preview", **spec)) == ["preview/recreated"]
+
+
+async def test_a_denied_resource_can_claim_a_different_record():
+    reconciler = RecordReconciler(FakeRegistryClient())
+    copy = external("copy", where="preview", age=1)
+    await reconcile(reconciler, external=[external(), copy])
+    assert [each.reason for each in reconciler.external.owner_conditions(copy)] == ["OwnedByAnotherNamespace"]
+    copy["spec"]["port"] = 1
+    await reconcile(reconciler, external=[external(), copy])
+    assert reconciler.external.record_condition(ResourceName("preview", "copy"), None).status == "True"
+    assert reconciler.external.owner_conditions(copy) == []
+
+
 async def test_temporary_problem_is_retried():
     client = FakeRegistryClient()
     client.problems["records"] = Problem("store_unavailable", "the disk is away")
