@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import signal
 import time
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -21,7 +22,7 @@ from rollbook._shared.program.text_files import read_token_file
 from rollbook.client import Client
 from rollbook_operator import settings
 from rollbook_operator.configs.publisher import ConfigPublisher
-from rollbook_operator.configs.watch import ConfigMapWatch
+from rollbook_operator.configs.watch import ConfigMapWatch, fetch_config_map
 from rollbook_operator.event_recorder import EventRecorder
 from rollbook_operator.health import create_health_app, serve_app
 from rollbook_operator.leader_election import LeaderElector, LeadershipLostError, OperatorSuperseded
@@ -251,6 +252,8 @@ class OperatorApp:
                 registry_client,
                 event_recorder,
                 metrics,
+                fetch_map=functools.partial(fetch_config_map, kube=kube, namespace_rules=rules),
+                admin_namespace=settings.read_pod_namespace(chosen.pod_namespace),
                 interval=interval,
                 max_removal_share=chosen.max_removal_share,
             )

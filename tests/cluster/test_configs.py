@@ -134,6 +134,63 @@ def test_a_published_config_map_is_the_only_source(stage, kubectl, registry):
     wait_until(lambda: read(url, own) == (404, "not_found"), what="it is deleted", seconds=60)
 
 
+@pytest.mark.thorough
+def test_a_configuration_moves_to_another_namespace_only_when_its_owner_transfers_it(
+    stage, kubectl, registry
+):
+    name, preview = f"{stage.namespace}.yaml", Stage(kubectl, f"{stage.namespace[-30:].strip('-')}-preview")
+
+    def wait_for(content):
+        status = 200 if content else 404
+        wait_until(
+            lambda: (
+                (found := registry.request("GET", f"/configs/{name}"))[0] == status
+                and content in {None, found[1]}
+            ),
+            what=f"the content is {content!r}",
+            seconds=120,
+        )
+
+    def wait_for_conflicts(count):
+        expected = f"is owned by configmap {stage.namespace}/published"
+        wait_until(
+            lambda: sum(expected in note for note in events_of(preview)) >= count,
+            what="an Event on the copy",
+            seconds=120,
+        )
+
+    kubectl("create", "namespace", preview.namespace)
+    try:
+        publish(stage, "env: production\n")
+        wait_for("env: production\n")
+        copy = ("configmap", "copy", f"--namespace={preview.namespace}")
+        transfer = f"rollbook.io/config-transfer-to={preview.namespace}"
+        kubectl("create", *copy, f"--from-literal={name}=env: preview")
+        kubectl("annotate", *copy, "rollbook.io/config-overwrite=true", transfer)
+        kubectl("label", *copy, "rollbook.io/publish=true")
+        wait_for_conflicts(1)
+
+        kubectl("delete", "configmap", "published", namespace=stage.namespace)
+        time.sleep(1)  # long enough for the operator to notice, and shorter than the deletion delay
+        publish(stage, "env: recreated\n")
+        wait_for("env: recreated\n")
+
+        kubectl("delete", "configmap", "published", namespace=stage.namespace)
+        wait_for(None)
+        operator = "--selector=app.kubernetes.io/component=operator"
+        kubectl("delete", "pod", operator, namespace=RELEASE_NAMESPACE)
+        wait_for_conflicts(2)
+        publish(stage, "env: restored\n")
+        wait_for("env: restored\n")
+        versions = json.loads(registry.call("GET", f"/configs/{name}/history"))["versions"]
+        assert {v["source"] for v in versions if v["md5"]} == {f"configmap {stage.namespace}/published"}
+
+        kubectl("annotate", "configmap", "published", transfer, namespace=stage.namespace)
+        wait_for("env: preview")
+    finally:
+        kubectl("delete", "namespace", preview.namespace, "--wait=false")
+
+
 @every_size
 def test_a_configuration_can_be_changed_released_gradually_rolled_back_and_deleted(registry, size):
     path = f"/configs/lifecycle-{size}.yaml"

@@ -218,9 +218,8 @@ class FakeKube:
         if path == "/api/v1/pods":
             wants = self._selector(request.query.get("labelSelector"))
             return self._list([p for p in self.pods.values() if wants(p)], request, accept)
-        if path == CONFIG_MAPS:
-            wants = self._selector(request.query.get("labelSelector"))
-            return self._list([item for item in self.config_maps.values() if wants(item)], request, accept)
+        if path.endswith("/configmaps"):
+            return self._list(self._select_config_maps(request), request, accept)
         if path == "/api/v1/nodes":
             return self._list(list(self.nodes.values()), request, accept)
         parts = path.strip("/").split("/")
@@ -234,6 +233,14 @@ class FakeKube:
             self.events.append(body)
             return web.json_response(body, status=201)
         return self._object(request, path, body)
+
+    def _select_config_maps(self, request):
+        wants = self._selector(request.query.get("labelSelector"))
+        items = self.config_maps.values()
+        if request.path != CONFIG_MAPS:
+            key = request.path.split("/")[4], request.query["fieldSelector"].removeprefix("metadata.name=")
+            items = [self.config_maps[key]] if key in self.config_maps else []
+        return [item for item in items if wants(item)]
 
     def _object(self, request, path, body):  # noqa: PLR0911  # one answer a method
         """Handle any other object: leases, secrets, webhook configurations."""

@@ -1,17 +1,22 @@
 """Keeps the registry's configurations in sync with the labeled ConfigMaps.
 
-Each reconciliation compares the full desired state with what the registry holds and writes only the
-differences. Because nothing depends on seeing a particular event, ConfigMaps need no finalizers, and
-restarting the operator causes no writes.
+Each reconciliation compares the ConfigMaps with what the registry holds and writes only the differences.
+Because nothing depends on seeing a particular event, ConfigMaps need no finalizers, and restarting the
+operator causes no writes.
+
+The comparison uses digests. Content is read from the API server only for a ConfigMap that differs, and only
+for a few ConfigMaps at a time. Long-lived state is kept per ConfigMap and per configuration in the registry,
+but never per key that cannot be published, because nothing limits the number of such keys.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import functools
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 import structlog
 
@@ -19,20 +24,18 @@ from rollbook import events
 from rollbook.errors import Problem
 from rollbook_operator import retry
 from rollbook_operator.configs import config_maps
+from rollbook_operator.configs.config_maps import MAX_REPORTED_PROBLEMS, ProblemList
+from rollbook_operator.configs.ownership import ConfigOwners
 from rollbook_operator.event_recorder import ObjectReference
 from rollbook_operator.resources.conditions import TRANSIENT_CODES
 from rollbook_operator.resources.record_sync import run_concurrently
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Mapping
+    from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
     from rollbook._shared.configs.models import ConfigKey
-    from rollbook_operator.configs.config_maps import (
-        ConfigClaims,
-        DesiredConfig,
-        PublishedConfig,
-        PublishedMap,
-    )
+    from rollbook_operator.configs.config_maps import DesiredConfig, MapSummary, ParsedMap
+    from rollbook_operator.configs.ownership import MapClaims
     from rollbook_operator.event_recorder import EventRecorder
     from rollbook_operator.metrics import OperatorMetrics
     from rollbook_operator.resources.kinds import ResourceName
@@ -55,16 +58,35 @@ copy of the configuration in between.
 
 MIN_REMOVALS: Final = 5
 
+MAX_CONCURRENT_MAPS: Final = 4
+"""Maximum number of ConfigMaps whose content one pass holds in memory. At most two passes run at a time."""
 
-class _Refusal(NamedTuple):
-    config: DesiredConfig
-    problem: Problem
+MAX_NAMED_CONFIGS: Final = 20
+"""Maximum number of data IDs that an Event lists."""
+
+
+@dataclasses.dataclass
+class _Attempt:
+    """The result of publishing a ConfigMap's content.
+
+    Attributes:
+        digest: The resulting state of the configurations that the ConfigMap was allowed to publish. Until
+            this state or the ConfigMap changes, there is no reason to read the content again.
+        limit_errors: The number of writes that were rejected because the registry is full.
+    """
+
+    summary: MapSummary
+    digest: bytes = b""
+    refusals: ProblemList = dataclasses.field(default_factory=ProblemList)
+    limit_errors: int = 0
 
 
 class ConfigPublisher:
     """Publishes, updates, and deletes configurations to match their ConfigMaps.
 
     Args:
+        fetch_map: Reads a ConfigMap's current content from the API server.
+        admin_namespace: The Kubernetes namespace whose ConfigMaps can transfer any configuration.
         interval: Seconds between full reconciliations, which run even if nothing has changed.
         max_removal_share: Maximum fraction of the published configurations that can be deleted in one
             interval without a deletion event for their ConfigMaps. This limits the damage if the API server
@@ -77,6 +99,8 @@ class ConfigPublisher:
         event_recorder: EventRecorder,
         metrics: OperatorMetrics,
         *,
+        fetch_map: Callable[[ResourceName], Awaitable[ParsedMap | None]],
+        admin_namespace: str,
         interval: float,
         max_removal_share: float,
     ) -> None:
@@ -85,14 +109,17 @@ class ConfigPublisher:
         self._metrics = metrics
         self._interval = interval
         self._max_removal_share = max_removal_share
-        self._maps: dict[ResourceName, PublishedMap] = {}
+        self._fetch_map = fetch_map
+        self._owners = ConfigOwners(admin_namespace)
         self._map_changes = 0
         self._is_complete = False
         self._changed = asyncio.Event()
         self._is_stale = True
-        self._published: dict[ConfigKey, PublishedConfig] = {}
-        self._refused: dict[tuple[str, ConfigKey], _Refusal] = {}
-        """Rejected writes, keyed by ConfigMap UID and configuration."""
+        self._needs_full_pass = True
+        self._changed_maps: set[ResourceName] = set()
+        self._in_progress: dict[asyncio.Event, set[ConfigKey]] = {}
+        """The keys of each ConfigMap that is being published, with an event that is set when it is done."""
+        self._attempts: dict[ResourceName, _Attempt] = {}
         self._ended_sources: set[str] = set()
         """Sources whose ConfigMaps were seen being deleted, and are therefore exempt from the removal limit.
         """
@@ -100,29 +127,32 @@ class ConfigPublisher:
         """The time at which each configuration that is pending deletion lost its ConfigMap."""
         self._removals_left = 0
         self._is_new_interval = True
-        self._reported: dict[str, frozenset[str]] = {}
-        """Problems that have already been reported in an Event, keyed by ConfigMap UID."""
+        self._reported: dict[ResourceName, tuple[str, ProblemList]] = {}
+        """The UID of each ConfigMap that has problems, and the problems that have been reported in Events."""
 
     # --- input -----------------------------------------------------------------------------------------
 
-    def observe_map(self, name: ResourceName, found: PublishedMap | None) -> None:
+    def observe_map(self, name: ResourceName, found: MapSummary | None) -> None:
         """Record a ConfigMap's current state, or ``None`` if it was deleted or is no longer published."""
-        before = self._maps.get(name)
+        before = self._owners.maps.get(name)
         if found == before:
             return
+        self._owners.set_map(name, found)
         if found is not None:
-            self._maps[name] = found
+            self._changed_maps.add(name)
         elif before is not None:
-            del self._maps[name]
             self._ended_sources.add(before.source)
+        if any(each is not None and each.transfer_to for each in (before, found)):
+            self._needs_full_pass = True
         self._map_changes += 1
         self._changed.set()
 
-    def replace_maps(self, found: Mapping[ResourceName, PublishedMap]) -> None:
+    def replace_maps(self, found: Mapping[ResourceName, MapSummary]) -> None:
         """Replace the known ConfigMaps with the result of a full list."""
-        if found != self._maps or not self._is_complete:
-            self._maps = dict(found)
-            self._is_complete = True
+        if found != self._owners.maps or not self._is_complete:
+            for name in self._owners.maps.keys() | found.keys():
+                self._owners.set_map(name, found.get(name))
+            self._is_complete = self._needs_full_pass = True
             self._map_changes += 1
             self._changed.set()
 
@@ -149,87 +179,167 @@ class ConfigPublisher:
                 self._is_stale = True
                 failures += 1
                 log.warning("configs_not_published", code=problem.code, detail=problem.detail)
+            except retry.API_ERRORS as error:
+                self._is_stale = True
+                failures += 1
+                log.warning("config_map_not_read", attempt=failures, error=str(error) or repr(error))
+                self._metrics.retries.labels("list").inc()
             await asyncio.sleep(ROUND_PAUSE)
 
     async def _wait_for_change(self, failures: int, compared_at: float) -> None:
         now = time.monotonic()
-        due = [
-            compared_at + self._interval,
-            *(since + DELETION_DELAY for since in self._surplus_since.values()),
-        ]
-        delay = max(0.0, min(due) - now)
+        due = [compared_at + self._interval]
         if failures:
-            delay = min(delay, retry.retry_delay(failures))
+            due.append(now + retry.retry_delay(failures))
+        else:
+            due.extend(since + DELETION_DELAY for since in self._surplus_since.values())
+        delay = max(0.0, min(due) - now)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(delay):
                 await self._changed.wait()
         self._changed.clear()
 
     async def _reconcile(self) -> None:
+        owners = self._owners
         if self._is_stale:
-            self._is_stale = False  # clear before reading, because a reconnect may set it again
-            self._published = await self._registry_client.read_published_configs()
-            self._refused.clear()
-            self._ended_sources &= {config.source for config in self._published.values()}
-            if self._is_new_interval:
-                self._is_new_interval = False
-                self._removals_left = max(MIN_REMOVALS, int(len(self._published) * self._max_removal_share))
-        written: dict[ResourceName, list[ConfigKey]] = {}
-        forbidden: set[tuple[str, ConfigKey]] | None = None
-        while forbidden != (forbidden := self._find_forbidden()):
-            # If a ConfigMap is denied a configuration, repeat so that the next claimant can publish it.
-            claims = self._resolve_claims(forbidden)
-            await run_concurrently(
-                functools.partial(self._publish, key, holder, config, written)
-                for key, holder, config in claims.desired()
-                if self._needs_publishing(key, holder, config)
-            )
-        self._report(claims, written)
+            await self._read_registry()
+        if owners.update_released():
+            self._needs_full_pass = True  # another ConfigMap may be waiting for a released configuration
+        if self._needs_full_pass:
+            self._needs_full_pass = False
+            self._changed_maps.update(owners.maps)
+        main_pass = asyncio.create_task(self._sync_changed_maps())
+        try:
+            # A pass can take minutes, so publish the changes that arrive in the meantime alongside it.
+            while not (await asyncio.wait([main_pass], timeout=ROUND_PAUSE))[0]:
+                await self._sync_changed_maps()
+            await main_pass
+        finally:
+            main_pass.cancel()
+            await asyncio.gather(main_pass, return_exceptions=True)
+        self._attempts = {name: each for name, each in self._attempts.items() if name in owners.maps}
+        self._reported = {name: each for name, each in self._reported.items() if name in owners.maps}
+        self._metrics.configs.labels("true").set(len(owners.published))
+        self._metrics.configs.labels("false").set(sum(each.count for _, each in self._reported.values()))
         if self._is_complete:
-            # Resolve the claims again, because a ConfigMap may have been recreated during the writes above.
-            claims = self._resolve_claims(self._find_forbidden())
-            await run_concurrently(self._surplus_deletions(claims))
+            await run_concurrently(self._surplus_deletions())
 
-    def _find_forbidden(self) -> set[tuple[str, ConfigKey]]:
-        return {claim for claim, refusal in self._refused.items() if refusal.problem.code == "forbidden"}
+    async def _read_registry(self) -> None:
+        self._is_stale = False  # clear before reading, because a reconnect may set it again
+        published = await self._registry_client.read_published_configs()
+        self._owners.replace_published(published)
+        self._needs_full_pass = True
+        # Retry the rejected writes, because the registry's content, limits, or rules may have changed.
+        self._attempts = {name: each for name, each in self._attempts.items() if not each.refusals.count}
+        self._ended_sources &= {config.source for config in published.values()}
+        if self._is_new_interval:
+            self._is_new_interval = False
+            self._removals_left = max(MIN_REMOVALS, int(len(published) * self._max_removal_share))
 
-    def _resolve_claims(self, forbidden: set[tuple[str, ConfigKey]]) -> ConfigClaims:
-        sources = {key: config.source for key, config in self._published.items()}
-        return config_maps.resolve_claims(self._maps.values(), sources, forbidden)
+    async def _sync_changed_maps(self) -> None:
+        """Start with the oldest ConfigMap, which thereby wins any configuration that has no owner yet."""
+        maps = self._owners.maps
+        names = sorted((name for name in self._changed_maps if name in maps), key=lambda n: maps[n].order)
+        self._changed_maps.clear()
+        await run_concurrently((functools.partial(self._sync_map, n) for n in names), MAX_CONCURRENT_MAPS)
 
-    def _needs_publishing(self, key: ConfigKey, holder: PublishedMap, config: DesiredConfig) -> bool:
-        refusal = self._refused.get((holder.uid, key))
-        is_refused = refusal is not None and refusal.config == config
-        return not is_refused and self._published.get(key) != config.as_published(holder.source)
+    async def _sync_map(self, name: ResourceName) -> None:
+        summary = self._owners.maps.get(name)
+        if summary is None:
+            return
+        # ConfigMaps that share a key take turns, so that each sees what the previous one has published.
+        keys, done = set(summary.list_valid_keys()), asyncio.Event()
+        earlier = [event for event, others in self._in_progress.items() if not keys.isdisjoint(others)]
+        self._in_progress[done] = keys
+        try:
+            await asyncio.sleep(0)  # a pass that finds no differences would otherwise never yield
+            for event in earlier:
+                await event.wait()
+            await self._publish_differences(summary)
+        finally:
+            del self._in_progress[done]
+            done.set()
+
+    async def _publish_differences(self, summary: MapSummary) -> None:
+        claims = self._owners.find_claims(summary)
+        allowed, conflicts = claims.resolve()
+        digest = self._owners.digest_published(allowed)
+        attempt = self._attempts.get(summary.name)
+        if attempt is None or (attempt.summary, attempt.digest) != (summary, digest):
+            self._attempts.pop(summary.name, None)
+            attempt = _Attempt(summary)
+            if allowed and digest != summary.digest:
+                current = await self._fetch_map(summary.name)
+                if current is None or current.summary.uid != summary.uid:
+                    return  # the watch is about to report the deletion
+                # The content can be newer than the summary. Publish it anyway, so that a ConfigMap that
+                # changes all the time is not starved.
+                attempt = _Attempt(current.summary)
+                await self._publish_keys(allowed, current=current, claims=claims, attempt=attempt)
+                allowed, conflicts = claims.resolve()
+                attempt.digest = self._owners.digest_published(allowed)
+                self._attempts[summary.name] = attempt
+        self._report_problems(summary, (summary.problems, conflicts, attempt.refusals))
+
+    async def _publish_keys(
+        self, keys: Iterable[ConfigKey], *, current: ParsedMap, claims: MapClaims, attempt: _Attempt
+    ) -> None:
+        published = self._owners.published
+        changed = [
+            key
+            for key in keys
+            if key in current.configs and published.get(key) != current.configs[key].published
+        ]
+        errors: dict[ConfigKey, str] = {}
+
+        async def publish(key: ConfigKey) -> None:
+            if attempt.limit_errors >= MAX_REPORTED_PROBLEMS and key not in published:
+                attempt.refusals.count += 1  # the registry is full, so do not send thousands more
+                return
+            try:
+                await self._publish(key, current.configs[key], claims, overwrite=current.summary.overwrite)
+            except Problem as problem:
+                if problem.code in TRANSIENT_CODES:
+                    raise
+                attempt.limit_errors += problem.code == "limit_reached"
+                errors[key] = config_maps.describe_problem(problem)
+
+        try:
+            await run_concurrently(functools.partial(publish, key) for key in changed)
+        finally:
+            written = [key for key in changed if published.get(key) == current.configs[key].published]
+            self._report_published(current.summary, written)
+        for key in sorted(errors):  # in a stable order, so that a retry does not report different problems
+            attempt.refusals.add(errors[key])
 
     async def _publish(
-        self,
-        key: ConfigKey,
-        holder: PublishedMap,
-        config: DesiredConfig,
-        written: dict[ResourceName, list[ConfigKey]],
+        self, key: ConfigKey, config: DesiredConfig, claims: MapClaims, *, overwrite: bool
     ) -> None:
-        wanted = config.as_published(holder.source)
-        try:
-            if key in self._published or config.overwrite:
-                await self._registry_client.publish_config(key, config.content, wanted)
-            else:
-                await self._take_over(key, config, wanted)
-        except Problem as problem:
-            if problem.code in TRANSIENT_CODES:
-                raise
-            self._refused[holder.uid, key] = _Refusal(config, problem)
+        owners = self._owners
+        if not owners.find_owner(key) and (source := await self._registry_client.read_last_source(key)):
+            owners.remember_owner(key, source)
+        if claims.find_conflict(key):
             return
-        self._refused.pop((holder.uid, key), None)
-        self._published[key] = wanted
-        written.setdefault(holder.name, []).append(key)
+        before = owners.published.get(key)
+        if before is not None or overwrite:
+            await self._registry_client.publish_config(key, config.content, config.published)
+        else:
+            await self._take_over(key, config)
+        previous_owner = owners.find_owner(key)
+        owners.record_publication(key, config.published)
+        if previous_owner not in {"", config.published.source}:
+            log.info(
+                "config_owner_changed", key=str(key), before=previous_owner, source=config.published.source
+            )
+            self._needs_full_pass = True  # the other claimants have a new owner to report
+            self._changed.set()
 
-    async def _take_over(self, key: ConfigKey, config: DesiredConfig, wanted: PublishedConfig) -> None:
-        """Publish a configuration that no ConfigMap owns yet, unless it already exists with other content."""
-        for replaced_md5 in ("", config.md5):
+    async def _take_over(self, key: ConfigKey, config: DesiredConfig) -> None:
+        """Publish a configuration that no ConfigMap manages, unless it already exists with other content."""
+        for replaced_md5 in ("", config.published.md5):
             try:
                 await self._registry_client.publish_config(
-                    key, config.content, wanted, replaced_md5=replaced_md5
+                    key, config.content, config.published, replaced_md5=replaced_md5
                 )
             except Problem as problem:
                 if problem.code != "precondition_failed":
@@ -242,9 +352,9 @@ class ConfigPublisher:
             f'delete it first, or annotate the ConfigMap with {config_maps.OVERWRITE}: "true"',
         )
 
-    def _surplus_deletions(self, claims: ConfigClaims) -> Iterable[Callable[[], Awaitable[None]]]:
-        known_sources = {each.source for each in self._maps.values()} | self._ended_sources
-        surplus = {key: c.source for key, c in self._published.items() if key not in claims.holders}
+    def _surplus_deletions(self) -> Iterable[Callable[[], Awaitable[None]]]:
+        known_sources = {each.source for each in self._owners.maps.values()} | self._ended_sources
+        surplus = self._owners.find_surplus()
         unseen = [key for key, source in surplus.items() if source not in known_sources]
         held_back = set(unseen[self._removals_left :])
         now = time.monotonic()
@@ -267,40 +377,31 @@ class ConfigPublisher:
                 raise
             log.warning("config_not_deleted", key=str(key), code=problem.code, detail=problem.detail)
             return
-        self._published.pop(key, None)
+        self._owners.record_deletion(key)
         log.info("config_deleted", key=str(key), source=source)
 
     # --- events ----------------------------------------------------------------------------------------
 
-    def _report(self, claims: ConfigClaims, written: Mapping[ResourceName, list[ConfigKey]]) -> None:
-        """Record Events for newly published configurations, and report each problem once."""
-        reported = {}
-        for name, each in self._maps.items():
-            problems = [
-                *each.problems,
-                *(
-                    f"{key.data_id}: {key} is already published by {claims.holders[key].source}"
-                    for key in claims.conflicts.get(name, ())
-                ),
-                *(
-                    config_maps.describe_problem(refusal.problem)
-                    for key in each.configs
-                    if (refusal := self._refused.get((each.uid, key))) is not None
-                ),
-            ]
-            for problem in problems:
-                if problem not in self._reported.get(each.uid, ()):
-                    self._record_event(each, NOT_PUBLISHED, problem, is_warning=True)
-            if problems:
-                reported[each.uid] = frozenset(problems)
-            if keys := written.get(name):
-                names = ", ".join(key.data_id for key in keys)
-                note = f"published {names} to {keys[0].namespace}/{keys[0].group}"
-                self._record_event(each, PUBLISHED, note, is_warning=False)
-        self._reported = reported
-        self._metrics.configs.labels("true").set(len(self._published))
-        self._metrics.configs.labels("false").set(sum(map(len, reported.values())))
+    def _report_published(self, summary: MapSummary, keys: Sequence[ConfigKey]) -> None:
+        if keys:
+            names = ", ".join(key.data_id for key in keys[:MAX_NAMED_CONFIGS])
+            if len(keys) > MAX_NAMED_CONFIGS:
+                names += f", and {len(keys) - MAX_NAMED_CONFIGS} more"
+            note = f"published {names} to {keys[0].namespace}/{keys[0].group}"
+            self._record_event(summary, PUBLISHED, note, is_warning=False)
 
-    def _record_event(self, regarding: PublishedMap, reason: str, note: str, *, is_warning: bool) -> None:
+    def _report_problems(self, summary: MapSummary, found: Sequence[ProblemList]) -> None:
+        """Record an Event for each problem that has not been reported yet."""
+        problems = ProblemList([note for each in found for note in each.notes], sum(p.count for p in found))
+        if omitted := problems.count - len(problems.notes):
+            problems.notes.append(f"{omitted} more keys or annotations have problems that are not shown")
+        uid, reported = self._reported.pop(summary.name, ("", ProblemList()))
+        for note in dict.fromkeys(problems.notes):
+            if uid != summary.uid or note not in reported.notes:
+                self._record_event(summary, NOT_PUBLISHED, note, is_warning=True)
+        if problems.count:
+            self._reported[summary.name] = summary.uid, problems
+
+    def _record_event(self, regarding: MapSummary, reason: str, note: str, *, is_warning: bool) -> None:
         reference = ObjectReference("v1", "ConfigMap", *regarding.name, regarding.uid)
         self._event_recorder.record_event(reference, reason=reason, note=note, is_warning=is_warning)

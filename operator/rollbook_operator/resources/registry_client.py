@@ -14,6 +14,7 @@ import msgspec
 
 from rollbook._session.registry_address import make_http_url
 from rollbook._shared.configs.models import SOURCE_HEADER, ConfigKey, make_precondition
+from rollbook._shared.configs.responses import ConfigHistory
 from rollbook._shared.model.identifiers import ServiceKey
 from rollbook._shared.model.record_models import (
     EPOCH_HEADER,
@@ -35,7 +36,7 @@ from rollbook._shared.net.http_client import (
     service_url_path,
 )
 from rollbook.errors import Problem
-from rollbook_operator.configs.config_maps import SOURCE_PREFIX, PublishedConfig
+from rollbook_operator.configs.config_maps import SOURCE_PREFIX, PublishedConfig, parse_source
 
 if TYPE_CHECKING:
     import ssl
@@ -137,6 +138,21 @@ class RegistryClient(HttpClient):
             for c in await self.list_configs({"source": SOURCE_PREFIX})
         }
 
+    async def read_last_source(self, key: ConfigKey) -> str:
+        """Return the source of the ConfigMap that last published a configuration, or an empty string.
+
+        The source is taken from the history, which outlives the configuration.
+        """
+        try:
+            history = await self.get(
+                f"{config_url_path(key.data_id)}/history", ConfigHistory, make_scope_query(key)
+            )
+        except Problem as problem:
+            if problem.code == "not_found":
+                return ""
+            raise
+        return next((v.source for v in history.versions if v.source.startswith(SOURCE_PREFIX)), "")
+
     async def publish_config(
         self, key: ConfigKey, content: bytes, config: PublishedConfig, *, replaced_md5: str | None = None
     ) -> None:
@@ -153,7 +169,7 @@ class RegistryClient(HttpClient):
             query=make_scope_query(key) | {"type": config.type, "tags": ",".join(config.tags)},
             headers={
                 SOURCE_HEADER: config.source,
-                KUBERNETES_NAMESPACE_HEADER: config.source.removeprefix(SOURCE_PREFIX).partition("/")[0],
+                KUBERNETES_NAMESPACE_HEADER: parse_source(config.source).namespace,
                 **make_precondition(replaced_md5),
             },
         )

@@ -5,27 +5,38 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import gc
+import tracemalloc
 
 import pytest
 
+from kubekit import until
 from rollbook import events
-from rollbook._shared.configs.models import MAX_CONFIG_BYTES, ConfigKey, compute_md5
+from rollbook._shared.configs.models import (
+    MAX_CONFIG_BYTES,
+    ConfigKey,
+    check_data_id,
+    compute_md5,
+    make_config_key,
+)
+from rollbook._shared.kubernetes.kubernetes_api import KubeError
 from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
 from rollbook.errors import Problem
 from rollbook_operator import retry
 from rollbook_operator.configs import publisher as publisher_module
 from rollbook_operator.configs.config_maps import (
+    MAX_REPORTED_PROBLEMS,
     OVERWRITE,
     PUBLISH_LABEL,
     TAGS,
+    TRANSFER_TO,
     TYPE,
     PublishedConfig,
     parse_config_map,
-    resolve_claims,
 )
 from rollbook_operator.configs.publisher import NOT_PUBLISHED, PUBLISHED, ConfigPublisher
 from rollbook_operator.metrics import OperatorMetrics
-from rollbook_operator.resources.kinds import ResourceName
+from rollbook_operator.resources.kinds import ResourceName, resource_name
 
 
 def config_map(name="orders", *, where="shop", age=0, label="true", binary=None, notes=None, **data):
@@ -53,8 +64,8 @@ def key(data_id="app.yaml", *, namespace="public", group="DEFAULT_GROUP"):
 
 def test_each_key_is_a_configuration():
     found = parse_config_map(config_map(app_yaml="a: 1\r\n", notes_txt="\ufeffhello 🙂"))
-    assert found.source == "configmap shop/orders"
-    assert {key: (config.content, config.type) for key, config in found.configs.items()} == {
+    assert found.summary.source == "configmap shop/orders"
+    assert {key: (config.content, config.published.type) for key, config in found.configs.items()} == {
         key("app.yaml"): (b"a: 1\r\n", "yaml"),
         key("notes.txt"): ("\ufeffhello 🙂".encode(), "text"),
     }
@@ -70,7 +81,7 @@ def test_annotations_choose_namespace_group_type_and_tags():
         "kubectl.kubernetes.io/last-applied-configuration": "{}",
     }
     found = parse_config_map(config_map(app="a: 1", notes=notes))
-    config = found.configs[key("app", namespace="prod", group="g")]
+    config = found.configs[key("app", namespace="prod", group="g")].published
     assert (config.type, config.tags, found.problems) == ("yaml", ("team-a", "blue"), ())
 
 
@@ -98,7 +109,7 @@ def test_what_cannot_be_published_is_explained_without_its_text():
             binary={"utf16": "secret".encode("utf-16"), "logo": b"\x89PNG", "text": b"secret"},
         )
     )
-    assert [each.data_id for each, config in found.configs.items() if config is not None] == ["good"]
+    assert [each.data_id for each in found.configs] == ["good"]
     problems = dict(zip(("blank", "large", "utf16", "logo", "text"), found.problems, strict=True))
     assert all(problem.startswith(name) for name, problem in problems.items())
     accepted = {
@@ -122,14 +133,14 @@ def test_what_cannot_be_published_is_explained_without_its_text():
         ({"notes": {"rollbook.io/group": "a/b"}}, "rollbook.io/group"),
         ({"notes": {TYPE: "yml"}}, "properties"),
         ({"notes": {OVERWRITE: "maybe"}}, OVERWRITE),
+        ({"notes": {TAGS: "a," * 1000}}, "at most 1024 characters"),
+        ({"notes": {TRANSFER_TO: "preview/orders"}}, "the name of a Kubernetes namespace"),
     ],
 )
-def test_invalid_label_or_annotation_keeps_what_was_published(change, named):
+def test_invalid_label_or_annotation_is_named(change, named):
     broken = parse_config_map(config_map(app_yaml="1", **change))
     assert named in broken.problems[0]
-    claims = resolve_claims([broken], {key(): broken.source, key("b"): "configmap shop/other"})
-    assert claims.holders == {key(): broken}
-    assert list(claims.desired()) == []
+    assert (broken.configs, broken.summary.is_readable) == ({}, False)
 
 
 def test_misspelled_annotation_is_named():
@@ -138,30 +149,7 @@ def test_misspelled_annotation_is_named():
     assert "unknown annotation rollbook.io/config-typ:" in found.problems[0]
 
 
-# --- conflicts -------------------------------------------------------------------------------------------
-
-
-def test_the_publisher_of_a_configuration_keeps_it_else_the_oldest_gets_it():
-    old, new = (
-        parse_config_map(config_map(name, age=age, app_yaml="1")) for name, age in (("b", 1), ("a", 2))
-    )
-    claims = resolve_claims([new, old], {})
-    assert (claims.holders, claims.conflicts) == ({key(): old}, {new.name: [key()]})
-    claims = resolve_claims([new, old], {key(): new.source})
-    assert (claims.holders, claims.conflicts) == ({key(): new}, {old.name: [key()]})
-    assert resolve_claims([new, old], {}, {(old.uid, key())}).holders == {key(): new}
-
-
-def test_an_invalid_value_keeps_only_what_it_has_published():
-    blank, other = (
-        parse_config_map(config_map("a", app_yaml="")),
-        parse_config_map(config_map("b", app_yaml="1")),
-    )
-    assert resolve_claims([blank, other], {}).holders == {key(): other}
-    assert resolve_claims([blank, other], {key(): blank.source}).holders == {key(): blank}
-
-
-# --- the registry is kept the same -----------------------------------------------------------------------
+# --- publishing ------------------------------------------------------------------------------------------
 
 
 class FakeRegistry:
@@ -172,12 +160,17 @@ class FakeRegistry:
         self.refuse = {}
         self.writes = []
         self.reads = 0
+        self.last_sources = {}
 
     async def read_published_configs(self):
         self.reads += 1
         return {key: config for key, (config, _) in self.configs.items() if config.source}
 
+    async def read_last_source(self, key):
+        return self.last_sources.get(key, "")
+
     async def publish_config(self, key, content, config, *, replaced_md5=None):
+        await asyncio.sleep(0)
         if key.data_id in self.refuse:
             raise self.refuse[key.data_id]
         found = self.configs[key][0].md5 if key in self.configs else ""
@@ -185,6 +178,7 @@ class FakeRegistry:
             raise Problem("precondition_failed", "another text")
         self.writes.append((key.data_id, content))
         self.configs[key] = config, content
+        self.last_sources[key] = config.source
 
     async def delete_config(self, key, source):
         assert self.configs[key][0].source == source
@@ -212,24 +206,46 @@ class FakeEventRecorder:
 class Publishing:
     def __init__(self, registry, **options):
         self.recorder = FakeEventRecorder()
+        self.metrics = OperatorMetrics()
+        self.maps = {}
+        self.fetched = []
+        self.fetch_errors = []
+        self._registry = registry
         self.publisher = ConfigPublisher(
             registry,
             self.recorder,
-            OperatorMetrics(),
+            self.metrics,
+            fetch_map=self._fetch,
+            admin_namespace="rollbook",
             **{"interval": 60.0, "max_removal_share": 0.25, **options},
         )
 
+    async def _fetch(self, name):
+        self.fetched.append(name.name)
+        if self.fetch_errors:
+            raise self.fetch_errors.pop()
+        return parse_config_map(self.maps[name]) if name in self.maps else None
+
     def replace(self, *maps):
-        found = [parse_config_map(each) for each in maps]
-        self.publisher.replace_maps({each.name: each for each in found if each})
+        self.maps = {resource_name(each): each for each in maps}
+        found = filter(None, map(parse_config_map, maps))
+        self.publisher.replace_maps({each.summary.name: each.summary for each in found})
 
     def change(self, config_map):
-        metadata = config_map["metadata"]
-        name = ResourceName(metadata["namespace"], metadata["name"])
-        self.publisher.observe_map(name, parse_config_map(config_map))
+        self.maps[resource_name(config_map)] = config_map
+        found = parse_config_map(config_map)
+        self.publisher.observe_map(resource_name(config_map), found and found.summary)
 
     def delete(self, name, where="shop"):
+        del self.maps[ResourceName(where, name)]
         self.publisher.observe_map(ResourceName(where, name), None)
+
+    async def reconcile(self):
+        """Wait until at least one full reconciliation has started and finished."""
+        for _ in range(2):
+            reads = self._registry.reads
+            self.publisher.handle_session_event(events.Connected("ws://registry"))
+            await until(lambda reads=reads: self._registry.reads > reads)
 
     def warnings(self):
         return [(name, note) for name, reason, note in self.recorder.events if reason == NOT_PUBLISHED]
@@ -418,3 +434,250 @@ async def test_outages_are_waited_for_and_refusals_are_not(registry, publishing,
         registry.configs.clear()
         made.publisher.handle_session_event(events.Connected("ws://another-registry"))
         await eventually(lambda: registry.texts() == {"a": "1", "c": "1"})
+
+
+# --- ownership -------------------------------------------------------------------------------------------
+
+PRODUCTION = config_map(age=30, app_yaml="production")
+PREVIEW = config_map(where="preview", age=1, app_yaml="preview", notes={OVERWRITE: "true"})
+"""An older copy, which would win any contest that is decided by age."""
+
+
+def transfer(*, where, to, name="handover", app_yaml=""):
+    return config_map(name, where=where, notes={TRANSFER_TO: to}, app_yaml=app_yaml)
+
+
+@pytest.fixture
+def owned(registry):
+    """Put a configuration in the registry that an earlier operator published from `PRODUCTION`."""
+    config = parse_config_map(PRODUCTION).configs[key()]
+    registry.configs[key()] = config.published, config.content
+    registry.last_sources[key()] = config.published.source
+
+
+async def test_the_oldest_config_map_wins_a_configuration_without_an_owner(registry, publishing):
+    async with publishing() as made:
+        made.replace(*(config_map(where=f"n{age}", age=age, app_yaml=str(age)) for age in range(9, 0, -1)))
+        await made.reconcile()
+    assert registry.writes == [("app.yaml", b"1")]
+    assert len(made.warnings()) == 8
+
+
+@pytest.mark.parametrize(
+    "change", [{"app_yaml": ""}, {"binary": {"app.yaml": b"\xff"}}, {"app_yaml": "2", "label": "ture"}]
+)
+async def test_an_invalid_edit_keeps_the_published_version(registry, owned, publishing, monkeypatch, change):
+    monkeypatch.setattr(publisher_module, "DELETION_DELAY", 0.0)
+    async with publishing() as made:
+        made.replace(config_map(age=30, **change), config_map("older", app_yaml="older"), PREVIEW)
+        await made.reconcile()
+    assert registry.writes == []
+
+
+@pytest.mark.parametrize("restart", [False, True], ids=["same operator", "new operator"])
+@pytest.mark.parametrize("delay", [0.0, 60.0], ids=["after the deletion", "before the deletion"])
+@pytest.mark.parametrize(
+    "meanwhile",
+    [[], [config_map(label=None, app_yaml="production")], [config_map()]],
+    ids=["deleted", "label removed", "key removed"],
+)
+async def test_another_namespace_does_not_take_over_while_the_owner_is_away(
+    registry, owned, publishing, monkeypatch, meanwhile, delay, restart
+):
+    async def bring_back(made):
+        await made.reconcile()
+        assert registry.texts() == ({"app.yaml": "production"} if delay else {})
+        made.change(config_map(age=59, app_yaml="recreated"))
+        await made.reconcile()
+        (note,) = [note for _, note in made.warnings()]
+        assert "is owned by configmap shop/orders" in note
+        assert f"{TRANSFER_TO}=preview" in note
+
+    monkeypatch.setattr(publisher_module, "DELETION_DELAY", delay)
+    async with publishing() as made:
+        made.replace(PRODUCTION, PREVIEW)
+        await made.reconcile()
+        made.replace(*meanwhile, PREVIEW)
+        await (made.reconcile() if restart else bring_back(made))
+    if restart:
+        async with publishing() as made:
+            made.replace(*meanwhile, PREVIEW)
+            await bring_back(made)
+    assert [content for _, content in registry.writes if content] == [b"recreated"]
+
+
+async def test_a_running_operator_remembers_the_owner_when_the_registry_loses_its_data(
+    registry, owned, publishing
+):
+    async with publishing() as made:
+        made.replace(PRODUCTION, PREVIEW)
+        await made.reconcile()
+        registry.configs.clear()
+        registry.last_sources.clear()
+        await made.reconcile()
+    assert registry.writes == [("app.yaml", b"production")]
+
+
+async def test_ownership_ends_with_the_history(registry, owned, publishing, eventually):
+    async with publishing() as made:
+        made.replace()
+        await eventually(lambda: not registry.configs)
+        await made.reconcile()
+        registry.last_sources.clear()
+        made.change(PREVIEW)
+        await eventually(lambda: registry.texts() == {"app.yaml": "preview"})
+
+
+@pytest.mark.parametrize(
+    "offer",
+    [
+        transfer(where="shop", to="preview", name="orders", app_yaml="production"),
+        transfer(where="shop", to="preview"),
+        transfer(where="rollbook", to="preview"),
+    ],
+    ids=["owner", "owner's namespace", "operator's namespace"],
+)
+async def test_a_transfer_has_no_gap_and_outlasts_its_annotation(
+    registry, owned, publishing, eventually, offer
+):
+    async with publishing() as made:
+        made.replace(PRODUCTION, PREVIEW)
+        await made.reconcile()
+        made.change(offer)
+        await eventually(lambda: registry.texts() == {"app.yaml": "preview"})
+        made.replace(PRODUCTION, PREVIEW)
+        await made.reconcile()
+    assert registry.writes == [("app.yaml", b"preview")]
+    assert "handover" not in dict(made.warnings())
+    assert "is owned by configmap preview/orders" in made.warnings()[-1][1]
+
+
+@pytest.mark.parametrize("where", ["shop", "rollbook"])
+async def test_a_deleted_configuration_can_be_transferred(registry, owned, publishing, eventually, where):
+    registry.configs.clear()
+    async with publishing() as made:
+        made.replace(PREVIEW, config_map(where="lab", app_yaml="lab"))
+        await made.reconcile()
+        made.change(transfer(where=where, to="preview"))
+        await eventually(lambda: registry.texts() == {"app.yaml": "preview"})
+    assert registry.writes == [("app.yaml", b"preview")]
+
+
+@pytest.mark.parametrize(
+    "others",
+    [
+        [transfer(where="preview", to="preview")],
+        [transfer(where="preview", to="preview", name="orders", app_yaml="preview")],
+        [transfer(where="lab", to="preview")],
+        [transfer(where="shop", to="lab")],
+        [config_map("other-key", notes={TRANSFER_TO: "preview"}, other="")],
+        [config_map("other-group", notes={TRANSFER_TO: "preview", "rollbook.io/group": "g"}, app_yaml="")],
+        [transfer(where="shop", to="preview"), transfer(where="preview", to="shop")],
+        [transfer(where="shop", to="preview"), transfer(where="rollbook", to="shop")],
+    ],
+)
+async def test_other_transfers_have_no_effect(registry, owned, publishing, others):
+    async with publishing() as made:
+        made.replace(PRODUCTION, PREVIEW, *others)
+        await made.reconcile()
+    assert registry.writes == []
+
+
+# --- content is read on demand ---------------------------------------------------------------------------
+
+
+async def test_content_is_read_only_when_it_differs(registry, owned, publishing):
+    partial = config_map("partial", where="lab", app_yaml="lab", own="1")
+    async with publishing() as made:
+        made.replace(PRODUCTION, PREVIEW, partial)
+        await made.reconcile()
+        await made.reconcile()
+        assert made.fetched == ["partial"]
+        registry.configs[key("own")] = registry.configs[key("own")][0]._replace(md5="restored"), b"0"
+        await made.reconcile()
+        assert registry.texts() == {"app.yaml": "production", "own": "1"}
+
+
+async def test_a_failed_read_is_retried(registry, publishing, eventually):
+    async with publishing() as made:
+        made.fetch_errors = [KubeError(500, "InternalError", "etcd is down"), TimeoutError()]
+        made.replace(PRODUCTION)
+        await eventually(lambda: registry.texts() == {"app.yaml": "production"})
+
+
+async def test_content_that_is_newer_than_the_watch_is_published_once(registry, publishing):
+    async with publishing() as made:
+        made.replace(config_map(app_yaml="1"))
+        made.maps[ResourceName("shop", "orders")] = config_map(app_yaml="2")
+        await made.reconcile()
+        made.change(config_map(app_yaml="2"))
+        await made.reconcile()
+    assert registry.writes == [("app.yaml", b"2")]
+
+
+async def test_a_change_does_not_wait_for_a_long_pass(registry, publishing, eventually):
+    publish, waiting = registry.publish_config, []
+
+    async def publish_slowly(key, *arguments, **options):
+        if key.data_id != "urgent":
+            waiting.append(key)
+            await asyncio.Event().wait()
+        await publish(key, *arguments, **options)
+
+    registry.publish_config = publish_slowly
+    async with publishing() as made:
+        made.replace(*(config_map(f"m{n}", **{f"c{n}": "1"}) for n in range(30)))
+        await eventually(lambda: waiting)
+        made.change(config_map(urgent="1"))
+        await eventually(lambda: registry.texts() == {"urgent": "1"})
+        assert len(made.fetched) == publisher_module.MAX_CONCURRENT_MAPS + 1
+
+
+async def test_many_problems_are_counted_but_cause_few_events(registry, publishing):
+    async with publishing() as made:
+        made.replace(config_map(**{f"k{n}": "" for n in range(500)}))
+        await made.reconcile()
+    assert len(made.warnings()) == MAX_REPORTED_PROBLEMS + 1
+    assert made.warnings()[-1][1].startswith("480 more")
+    assert made.metrics.collector.get_sample_value("rollbook_operator_configs", {"ready": "false"}) == 500
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        lambda n: {f"k{n}": "x" * 500_000},
+        lambda n: {"binary": {f"k{n}": b"x" * 500_000}},
+        lambda n: {
+            f"k{n}": "1",
+            "notes": {"kubectl.kubernetes.io/last-applied-configuration": "x" * 250_000},
+        },
+        lambda n: {f"k{n}-{i}": "1" for i in range(2000)},
+        lambda n: {f"k{n}-{i}": "" for i in range(2000)},
+    ],
+    ids=["large values", "binary data", "annotation", "many keys", "many invalid keys"],
+)
+async def test_config_maps_that_cannot_be_published_take_little_memory(registry, publishing, fields):
+    async def reject(*_, **__):
+        raise Problem("limit_reached", "the registry is full")
+
+    async def fetch(name):
+        return parse_config_map(config_map(name.name, **fields(name.name)))
+
+    def measure():
+        make_config_key.cache_clear()
+        check_data_id.cache_clear()
+        gc.collect()
+        return tracemalloc.get_traced_memory()[0]
+
+    registry.publish_config = reject
+    async with publishing() as made:
+        made.publisher._fetch_map = fetch
+        tracemalloc.start()
+        try:
+            before = measure()
+            for name in (ResourceName("shop", f"m{n}") for n in range(5)):
+                made.publisher.observe_map(name, (await fetch(name)).summary)
+            await until(lambda: len(dict(made.warnings())) == 5)
+            assert measure() - before < 5 * 40_000
+        finally:
+            tracemalloc.stop()

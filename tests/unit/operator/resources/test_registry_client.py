@@ -218,3 +218,5 @@ async def test_config_maps_are_bound_by_the_rules_of_their_namespace(guarded):
         for _ in range(2):
             await client.delete_config(allowed, successor.source)
         assert await client.read_published_configs() == {}
+        assert await client.read_last_source(allowed) == successor.source
+        assert await client.read_last_source(other) == ""
