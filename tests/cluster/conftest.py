@@ -45,6 +45,7 @@ FIXTURES = frozenset({"cluster", "control_cluster", "images", "kwok"})
 
 ORDER = {
     "test_testbed.py": 0,
+    "test_operator_memory.py": 1,
     "test_operator_outages.py": 1,
     "test_operator_pods.py": 1,
     "test_operator_scale.py": 1,

@@ -411,6 +411,32 @@ async def test_a_policy_reaches_subscribers_at_once_and_ends_with_its_resource(p
     assert subscription.view.balancing.strategy is None
 
 
+async def test_a_policy_in_another_namespace_does_not_take_over(plane, shared_operator, resources):
+    kind, copies = ResourceKind.POLICY, Resources(plane.kube, "default")
+    copies.service = name = resources.service
+    subscription = await plane.client.subscribe(name)
+    await shared_operator.on_duty()
+    await resources.make(kind, name, protectThreshold=0.5)
+    await resources.until(kind, name, Ready="Applied")
+    await copies.make(kind, name, protectThreshold=0.9)
+    try:
+        await copies.until(kind, name, Ready="Conflict", Conflicted="OwnedByAnotherNamespace")
+        await resources.delete(kind, name)
+        await until(lambda: subscription.view.protect_threshold is None, "the settings are gone")
+        await shared_operator.rest()
+        await shared_operator.on_duty()
+        await resources.make(kind, name, protectThreshold=0.6)
+        await resources.until(kind, name, Ready="Applied")
+        await until(lambda: subscription.view.protect_threshold == 0.6, "the owner's settings are back")
+        await resources.delete(kind, name)
+        await copies.delete(kind, name)
+        await until(lambda: subscription.view.protect_threshold is None, "the settings are gone again")
+        await copies.make(kind, name, protectThreshold=0.9)
+        await copies.until(kind, name, Ready="Applied")
+    finally:
+        await copies.delete(kind, name)
+
+
 # --- pods without annotations ---
 
 
