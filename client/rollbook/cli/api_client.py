@@ -201,3 +201,8 @@ def parse_at_option(address: str) -> str:
     raise click.UsageError(
         f"invalid --at {address!r}: must be HOST, HOST:PORT, or an http:// or https:// URL"
     )
+
+
+def is_unknown_parameter(error: RefusedError) -> bool:
+    """Return whether the registry is too old to know one of the request's query parameters."""
+    return error.field == "query"

@@ -1,20 +1,18 @@
-"""Finds the configurations that have gray releases, which exports and copies have to report as left out."""
+"""Finds what a list of regular versions leaves out: gray releases and corrupted configurations."""
 
 from __future__ import annotations
 
-import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-from rollbook_registry.configs.records import FORMAL
+from rollbook.patterns import compile_wildcards
+from rollbook_registry.configs.records import FORMAL, VersionKey
+from rollbook_registry.pacing import paced, select_paced
 
 if TYPE_CHECKING:
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.configs.search import ConfigFilter
-
-_BATCH_SIZE: Final = 500
-"""Configurations to examine in one event loop iteration. A content search examines only one."""
 
 
 async def search_gray_releases(
@@ -26,10 +24,26 @@ async def search_gray_releases(
     """
     await center.confirm_current()
     keys = {key.config for key in center.catalog.iter_version_keys() if key.gray != FORMAL}
+    readable = await select_paced(keys, lambda key: center.access.can_read(identity, key), sort_key=tuple)
     found = []
-    for number, key in enumerate(sorted(keys), 1):
-        if center.access.can_read(identity, key):
-            found += [gray for gray in center.catalog.gray_versions(key) if wanted.matches(gray)][:1]
-        if wanted.text or number % _BATCH_SIZE == 0:
-            await asyncio.sleep(0)
+    async for key in paced(readable):
+        found += [gray for gray in center.catalog.gray_versions(key) if wanted.matches(gray)][:1]
     return found
+
+
+async def check_not_corrupted(center: ConfigCenter, wanted: ConfigFilter, identity: ClientIdentity) -> None:
+    """Raise 503 ``store_unavailable`` if a configuration whose name matches the filter cannot be served.
+
+    Lists omit such configurations, so an export would otherwise look complete without them.
+    """
+    catalog = center.catalog
+    matches_group, matches_data_id = compile_wildcards(wanted.group), compile_wildcards(wanted.data_id)
+    async for version in paced([*catalog.iter_version_keys(), *map(VersionKey, catalog.unreadable)]):
+        key = version.config
+        if (
+            wanted.namespace in {None, key.namespace}
+            and matches_group(key.group)
+            and matches_data_id(key.data_id)
+            and center.access.can_read(identity, key)
+        ):
+            catalog.find_version(version)

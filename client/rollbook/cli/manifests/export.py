@@ -14,7 +14,7 @@ import msgspec
 
 from rollbook._shared.model.identifiers import check_namespace
 from rollbook._shared.model.record_models import NACOS_OVERRIDE_REASON
-from rollbook.cli.api_client import RefusedError
+from rollbook.cli.api_client import RefusedError, is_unknown_parameter
 from rollbook.cli.command import api_command
 from rollbook.cli.manifests.inventory import is_inventory
 from rollbook.cli.manifests.records import can_read_all_configs, fetch_records
@@ -110,11 +110,13 @@ async def _fetch_exported(
         try:
             found = await fetch_records(api, kind, namespace=namespace)
         except RefusedError as error:
-            is_unsupported = kind is GrayRelease and error.code == "not_found"
-            if is_explicit or not (kind is Role or is_unsupported):
+            if kind is GrayRelease and is_unknown_parameter(error):
+                gap = "gray releases were not exported: this version of the registry cannot list them"
+                if is_explicit:
+                    raise click.ClickException(gap) from None
+                gaps.append(gap)
+            elif is_explicit or kind is not Role:
                 raise
-            if is_unsupported:
-                gaps.append("gray releases were not exported: this version of the registry cannot list them")
             elif error.code != "conflict":  # A conflict means that logins are disabled, so no roles exist.
                 gaps.append(f"roles were not exported: {error.message}")
         else:

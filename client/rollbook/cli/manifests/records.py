@@ -93,10 +93,6 @@ class _Permissions(msgspec.Struct):
     configs: list[_Grant]
 
 
-class _GrayIndex(msgspec.Struct):
-    configs: list[str]
-
-
 class _GrayRule(msgspec.Struct):
     gray: str
     ips: list[str]
@@ -287,7 +283,8 @@ async def _fetch_gray_releases(
     api: ApiClient, filters: dict[str, str], identities: Collection[str] | None
 ) -> list[StoredRecord]:
     if identities is None:
-        configs = (await api.get("/configs-with-gray-releases", _GrayIndex, filters)).configs
+        listed = await api.list_configs(filters | {"gray": "true"})
+        configs = [f"{info.namespace}/{info.group}/{info.data_id}" for info in listed]
     else:
         configs = sorted({identity.rpartition("/")[0] for identity in identities})
 

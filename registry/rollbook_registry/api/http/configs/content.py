@@ -66,7 +66,7 @@ from rollbook_registry.api.json_size import MAX_UNCHECKED_BYTES, check_json_size
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.config_access import READ, WRITE
 from rollbook_registry.configs.catalog import ConfigClient
-from rollbook_registry.configs.gray_releases import search_gray_releases
+from rollbook_registry.configs.gray_releases import check_not_corrupted, search_gray_releases
 from rollbook_registry.configs.records import MAX_ENCRYPTED_DATA_KEY
 from rollbook_registry.configs.search import ConfigFilter, make_name_pattern
 from rollbook_registry.configs.subscriptions import ConfigListener
@@ -195,7 +195,8 @@ CONTAINED_TEXT: Final = _make_filter_parameter(
 GRAY_FILTER: Final = parameters.make_boolean_parameter(
     "gray",
     "Lists the configurations that have a gray release, including those without a regular version. Each "
-    "item describes the matching gray release with the highest precedence.",
+    "item describes the matching gray release with the highest precedence. Fails with 503 if a "
+    "configuration with a matching name is corrupted, because the list could be incomplete.",
 )
 AFTER: Final = _make_filter_parameter("after", "The `next` value from the previous page.")
 FORCE: Final = parameters.make_boolean_parameter(
@@ -349,6 +350,7 @@ class ConfigsApi:
         )
         if values[GRAY_FILTER]:
             found = await search_gray_releases(self._center, wanted, identity)
+            await check_not_corrupted(self._center, wanted, identity)
         else:
             found = await self._center.search_configs(wanted, identity)
         if not found:
