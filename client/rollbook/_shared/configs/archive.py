@@ -11,10 +11,10 @@ tools leave behind. Content is read on demand, one file at a time, and nothing i
 from __future__ import annotations
 
 import io
+import itertools
 import re
 import sys
 import unicodedata
-import zipfile
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, NoReturn, Protocol
 
 from rollbook._shared.configs.metadata import MAX_VALUE_LENGTH, iter_lines, iter_metadata, iter_metadata_text
@@ -26,6 +26,7 @@ from rollbook._shared.configs.models import (
     guess_config_type,
 )
 from rollbook._shared.configs.zip_reader import ZipReader
+from rollbook._shared.configs.zip_writer import ZipWriter
 from rollbook.errors import Problem
 
 if TYPE_CHECKING:
@@ -51,9 +52,6 @@ _CLUTTER: Final = re.compile(
     re.IGNORECASE,
 )
 _MACOS_ATTRIBUTES: Final = re.compile(r"__MACOSX/.*/")
-
-_ZIP_DATE: Final = (1980, 1, 1, 0, 0, 0)
-"""Fixed timestamp for all entries, so that exporting the same configurations produces identical archives."""
 
 
 class ArchivedConfig(NamedTuple):
@@ -132,12 +130,15 @@ class ArchiveLimits(NamedTuple):
         unpacked_bytes: the maximum total size of those files.
         index_bytes: the maximum memory for names and metadata, which are held while the archive is open.
         advice: what to do with an archive that exceeds a limit.
+        spare_bytes: additional memory for names and metadata. The list of losses cannot use it, because it
+            is copied into a report.
     """
 
     files: int = 1_000_000
     unpacked_bytes: int = sys.maxsize
     index_bytes: int = sys.maxsize
     advice: str = "split it into smaller archives"
+    spare_bytes: int = 0
 
     def make_problem(self, excess: str) -> Problem:
         return Problem("too_large", f"{excess}; {self.advice}", field="file")
@@ -216,12 +217,12 @@ class ConfigArchive:
     ) -> None:
         self._source = ZipSource(io.BytesIO(source)) if isinstance(source, bytes) else source
         self._limits = limits
-        self._index_bytes = 0
+        self._index_bytes = self._loss_bytes = 0
         self.losses: list[Loss] = []
         self.notes: set[str] = set()
 
         files = self._list_files()
-        clutter = _find_clutter(files)
+        clutter = find_clutter(files)
         is_flat = not any("/" in name for name in files if name not in clutter)
         self._group = group if is_flat or has_loose_files else ""
         metadata, old_metadata = files.pop(METADATA_FILE, None), files.pop(_OLD_METADATA_FILE, None)
@@ -264,13 +265,19 @@ class ConfigArchive:
     def _reserve(self, *texts: str, overhead: int = 0) -> None:
         """Account for memory that the archive holds until it is closed."""
         self._index_bytes += overhead + sum(sys.getsizeof(text) for text in texts if text)
-        if self._index_bytes > self._limits.index_bytes:
+        self._check_memory(self._index_bytes, self._limits.index_bytes + self._limits.spare_bytes)
+
+    def _check_memory(self, used: int, limit: int) -> None:
+        if used > limit:
             raise self._limits.make_problem(
-                f"the file names and metadata exceed the limit of {self._limits.index_bytes} bytes of memory"
+                f"the file names and metadata exceed the limit of {limit} bytes of memory"
             )
 
     def _lose(self, name: str, reason: str) -> None:
+        before = self._index_bytes
         self._reserve(name, reason, overhead=_INDEX_BYTES_PER_ITEM)
+        self._loss_bytes += self._index_bytes - before
+        self._check_memory(self._loss_bytes, self._limits.index_bytes)
         self.losses.append(Loss(name, reason))
 
     # --- files -----------------------------------------------------------------------------------------
@@ -460,7 +467,8 @@ def is_clutter(name: str) -> bool:
     return _CLUTTER.search(name) is not None
 
 
-def _find_clutter(names: Collection[str]) -> set[str]:
+def find_clutter(names: Collection[str]) -> set[str]:
+    """Return the names that an import ignores unless the metadata lists them."""
     groups = {name.partition("/")[0] for name in names}
 
     def holds_attributes(name: str) -> bool:
@@ -489,15 +497,11 @@ def _find_outer_folder(names: list[str]) -> str:
 
 
 class ArchiveWriter:
-    """Writes configurations to a zip file, one at a time. Use it as a context manager.
+    """Writes configurations to a zip file, one at a time. Use it as a context manager."""
 
-    Args:
-        comment: the comment of the zip file, which tools such as ``unzip`` display.
-    """
-
-    def __init__(self, output: BinaryIO, *, old_format: bool = False, comment: str = "") -> None:
-        self._zip = zipfile.ZipFile(output, "w")
-        self._zip.comment = comment.encode()
+    def __init__(self, output: BinaryIO, *, old_format: bool = False) -> None:
+        self._output = output
+        self._zip = ZipWriter()
         self._old_format = old_format
         self._configs: list[ArchivedConfig] = []
 
@@ -505,22 +509,57 @@ class ArchiveWriter:
         return self
 
     def add(self, config: ArchivedConfig, content: bytes) -> None:
-        self._zip.writestr(_make_zip_entry(config.name), content)
+        self._output.writelines(self._zip.encode_file(config.name, [content]))
         self._configs.append(config)
 
     def __exit__(self, error_type: object, *_: object) -> None:
-        with self._zip:
-            if error_type is not None:
-                return
-            if not self._old_format:
-                self._write_text(METADATA_FILE, iter_metadata_file(self._configs))
-            elif with_app := [config for config in self._configs if config.app]:
-                lines = (f"{_format_old_key(config)}={config.app}\r\n" for config in with_app)
-                self._write_text(_OLD_METADATA_FILE, lines)
+        if error_type is None:
+            self._output.writelines(encode_archive_end(self._zip, self._configs, old_format=self._old_format))
 
-    def _write_text(self, name: str, parts: Iterable[str]) -> None:
-        with self._zip.open(_make_zip_entry(name), "w") as file:
-            file.writelines(part.encode() for part in parts)
+
+def encode_archive_end(
+    writer: ZipWriter, configs: Iterable[ArchivedConfig], *, old_format: bool, comment: str = ""
+) -> Iterator[bytes]:
+    """Yield what follows the content of the configurations: the metadata file and the central directory."""
+    name, parts = _encode_metadata(configs, old_format=old_format)
+    if first := next(parts, None):
+        yield from writer.encode_file(name, itertools.chain([first], parts))
+    yield from writer.encode_directory(comment)
+
+
+def _encode_metadata(configs: Iterable[ArchivedConfig], *, old_format: bool) -> tuple[str, Iterator[bytes]]:
+    """Return the name and content of the metadata file. In the legacy format, the content can be empty."""
+    if old_format:
+        lines = (f"{_format_old_key(config)}={config.app}\r\n" for config in configs if config.app)
+        return _OLD_METADATA_FILE, map(str.encode, lines)
+    return METADATA_FILE, map(str.encode, iter_metadata_file(configs))
+
+
+class PlannedArchive:
+    """A `FileSource` that describes an archive before it is written, so that limits can be checked.
+
+    Args:
+        iter_configs: yields each configuration with the size of its content.
+    """
+
+    def __init__(
+        self, iter_configs: Callable[[], Iterator[tuple[ArchivedConfig, int]]], *, old_format: bool
+    ) -> None:
+        self._iter_configs = iter_configs
+        self._old_format = old_format
+
+    def iter_files(self, limits: ArchiveLimits, notes: set[str]) -> Iterator[SourceFile]:  # noqa: ARG002
+        for config, size in self._iter_configs():
+            yield SourceFile(config.name, size, position=0)
+        name, parts = self._encode_metadata()
+        yield SourceFile(name, sum(map(len, parts)), position=0)
+
+    def read_chunks(self, position: int, name: str) -> Iterator[bytes]:  # noqa: ARG002
+        """Yield the metadata, which is the only file that is read when an archive is opened."""
+        return self._encode_metadata()[1]
+
+    def _encode_metadata(self) -> tuple[str, Iterator[bytes]]:
+        return _encode_metadata((config for config, _ in self._iter_configs()), old_format=self._old_format)
 
 
 def write_config_archive(
@@ -546,13 +585,6 @@ def _describe_config(config: ArchivedConfig) -> dict[str, str]:
         for field, name in _METADATA_NAMES.items()
         if values[field] or field in _REQUIRED_METADATA
     }
-
-
-def _make_zip_entry(name: str) -> zipfile.ZipInfo:
-    entry = zipfile.ZipInfo(name, _ZIP_DATE)
-    entry.compress_type = zipfile.ZIP_DEFLATED
-    entry.external_attr = 0o644 << 16
-    return entry
 
 
 def _format_old_key(config: ArchivedConfig) -> str:

@@ -26,14 +26,10 @@ from rollbook._shared.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE,
 from rollbook._shared.program.text_files import convert_to_utf8
 from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem
-from rollbook_registry.api.nacos.http.configs.archives import (
-    check_may_import,
-    describe_gray_releases,
-    open_archive,
-    pack_configs,
-    read_upload,
-)
+from rollbook_registry.api.nacos.http.configs.archives import check_may_import, open_archive, read_upload
+from rollbook_registry.api.nacos.http.configs.exports import describe_gray_releases, pack_configs
 from rollbook_registry.auth.config_access import WRITE
+from rollbook_registry.configs.content_work import run_in_worker
 from rollbook_registry.configs.records import VersionKey
 from rollbook_registry.configs.write_request import MAX_WRITES, ConfigDetails, check_details
 from rollbook_registry.console.api_calls import ApiCall
@@ -204,8 +200,8 @@ class ConfigImport:
         keys = [config.key.config for config in configs]
         notes = describe_gray_releases([key for key in keys if self._center.catalog.gray_versions(key)])
         async with self._lock:
-            data = await pack_configs(configs)
-            if len(data) > MAX_EMBEDDED_BYTES:
+            data = await pack_configs(configs, MAX_EMBEDDED_BYTES)
+            if data is None:
                 raise Problem(
                     "too_large",
                     f"the selection exceeds the limit of {MAX_EMBEDDED_BYTES} compressed bytes for a copy; "
@@ -248,6 +244,7 @@ class ConfigImport:
                 configs = await self._compare_all(request, namespace, archive)
         needs_file = len(data) > MAX_EMBEDDED_BYTES
         preview = await asyncio.to_thread(_make_preview, archive, configs, notes, needs_file=needs_file)
+        preview = preview._replace(configs=await run_in_worker(_add_differences, archive, preview.configs))
         del archive, configs
         response = await self._render(
             request,
@@ -385,7 +382,7 @@ def _make_preview(
     refused = [config for config in configs if config.refusal]
     skipped = [*archive.losses[:MAX_LISTED], *((c.name, c.refusal) for c in refused[:MAX_LISTED])]
     return ImportPreview(
-        configs=_add_differences(archive, publishable[:MAX_LISTED]),
+        configs=publishable[:MAX_LISTED],
         publishable=len(publishable),
         step_count=len(_split_into_steps(publishable)),
         skipped=[(name[:_MAX_SHOWN_NAME_LENGTH], reason) for name, reason in skipped[:MAX_LISTED]],

@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
-import asyncio
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote
+
+from aiohttp import web
 
 from rollbook._shared.configs.models import CONFIG_TYPES, make_config_key
 from rollbook._shared.model.identifiers import check_namespace
 from rollbook.errors import Problem, bad_value
 from rollbook.patterns import WILDCARD
 from rollbook_registry.api.http.configs.requests import split_names
-from rollbook_registry.api.nacos.http.configs.archives import (
+from rollbook_registry.api.nacos.http.configs.exports import (
+    ConfigExporter,
+    Export,
     describe_gray_releases,
-    make_file_response,
-    pack_configs,
+    describe_omissions,
 )
 from rollbook_registry.auth.config_access import READ, WRITE
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
-from rollbook_registry.configs.gray_releases import search_gray_releases
 from rollbook_registry.configs.records import FORMAL, VersionKey
 from rollbook_registry.configs.search import ConfigFilter, make_name_pattern
 from rollbook_registry.console.api_calls import make_config_call
@@ -30,8 +32,6 @@ from rollbook_registry.console.views.service_list import PageNumbers, paginate
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
-
-    from aiohttp import web
 
     from rollbook._shared.configs.models import ConfigKey
     from rollbook_registry.configs.catalog import StoredConfig
@@ -132,8 +132,7 @@ class ConfigPages:
         self._renderer = renderer
         self._api = api
         self._diffs = RequestQueue("diffs")
-        self._export_lock = asyncio.Lock()
-        """Bounds memory use by building only one zip file at a time."""
+        self._exporter = ConfigExporter(center)
 
     def make_pages(self) -> list[Page]:
         return [
@@ -162,26 +161,29 @@ class ConfigPages:
             found.sort(key=sort_key)
         return query, found
 
-    async def export_configs(self, request: PageRequest) -> web.Response:
+    async def export_configs(self, request: PageRequest) -> web.StreamResponse:
         """Send the selected configurations, or all that match the filters, as a zip file.
 
         The archive format does not record namespaces, so an export is limited to a single namespace.
         """
+        return await self._exporter.send_export(request.http, partial(self._select_export, request))
+
+    async def _select_export(self, request: PageRequest) -> Export:
         if "config" in request.http.query:
             found = await find_selected(self._center, request)
             namespaces = {config.key.config.namespace for config in found}
             namespace = namespaces.pop() if len(namespaces) == 1 else ""
-            gray = [config for config in found if self._center.catalog.gray_versions(config.key.config)]
+            keys = [config.key.config for config in found]
+            warnings = describe_gray_releases(
+                [key for key in keys if self._center.catalog.gray_versions(key)]
+            )
         else:
             query, found = await self._find_configs(request)
             namespace = query["namespace"]
-            gray = await search_gray_releases(self._center, _make_filter(query), request.viewer)
+            warnings = await describe_omissions(self._center, _make_filter(query), request.viewer)
         if not namespace:
             raise bad_value("namespace", "", "a single namespace, because an export cannot span namespaces")
-        warnings = describe_gray_releases([config.key.config for config in gray])
-        async with self._export_lock:
-            data = await pack_configs(found, warnings=warnings)
-        return make_download(data, f"configs-{namespace}.zip", "application/zip")
+        return Export(found, warnings, _make_download_headers(f"configs-{namespace}.zip", "application/zip"))
 
     async def show_configs(self, request: PageRequest) -> web.Response:
         query, found = await self._find_configs(request)
@@ -234,7 +236,7 @@ class ConfigPages:
         config = self._center.catalog.find_version(VersionKey(key))
         if config is None:
             raise Problem("not_found", f"configuration {key} not found")
-        return make_download(config.content, key.data_id, "text/plain")
+        return web.Response(body=config.content, headers=_make_download_headers(key.data_id, "text/plain"))
 
     async def show_diff(self, request: PageRequest) -> web.Response:
         key = get_config_key(request)
@@ -320,11 +322,11 @@ def find_write_refusal(center: ConfigCenter, request: PageRequest, key: ConfigKe
     return None
 
 
-def make_download(content: bytes, name: str, content_type: str) -> web.Response:
+def _make_download_headers(name: str, content_type: str) -> dict[str, str]:
     # Data IDs and namespaces cannot contain quotes, but non-ASCII letters need the encoding of RFC 6266.
     file_name = f'filename="{name}"' if name.isascii() else f"filename*=UTF-8''{quote(name)}"
     headers = {"Content-Disposition": f"attachment; {file_name}", "Cache-Control": "no-store"}
-    return make_file_response(content, content_type, SECURITY_HEADERS | headers)
+    return {**SECURITY_HEADERS, **headers, "Content-Type": content_type}
 
 
 def _name_side(version: str, other: str) -> str:

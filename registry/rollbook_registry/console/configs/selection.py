@@ -91,10 +91,12 @@ class ConfigSelection:
 async def find_selected(center: ConfigCenter, request: PageRequest) -> list[StoredConfig]:
     """Return the configurations named by the ``config`` parameters (``NAMESPACE/GROUP/DATAID``)."""
     center.check_enabled()
+    keys = [_parse_key(name) for name in dict.fromkeys(request.http.query.getall("config", []))]
+    # Wait only once, so that all configurations come from the same state of the catalog.
+    await center.confirm_current()
     found = []
-    for name in dict.fromkeys(request.http.query.getall("config", [])):
-        key = _parse_key(name)
-        await center.authorize(request.viewer, key, READ)
+    for key in keys:
+        center.access.check_access(request.viewer, key, READ)
         config = center.catalog.find_version(VersionKey(key))
         if config is None:
             raise Problem("not_found", f"configuration {key} not found")

@@ -116,8 +116,7 @@ async def test_an_export_says_what_it_leaves_out(registry, path):
     comment = zipfile.ZipFile(io.BytesIO(data)).comment.decode()
     assert "The gray releases of G/only-gray are not included." in comment
     assert ("Use exportV2=true" in comment) is path.endswith("export=true")
-    if path.startswith("/nacos"):
-        assert headers["Rollbook-Warning"] == comment.replace("\n", " ")
+    assert headers["Rollbook-Warning"] == comment.replace("\n", " ")
 
 
 @pytest.mark.parametrize("path", EXPORTS)
@@ -130,30 +129,49 @@ async def test_an_export_says_what_it_leaves_out(registry, path):
         ("MAX_INDEX_BYTES", 999),
     ],
 )
-async def test_imports_and_exports_have_the_same_limits(registry, monkeypatch, path, limit, value):
+async def test_an_export_names_the_import_limit_that_it_exceeds(registry, monkeypatch, path, limit, value):
     for number in range(3):
         await publish(registry, f"c{number}", random.Random(number).randbytes(1000).hex().encode())
-    _, _, data = await send(registry, path)
-    monkeypatch.setattr(archives, limit, value)
-    status, _, body = await send(registry, path)
-    assert (status, f"limit of {value} ".encode() in body, b"rollbook config export" in body) == (
-        413,
-        True,
-        True,
+    _, headers, small = await send(registry, path)
+    assert "Rollbook-Warning" not in headers
+    monkeypatch.setattr(
+        archives, "MAX_ARCHIVE_BYTES", len(small) + (500 if limit == "MAX_INDEX_BYTES" else 9999)
     )
+    monkeypatch.setattr(archives, limit, value)
+    status, headers, data = await send(registry, path)
+    archive = zipfile.ZipFile(io.BytesIO(data))
+    assert (status, archive.testzip(), archive.namelist()[:3]) == (200, None, ["G/c0", "G/c1", "G/c2"])
+    expected = "bytes of memory" if limit == "MAX_INDEX_BYTES" else f"limit of {value} "
+    for warning in (archive.comment.decode(), headers["Rollbook-Warning"]):
+        assert (expected in warning, "use rollbook config import" in warning) == (True, True)
     status, text = await upload_zip(registry, data)
-    assert (status, f"limit of {value} " in text, "rollbook config import" in text) == (413, True, True)
+    assert (status, expected in text, "rollbook config import" in text) == (413, True, True)
 
 
-async def test_an_export_that_would_lose_configurations_is_rejected(registry):
+async def test_an_export_that_would_lose_configurations_says_so(registry):
     ids = [await publish(registry, "Thumbs.db", namespace=namespace) for namespace in ("public", "other")]
     status, _, body = await send(registry, f"{EXPORTS[1]}&ids={','.join(ids)}")
     assert (status, b"export each namespace separately" in body) == (400, True)
-    status, _, body = await send(registry, EXPORTS[0])
-    assert (status, b"exportV2" in body) == (400, True)
+    status, headers, _ = await send(registry, EXPORTS[0])
+    assert (status, "does not recognize G/Thumbs.db" in headers["Rollbook-Warning"]) == (200, True)
     await registry.server.configs.writer.delete(make_config_key("Thumbs.db", group="G"), author=ALICE)
     status, _, body = await send(registry, f"{EXPORTS[3]}&state=deleted")
     assert (status, b"no content to export" in body) == (400, True)
+
+
+@pytest.mark.parametrize("path", EXPORTS)
+async def test_an_export_warns_about_corrupted_configurations(registry, path):
+    registry.server.configs.catalog.unreadable = frozenset({make_config_key("broken")})
+    status, headers, _ = await send(registry, path)
+    assert (status, "missing: public/DEFAULT_GROUP/broken" in headers["Rollbook-Warning"]) == (200, True)
+
+
+async def test_metadata_can_use_the_memory_that_a_small_upload_leaves(registry, monkeypatch):
+    await publish(registry, "a", details=ConfigDetails(schema="x" * 30_000))
+    monkeypatch.setattr(archives, "MAX_INDEX_BYTES", 2000)
+    _, headers, data = await send(registry, EXPORTS[1])
+    _, result = await upload_zip(registry, data, "/v1/cs/configs?import=true&namespace=copy")
+    assert (result["data"]["succCount"], "Rollbook-Warning" in headers) == (1, False)
 
 
 PART = b'--b\r\nContent-Disposition: form-data; name="%s"\r\n\r\nx\r\n'

@@ -10,7 +10,6 @@ import asyncio
 import time
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
-from urllib.parse import quote
 
 import msgspec
 
@@ -25,14 +24,16 @@ from rollbook_registry.api.nacos.http.codecs import V1_CONFIGS
 from rollbook_registry.api.nacos.http.configs.archives import (
     MAX_ARCHIVE_FILES,
     check_may_import,
-    describe_gray_releases,
-    describe_old_format_losses,
-    make_file_response,
     open_archive,
-    pack_configs,
     read_upload,
 )
 from rollbook_registry.api.nacos.http.configs.content import get_tenant
+from rollbook_registry.api.nacos.http.configs.exports import (
+    ConfigExporter,
+    Export,
+    describe_gray_releases,
+    describe_omissions,
+)
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.auth.config_access import WRITE
@@ -55,10 +56,6 @@ MAX_CLONE_BYTES: Final = 4 * 1024 * 1024
 
 MAX_CONCURRENT_WRITES: Final = 32
 """Maximum number of concurrent store writes for one import."""
-
-WARNING_HEADER: Final = "Rollbook-Warning"
-"""Response header that describes what an export leaves out. Non-ASCII characters are percent-encoded."""
-_MAX_WARNING_LENGTH: Final = 2000
 
 POLICIES: Final = ("ABORT", "SKIP", "OVERWRITE")
 """How to handle a configuration that already exists: stop at that point, skip it, or overwrite it."""
@@ -119,8 +116,9 @@ class ConfigTransferHandlers:
     def __init__(self, center: ConfigCenter, search: ConfigSearchHandlers) -> None:
         self._center = center
         self._search = search
-        self._archive_lock = asyncio.Lock()
-        """Limits memory use by allowing only one zip file to be processed at a time."""
+        self._exporter = ConfigExporter(center)
+        self._import_lock = asyncio.Lock()
+        """Limits memory use by allowing only one upload to be processed at a time."""
 
     # --- export and deletion ---------------------------------------------------------------------------
 
@@ -131,17 +129,16 @@ class ConfigTransferHandlers:
             lambda: {id_: config for config in found if (id_ := get_config_id(config.key.config)) in ids}
         )
 
-    async def _find_gray(self, request: RequestContext, wanted: ConfigFilter) -> list[ConfigKey]:
-        found = await search_gray_releases(self._center, wanted, request.identity)
-        return [config.key.config for config in found]
-
     async def _warn_of_gray(self, request: RequestContext, configs: Iterable[StoredConfig]) -> list[str]:
         keys = {config.key.config for config in configs}
-        gray = await self._find_gray(request, ConfigFilter())
-        return describe_gray_releases([key for key in gray if key in keys])
+        gray = await search_gray_releases(self._center, ConfigFilter(), request.identity)
+        return describe_gray_releases([config.key.config for config in gray if config.key.config in keys])
 
-    async def export_configs(self, request: RequestContext) -> web.Response:
-        """Return a zip file of the configurations listed in ``ids``, or of all that match the filters."""
+    async def export_configs(self, request: RequestContext) -> web.StreamResponse:
+        """Send a zip file of the configurations listed in ``ids``, or of all that match the filters."""
+        return await self._exporter.send_export(request.http_request, partial(self._select_export, request))
+
+    async def _select_export(self, request: RequestContext) -> Export:
         parameters = request.parameters
         if "ids" in parameters:
             ids = _get_ids(request)
@@ -155,17 +152,14 @@ class ConfigTransferHandlers:
             configs = await self._search.find_configs(request, group=group, data_id=data_id)
             namespace = get_tenant(parameters) or DEFAULT_NAMESPACE
             wanted = ConfigFilter(namespace, group or WILDCARD, data_id or WILDCARD)
-            warnings = describe_gray_releases(await self._find_gray(request, wanted))
+            warnings = await describe_omissions(self._center, wanted, request.identity)
         is_old = request.codec is V1_CONFIGS and "exportV2" not in parameters
-        if is_old:
-            warnings += await asyncio.to_thread(describe_old_format_losses, configs)
-        async with self._archive_lock:
-            data = await pack_configs(configs, old_format=is_old, warnings=warnings)
         name = time.strftime("nacos_config_export_%Y%m%d%H%M%S.zip", time.gmtime())
-        headers = {"Content-Disposition": f"attachment;filename={name}"}
-        if warnings:
-            headers[WARNING_HEADER] = quote(" ".join(warnings), safe=" ,/:=")[:_MAX_WARNING_LENGTH]
-        return make_file_response(data, "application/octet-stream", headers)
+        headers = {
+            "Content-Type": "application/octet-stream",
+            "Content-Disposition": f"attachment;filename={name}",
+        }
+        return Export(configs, warnings, headers, old_format=is_old)
 
     async def delete_selected(self, request: RequestContext) -> dict[str, Any]:
         if "ids" not in request.parameters.values:
@@ -202,9 +196,9 @@ class ConfigTransferHandlers:
     async def import_configs(self, request: RequestContext) -> dict[str, Any]:
         """Publish the configurations in a zip file, which can use the old or the new Nacos format."""
         await check_may_import(self._center, request.identity)
-        if self._archive_lock.locked():
-            raise Problem("limit_reached", "another import or export is in progress; try again later")
-        async with self._archive_lock:
+        if self._import_lock.locked():
+            raise Problem("limit_reached", "another import is in progress; try again later")
+        async with self._import_lock:
             # The upload is released before the response is built, so they never occupy memory together.
             report = await self._import_upload(request)
         if report.succeeded or report.skipped or report.failed:

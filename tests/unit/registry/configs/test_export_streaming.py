@@ -1,0 +1,119 @@
+"""Zip exports are streamed from one selection, and slow clients cannot block others or pin memory."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import io
+import random
+import socket
+import tracemalloc
+import zipfile
+
+import aiohttp
+import pytest
+
+from configkit import ALICE
+from rollbook._shared.configs.models import make_config_key
+from rollbook_registry.api.nacos.http.configs import exports
+
+NACOS = "/nacos/v1/cs/configs?exportV2=true"
+CONSOLE = "/console/configs/export?namespace=public"
+COUNT = 16
+CONTENT = base64.b64encode(random.Random(0).randbytes(750_000))
+"""Together, the configurations are larger than the socket buffers even when they are compressed."""
+
+
+async def publish(registry, numbers, content):
+    for number in numbers:
+        key = make_config_key(f"{number:02}", group="G")
+        await registry.server.configs.writer.publish(key, content, author=ALICE)
+
+
+@pytest.fixture
+async def download(registry):
+    """Start a download, and return the response without reading its body."""
+
+    def make_socket(address):
+        connection = socket.socket(*address[:3])
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)
+        return connection
+
+    await publish(registry, range(COUNT), CONTENT)
+    async with contextlib.AsyncExitStack() as stack:
+        connector = aiohttp.TCPConnector(socket_factory=make_socket)
+        http = await stack.enter_async_context(aiohttp.ClientSession(connector=connector))
+        yield lambda path, method="GET": stack.enter_async_context(http.request(method, registry.url + path))
+
+
+async def read_contents(response):
+    archive = zipfile.ZipFile(io.BytesIO(await response.read()))
+    return [archive.read(name) for name in archive.namelist() if name.startswith("G/")]
+
+
+@pytest.mark.parametrize("path", [NACOS, CONSOLE])
+async def test_a_stalled_download_keeps_its_selection_and_does_not_delay_others(registry, download, path):
+    stalled = await download(path)
+    await publish(registry, [COUNT - 1, COUNT], b"new")
+    await registry.server.configs.writer.delete(make_config_key(f"{COUNT - 2}", group="G"), author=ALICE)
+    assert await read_contents(await download(f"{path}&dataId={COUNT}&q={COUNT}")) == [b"new"]
+    assert await read_contents(stalled) == [CONTENT] * COUNT
+
+
+async def test_memory_does_not_grow_with_the_size_of_an_export(download):
+    await (await download(f"{NACOS}&dataId=00")).read()
+    tracemalloc.start()
+    try:
+        response = await download(NACOS)
+        size = sum([len(chunk) async for chunk in response.content.iter_any()])
+        assert tracemalloc.get_traced_memory()[1] < 4_000_000
+    finally:
+        tracemalloc.stop()
+    assert size == response.content_length > 12_000_000
+
+
+async def test_a_download_that_holds_too_much_outdated_content_fails_visibly(registry, download, monkeypatch):
+    monkeypatch.setattr(exports, "MAX_OUTDATED_BYTES", 3_000_000)
+    stalled = await download(NACOS)
+    await publish(registry, range(COUNT - 4, COUNT), b"new")
+    with pytest.raises(aiohttp.ClientPayloadError):
+        await stalled.read()
+
+
+async def test_an_export_that_is_canceled_before_it_starts_gets_an_error(registry, download, monkeypatch):
+    describe_omissions = exports.describe_omissions
+
+    async def change_after_selection(*arguments):
+        await publish(registry, range(4), b"new")
+        return await describe_omissions(*arguments)
+
+    monkeypatch.setattr(exports, "MAX_OUTDATED_BYTES", 3_000_000)
+    monkeypatch.setattr("rollbook_registry.console.configs.pages.describe_omissions", change_after_selection)
+    response = await download(CONSOLE)
+    assert (response.status, "3000000 bytes of configurations changed" in await response.text()) == (
+        409,
+        True,
+    )
+
+
+async def test_the_slowest_download_makes_room_for_a_new_one(download, monkeypatch):
+    monkeypatch.setattr(exports, "MAX_WORKING_BYTES", 2_000_000)
+    slowest, slow = await download(NACOS), await download(CONSOLE)
+    assert await read_contents(await download(f"{NACOS}&dataId=00")) == [CONTENT]
+    with pytest.raises(aiohttp.ClientPayloadError):
+        await slowest.read()
+    assert len(await read_contents(slow)) == COUNT
+
+
+async def test_abandoned_downloads_and_head_requests_release_their_selection(registry, download):
+    listeners = registry.server.configs.change_listeners
+    before = list(listeners)
+    head = await download(NACOS, "HEAD")
+    abandoned = await download(NACOS)
+    assert (await head.read(), head.content_length) == (b"", abandoned.content_length)
+    abandoned.close()
+    async with asyncio.timeout(20):
+        while listeners != before:  # The end of a request has no event to await.
+            await asyncio.sleep(0.01)
+    assert not exports._DOWNLOADS
