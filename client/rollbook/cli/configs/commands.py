@@ -179,6 +179,8 @@ def read_text_argument(file: str) -> bytes:
     Other encodings are converted to UTF-8. CRLF line endings and a UTF-8 byte order mark are preserved,
     because they are part of the content.
     """
+    if not file:
+        raise click.UsageError(f"invalid FILE '': must be a path, or '{STANDARD_INPUT}' for standard input")
     try:
         data = sys.stdin.buffer.read() if file == STANDARD_INPUT else Path(file).read_bytes()
     except OSError as error:

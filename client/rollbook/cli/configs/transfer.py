@@ -2,7 +2,7 @@
 
 Both use the zip format of Nacos exports, and treat a directory as an unpacked archive. They hold the content
 of only one configuration in memory at a time, so they can transfer an installation of any size. An import
-therefore reads each file twice: once to plan the changes, and again to publish it.
+therefore reads a file again for each step: to plan the changes, to check its syntax, and to publish it.
 """
 
 from __future__ import annotations
@@ -26,15 +26,17 @@ from rollbook._shared.configs.archive import (
     ZipSource,
 )
 from rollbook._shared.configs.models import compute_md5
+from rollbook._shared.program.settings import option_type
 from rollbook._shared.program.text_files import convert_to_utf8
 from rollbook._shared.program.wording import format_count
-from rollbook.cli.api_client import RefusedError
+from rollbook.cli.api_client import RefusedError, is_unknown_parameter
 from rollbook.cli.command import api_command
 from rollbook.cli.configs.commands import (
     change_after_question,
     check_text,
     fetch_config_pages,
     fetch_formal_text,
+    warn_of_syntax_error,
     write_config,
 )
 from rollbook.cli.configs.directories import DirectorySource, DirectoryWriter
@@ -55,10 +57,11 @@ class _PlannedImport(NamedTuple):
     md5: str
     size: int
     present_md5: str = ""
+    present_type: str = ""
 
 
 @api_command("export")
-@click.argument("target", type=click.Path(path_type=Path))
+@click.argument("target", type=option_type(Path))
 @click.option(
     "--groups",
     default=ALL_GROUPS,
@@ -121,7 +124,7 @@ async def _warn_of_gray_releases(api: ApiClient, **filters: str) -> None:
     try:
         found = await fetch_config_pages(api, gray="true", **filters)
     except RefusedError as error:
-        if error.field != "query":
+        if not is_unknown_parameter(error):
             raise
         _warn("gray releases are not exported, and this registry is too old to list them")
         return
@@ -149,8 +152,8 @@ async def import_configs(
     GROUP/DATAID. Files at the top level of a directory, and the files of a zip file without folders, are
     imported into the group given by --group.
 
-    Lists the new and changed configurations and asks for confirmation. Exits with 1 if any file or metadata
-    cannot be imported, unless an option asks to skip it.
+    Lists the new and changed configurations, warns about syntax errors, and asks for confirmation. Exits with
+    1 if any file or metadata cannot be imported, unless an option asks to skip it.
     """
     with contextlib.ExitStack() as stack:
         with _report_file_errors(source):
@@ -218,7 +221,7 @@ async def _plan_imports(
         if info is None:
             planned.append(item)
         elif not skip_existing and await _differs(api, item, info):
-            planned.append(item._replace(present_md5=info.md5))
+            planned.append(item._replace(present_md5=info.md5, present_type=info.type))
     return planned
 
 
@@ -239,9 +242,11 @@ async def _publish_all(
     rows = [("CHANGE", "GROUP", "NAME", "BYTES")]
     rows += [
         ("changed" if present_md5 else "new", config.group, config.data_id, str(size))
-        for config, _, size, present_md5 in planned
+        for config, _, size, present_md5, _ in planned
     ]
     click.echo(format_table(rows))
+    for item in planned:
+        _check_syntax(archive, item)
     await change_after_question(
         {item.config.name: partial(_publish, api, archive, item) for item in planned},
         question="" if yes else f"Publish these configurations to namespace {api.scope['namespace']}?",
@@ -249,12 +254,23 @@ async def _publish_all(
     )
 
 
-async def _publish(api: ApiClient, archive: ConfigArchive, item: _PlannedImport) -> None:
-    config = item.config
+def _read_again(archive: ConfigArchive, item: _PlannedImport) -> bytes:
     try:
-        text = _read_text(archive, config)
+        return _read_text(archive, item.config)
     except Problem as problem:
         raise click.ClickException(problem.detail) from None
+
+
+def _check_syntax(archive: ConfigArchive, item: _PlannedImport) -> None:
+    config = item.config
+    if not config.encrypted_data_key:
+        stored_type = config.details.get("type") or item.present_type or config.type
+        with contextlib.suppress(UnicodeDecodeError):  # Publishing reports invalid UTF-8.
+            warn_of_syntax_error(config.name, _read_again(archive, item), stored_type)
+
+
+async def _publish(api: ApiClient, archive: ConfigArchive, item: _PlannedImport) -> None:
+    config, text = item.config, _read_again(archive, item)
     if compute_md5(text) != item.md5:
         raise click.ClickException("the file has changed since the import started")
     await write_config(

@@ -125,6 +125,32 @@ async def test_an_export_names_the_gray_releases_that_it_leaves_out(registry, ru
     assert await run("export", tmp_path / "all.zip") == (0, "".join(warnings))
 
 
+async def test_an_export_fails_if_a_configuration_is_corrupted(registry, run, tmp_path):
+    registry.server.configs.catalog.unreadable = frozenset({make_config_key("broken")})
+    status, errors = await run("export", tmp_path / "all.zip")
+    assert (status, "DEFAULT_GROUP/broken" in errors) == (1, True)
+    assert await run("export", tmp_path / "all.zip", "--search", "other") == (0, "")
+
+
+async def test_an_import_checks_syntax_by_the_type_that_will_be_stored(registry, run, tmp_path):
+    await publish(registry, "G/typed", b"{}", details=ConfigDetails(type="json"))
+    await publish(registry, "G/text.json", details=ConfigDetails(type="text"))
+    source = tmp_path / "some.zip"
+    source.write_bytes(make_zip({"G/new.json": "{", "G/typed": "{", "G/text.json": "{", "G/good.json": "{}"}))
+    status, errors = await run("import", source, "--yes")
+    assert (status, [line.split(": ")[1] for line in errors.splitlines()]) == (0, ["G/new.json", "G/typed"])
+    assert await run("import", source, "--yes") == (0, "")
+
+
+@pytest.mark.parametrize("arguments", [("export", ""), ("import", ""), ("put", "a", "")])
+async def test_an_empty_path_is_not_the_current_directory(registry, run, tmp_path, monkeypatch, arguments):
+    await publish(registry, "G/a")
+    (tmp_path / "current").mkdir()
+    monkeypatch.chdir(tmp_path / "current")
+    status, errors = await run(*arguments)
+    assert (status, "''" in errors, list((tmp_path / "current").iterdir())) == (2, True, [])
+
+
 async def test_a_name_that_is_too_long_for_a_file_needs_a_zip_file(registry, run, tmp_path):
     await publish(registry, "G/" + "订" * 256)
     await publish(registry, "H/a")
