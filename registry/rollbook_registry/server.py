@@ -18,7 +18,6 @@ import structlog
 from rollbook._shared.net.tls import make_tls_context_factory
 from rollbook_registry.api.http.configs.clients import ConfigClientsApi
 from rollbook_registry.api.http.configs.content import ConfigsApi
-from rollbook_registry.api.http.configs.gray_index import GrayIndexApi
 from rollbook_registry.api.http.configs.versions import ConfigVersionsApi
 from rollbook_registry.api.http.diagnostics import DiagnosticsApi
 from rollbook_registry.api.http.fast_path import FastPath
@@ -291,7 +290,6 @@ class RegistryServer:
                 *UsersApi(self.logins).routes(),
                 *ConfigsApi(self.configs, self.long_polls).routes(),
                 *ConfigVersionsApi(self.configs).routes(),
-                *GrayIndexApi(self.configs).routes(),
                 *ConfigClientsApi(self.configs, self.replication).routes(),
                 *DiagnosticsApi(self.registry, self.replication, self._record_store).routes(),
                 *PrometheusDiscoveryApi(self.registry).routes(),

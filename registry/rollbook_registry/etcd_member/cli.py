@@ -37,7 +37,7 @@ JOIN_RETRY_INTERVAL: Final = 1.0
 _PEER_SECRET_OPTION: Final = click.option(
     "--peer-secret-file",
     "secret_file",
-    type=click.Path(path_type=Path),
+    type=option_type(Path),
     required=True,
     help="File that contains the secret shared by registry replicas and etcd members.",
 )
@@ -51,7 +51,7 @@ def main() -> None:
 
 
 @main.command(short_help="Write a client certificate and the CA bundle.")
-@click.argument("directory", type=click.Path(path_type=Path))
+@click.argument("directory", type=option_type(Path))
 @_PEER_SECRET_OPTION
 def certificate(directory: Path, secret_file: Path) -> None:
     """Write a client certificate (tls.crt, tls.key) and the CA bundle (ca.crt) to DIRECTORY."""
@@ -65,11 +65,9 @@ def certificate(directory: Path, secret_file: Path) -> None:
 
 
 @main.command(short_help="Write a member's certificates and configuration file.")
-@click.argument("directory", type=click.Path(path_type=Path))
+@click.argument("directory", type=option_type(Path))
 @_PEER_SECRET_OPTION
-@click.option(
-    "--data-dir", type=click.Path(path_type=Path), required=True, help="Data directory of this etcd member."
-)
+@click.option("--data-dir", type=option_type(Path), required=True, help="Data directory of this etcd member.")
 @click.option(
     "--hosts", required=True, help="Pattern for the members' host names, such as etcd-{ordinal}.etcd."
 )

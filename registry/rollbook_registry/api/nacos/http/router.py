@@ -182,7 +182,7 @@ class NacosHttpApi:
         except AccessDenied as denied:
             self._refusals.labels("nacos_denied").inc()
             return self._spring_error_response(request, HTTPStatus.FORBIDDEN, str(denied))
-        if isinstance(result, web.Response):
+        if isinstance(result, web.StreamResponse):
             return result
         reply = result if isinstance(result, HttpReply) else codec.encode_result(result)
         return reply.make_aiohttp_response()
