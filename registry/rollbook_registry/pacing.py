@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from rollbook_registry.steps import sort_in_steps
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable
+    from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 
     from rollbook_registry.steps import Steps
 
@@ -49,6 +49,12 @@ async def run_paced(steps: Steps[T]) -> T:
         if time.perf_counter() >= deadline:
             await asyncio.sleep(0)
             deadline = time.perf_counter() + SLICE_SECONDS
+
+
+def run_slice(steps: Iterator[None]) -> bool:
+    """Run a computation for one time slice, and return whether it has finished."""
+    deadline = time.perf_counter() + SLICE_SECONDS
+    return all(time.perf_counter() < deadline for _ in steps)
 
 
 async def select_paced(

@@ -31,23 +31,11 @@ MAX_STALL_MS = 100
 MAX_ADDED_MIB = 64
 
 EXCEPTIONS = {
-    # A registration is atomic, and so is the step that starts a pattern's subscriptions.
-    "grpc BatchInstanceRequest: most instances": (800, 64),
-    "session Register: most instances": (400, 64),
-    "session Follow: most services match": (200, 64),
-    "session Unfollow: many subscriptions": (200, 64),
+    # The quotas are checked, or a console page is prepared, in one step.
     "POST /quotas/check: many instances": (250, 64),
-    # A frame or form is decoded in one call.
-    "session Barrier: too many services": (350, 100),
-    "session Close: not an operator": (200, 100),
-    "POST /nacos/v1/cs/configs: unescaped quotes": (150, 64),
-    "POST /nacos/v2/cs/config: unescaped quotes": (150, 64),
-    "POST /nacos/v3/admin/cs/config: unescaped quotes": (150, 64),
-    # A console page is rendered in one step, and the list of roles is not paginated.
     "GET /console: loading the console": (200, 64),
     "GET /console/configs: 200 grants": (200, 64),
     "GET /console/configs/compare: largest result": (200, 64),
-    "GET /console/roles: largest result": (2500, 200),
 }
 """The cases that are known to exceed the budget, with the stall and memory that they must stay within."""
 
@@ -568,6 +556,7 @@ def session(names, label, make_frames, expected="Done", *, kind="session", **opt
         frames = make_frames()
         encoded = [frame if isinstance(frame, bytes) else msgspec.msgpack.encode(frame) for frame in frames]
         last = protocol.Subscribe(id=99, service="end-of-burst", named=False)
+        released = msgspec.msgpack.encode(protocol.Done(id=98))
 
         async def send():
             speaker = await filled.registry.speaker(token=filled.tokens["root"])
@@ -580,6 +569,8 @@ def session(names, label, make_frames, expected="Done", *, kind="session", **opt
                         repr(speaker.codec.decode_registry_frame(data))[:500] if len(data) < 5000 else "large"
                     )
             await speaker.say(protocol.Release(id=98))
+            while (await speaker.ws.receive(timeout=120)).data != released:
+                pass
             await speaker.ws.close()
             return outcome
 
@@ -631,10 +622,34 @@ session(
     "Barrier",
     "too many services",
     lambda: [protocol.Barrier(id=1, services=[("", "", "")] * ALMOST_MIB)],
-    "1000",
+    "at most 500000 values",
 )
 session(
-    "{Close,Fence,Synced}", "not an operator", lambda: [protocol.Close(id=1, uids=["ab"] * MIB)], "forbidden"
+    "{Close,Fence,Synced}",
+    "not an operator",
+    lambda: [protocol.Close(id=1, uids=["ab"] * 499_000)],
+    "forbidden",
+)
+session(
+    "Close",
+    "too many values",
+    lambda: [protocol.Close(id=1, uids=["ab"] * MIB)],
+    "at most 500000 values",
+    quick=True,
+)
+session(
+    "Register",
+    "many pairs",
+    lambda: [
+        protocol.Register(id=1, entries=[Entry(service="a", ip="::1", port=80, metadata=many_pairs(490_000))])
+    ],
+    "5000 fields",
+)
+session(
+    "Beat",
+    "missing instances",
+    lambda: [protocol.Beat(term=1, entries=entries(10_000)), protocol.Ping()],
+    "Pong",
 )
 session("Ping", "deep nesting", lambda: [b"\x82\xa1n" + b"\x91" * 4 * ALMOST_MIB], "bad_frame", quick=True)
 session(

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.console.action_pages import Action, compute_version
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.forms import FormField, FormValues, drop_empty
 from rollbook_registry.console.page import Page
+from rollbook_registry.console.views.service_list import paginate
 from rollbook_registry.records.roles import READ, WRITE, WRITE_ONLY, Grant, RoleRecord, check_role_name
 
 if TYPE_CHECKING:
@@ -18,10 +19,19 @@ if TYPE_CHECKING:
     from rollbook_registry.console.action_pages import ActionPages
     from rollbook_registry.console.page import PageRequest
     from rollbook_registry.console.rendering import Renderer
+    from rollbook_registry.console.views.service_list import PageNumbers
 
 ROLES_PATH: Final = "/console/roles"
 
+ROLES_PER_PAGE: Final = 20
+"""The page size is small because one role can have a thousand members and hundreds of permissions."""
+
 _GRANT_FORMAT: Final = "an access level (read, write, or write-only) followed by NAMESPACE/GROUP/DATAID"
+
+
+class RoleListing(NamedTuple):
+    roles: list[tuple[str, RoleRecord]]
+    pages: PageNumbers
 
 
 class RolePages:
@@ -39,7 +49,9 @@ class RolePages:
 
     async def show_roles(self, request: PageRequest) -> web.Response:
         roles = await self._roles.list_roles(by=request.viewer)
-        return self._renderer.render_page("roles.html", roles, viewer=request.viewer, path=ROLES_PATH)
+        pages = paginate(len(roles), page=request.get_page_number(), size=ROLES_PER_PAGE)
+        view = RoleListing(list(roles.items())[pages.slice()], pages)
+        return self._renderer.render_page("roles.html", view, viewer=request.viewer, path=ROLES_PATH)
 
     async def open_new(self, _: PageRequest) -> Action:
         name = FormField(name="role", label="Name", required=True, placeholder="orders-team")

@@ -10,8 +10,9 @@ to collect with :meth:`take_events`.
 
 from __future__ import annotations
 
+import contextlib
 from itertools import takewhile
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import msgspec
 
@@ -35,12 +36,13 @@ from rollbook_registry.naming.state import ENDED_LEASE_TTL
 from rollbook_registry.records.kinds import OVERRIDES, kind_of_change
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
+    from collections.abc import Collection, Iterable, Iterator, Mapping
 
     from rollbook._session.protocol import GonePod
     from rollbook._shared.model.identifiers import LeaseId, ServiceKey
     from rollbook._shared.model.record_models import PersistentInstance, ServiceSettings
     from rollbook.model import Entry, EntryRef, Instance
+    from rollbook_registry.naming.quotas import Demand
     from rollbook_registry.records.kinds import Override
     from rollbook_registry.records.record_kind import RecordChange
 
@@ -50,6 +52,16 @@ FENCE_CLEANUP_INTERVAL: Final = 60.0
 class AttachedLease(NamedTuple):
     term: int
     resumed: bool
+
+
+@contextlib.contextmanager
+def _changing_many_entries(lease: Lease) -> Iterator[None]:
+    """Make ``lease.down`` mutable for a while. Otherwise, each unhealthy entry would copy the whole set."""
+    lease.down = cast("frozenset[EntryRef]", set(lease.down))
+    try:
+        yield
+    finally:
+        lease.down = frozenset(lease.down) or NO_REFS
 
 
 class Catalog(QuotaCommands, ExpiryCommands, ReplicationCommands):
@@ -155,6 +167,33 @@ class Catalog(QuotaCommands, ExpiryCommands, ReplicationCommands):
             for ref, lease_entry in list(lease.entries.items()):
                 if ref not in refs and ref.service_key == replaced_service:
                     self._remove_lease_entry(lease, lease_entry, EventReason.DEREGISTERED, now)
+        return self._finish_registration(lease, registered, now)
+
+    def check_bulk_registration(
+        self, id_: LeaseId, entries: Collection[Entry], demand: Demand, now: float
+    ) -> None:
+        """Raise the errors of :meth:`register_entries`, given the result of :meth:`measure_demand`."""
+        self._writable_lease(id_, now)
+        self._check_new_entries(id_, entries, now, limited=False)
+        self.check_demand(demand)
+
+    def register_accepted_entries(self, id_: LeaseId, entries: Iterable[Entry], now: float) -> int:
+        """Register some of the entries that :meth:`check_bulk_registration` has accepted.
+
+        Pods that have ended since then are skipped, because their entries would have been removed by now.
+        """
+        lease = self._writable_lease(id_, now)
+        registered = []
+        with _changing_many_entries(lease):
+            for entry in entries:
+                try:
+                    self._check_new_entries(id_, (entry,), now, limited=False)
+                except Problem:
+                    continue
+                registered.append(self._register_entry(lease, entry, now))
+        return self._finish_registration(lease, registered, now)
+
+    def _finish_registration(self, lease: Lease, registered: list[LeaseEntry], now: float) -> int:
         self._remove_superseded_entries(lease, registered, now)
         if lease.kind is not LeaseKind.HTTP:
             self._record_lease_heartbeat(lease, now)
@@ -187,7 +226,13 @@ class Catalog(QuotaCommands, ExpiryCommands, ReplicationCommands):
         self._commit_command(now)
         return lease.term
 
-    def deregister_entries(self, id_: LeaseId, refs: Iterable[EntryRef], now: float) -> None:
+    def deregister_entries(
+        self,
+        id_: LeaseId,
+        refs: Iterable[EntryRef],
+        now: float,
+        reason: EventReason = EventReason.DEREGISTERED,
+    ) -> None:
         lease = self._leases.get(id_)
         if lease is None or not self._may_write_lease(lease):
             return
@@ -198,9 +243,10 @@ class Catalog(QuotaCommands, ExpiryCommands, ReplicationCommands):
             return
         if lease.origin != self.ordinal:
             self._acquire_lease(id_, kind=lease.kind, term=0, epoch=lease.epoch, now=now)
-        for lease_entry in found:
-            self._remove_lease_entry(lease, lease_entry, EventReason.DEREGISTERED, now)
-        self._remove_lease_if_empty(lease, EventReason.DEREGISTERED, now)
+        with _changing_many_entries(lease) if len(found) > 1 else contextlib.nullcontext():
+            for lease_entry in found:
+                self._remove_lease_entry(lease, lease_entry, reason, now)
+        self._remove_lease_if_empty(lease, reason, now)
         self._commit_command(now)
 
     def deregister_from_all(

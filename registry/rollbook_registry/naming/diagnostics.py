@@ -256,7 +256,8 @@ def count_drifting_pods(catalog: CatalogState, now: float, *, stuck_after: float
 
 
 def find_drifting_pods(catalog: CatalogState, now: float, *, stuck_after: float) -> Iterator[DriftingPod]:
-    for kind, uid, seconds in _iterate_drift(catalog, now, stuck_after):
+    """Yield the pods that are drifting when iteration starts. The catalog can change in the meantime."""
+    for kind, uid, seconds in list(_iterate_drift(catalog, now, stuck_after)):
         group = catalog.groups.get(uid)
         entries = [e.entry for e in group.entries] if group is not None else []
         yield DriftingPod(

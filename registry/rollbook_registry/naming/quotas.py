@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from rollbook._shared.model import limits
@@ -31,6 +32,16 @@ if TYPE_CHECKING:
 _MAX_INSTANCE_METADATA: Final = limits.MAX_METADATA_BYTES + limits.MAX_METADATA_PAIRS * METADATA_PAIR_BYTES
 _METADATA_FLAG: Final = "--max-metadata-bytes"
 _SHARE_FLAG: Final = "--ownerless-share"
+
+Demand = Counter[tuple[str, str]]
+"""What a write adds to each quota, by resource and namespace. Registry-wide quotas have no namespace."""
+
+_INSTANCES: Final = ("instances", "")
+_SERVICES: Final = ("services", "")
+_METADATA: Final = ("bytes of metadata", "")
+_PODLESS_INSTANCES: Final = ("instances without a pod", "")
+_PODLESS_SERVICES: Final = ("services without a pod", "")
+_PODLESS_METADATA: Final = ("bytes of metadata without a pod", "")
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -63,58 +74,104 @@ class QuotaCommands(CatalogState):
     ) -> None:
         super().__init__(timings, ordinal=ordinal, has_replicas=has_replicas)
         self.quotas = quotas or Quotas()
+        self._reserved: Demand = Counter()
 
     def check_instance_limits(
         self, id_: LeaseId, entries: Collection[Entry], *, trusted: bool = False
     ) -> None:
-        if self._has_room_for_new(entries):
-            return
-        services, quotas = self.services, self.quotas
-        known = [(entry, self._is_known_instance(id_, entry)) for entry in entries]
-        self._check_metadata(id_, known, trusted=trusted)
-        instances: dict[str, set[object]] = {}
-        names: dict[str, set[object]] = {}
-        for entry, is_known in known:
-            if not is_known:
+        if self._reserved or not self._has_room_for_new(entries):
+            self.check_demand(self.measure_demand(id_, entries, set()), trusted=trusted)
+
+    def measure_demand(self, id_: LeaseId, entries: Iterable[Entry], counted: set[object]) -> Demand:
+        """Return what registering the entries would add.
+
+        ``counted`` collects the new instances and services. To measure a write in parts, pass the same set
+        for each part.
+        """
+        demand: Demand = Counter()
+
+        def count_once(item: object, *resources: tuple[str, str]) -> None:
+            if item not in counted:
+                counted.add(item)
+                for resource in resources:
+                    demand[resource] += 1
+
+        for entry in entries:
+            is_known = self._is_known_instance(id_, entry)
+            replaces = is_known and not self._is_duplicate_entry(id_, entry)
+            more = self._metadata_growth(entry) if replaces else metadata_size(entry.metadata)
+            demand[_METADATA] += more
+            if not entry.owner:
+                demand[_PODLESS_METADATA] += more
+            if is_known:
+                continue
+            key, in_namespace = entry.service_key, ("instances", entry.namespace)
+            if entry.owner:
                 # A pod's port counts as one instance, regardless of its instance cluster.
-                instance = (entry.service_key, entry.ip, entry.port, entry.owner or entry.ref)
-                instances.setdefault(entry.namespace, set()).add(instance)
-                if services.get(entry.service_key) is None:
-                    names.setdefault(entry.namespace, set()).add(entry.service_key)
-        if not instances:
-            return
-        new = sum(map(len, instances.values()))
-        _check_quota("instances", services.instance_count, new, quotas.max_instances)
-        _check_quota("services", len(services), sum(map(len, names.values())), quotas.max_services)
-        for namespace, added in instances.items():
+                count_once((key, entry.ip, entry.port, entry.owner), _INSTANCES, in_namespace)
+            else:
+                count_once(entry.ref, _INSTANCES, in_namespace, _PODLESS_INSTANCES)
+            if self.services.get(key) is None:
+                count_once(key, _SERVICES, ("services", entry.namespace))
+                if not entry.owner:
+                    count_once((_PODLESS_SERVICES, key), _PODLESS_SERVICES)
+        return demand
+
+    def check_demand(self, demand: Demand, *, trusted: bool = False) -> None:
+        services, totals, quotas = self.services, self.services.totals, self.quotas
+        in_settings, share = self.durable_records.service_metadata_size, quotas.ownerless_share
+
+        def check(resource: tuple[str, str], used: int, limit: float, setting: str = "") -> None:
+            current = used + self._reserved[resource]
+            _check_quota(resource[0], current, demand[resource], int(limit), resource[1], setting=setting)
+
+        check(_METADATA, totals.metadata + in_settings, quotas.max_metadata, _METADATA_FLAG)
+        if share < 1 and not trusted:
+            for resource, used, limit, flag in (
+                (_PODLESS_INSTANCES, totals.ownerless, quotas.max_instances, "--max-instances"),
+                (_PODLESS_SERVICES, totals.podless_services, quotas.max_services, "--max-services"),
+                (
+                    _PODLESS_METADATA,
+                    totals.ownerless_metadata + in_settings,
+                    quotas.max_metadata,
+                    _METADATA_FLAG,
+                ),
+            ):
+                check(resource, used, share * limit, f"{_SHARE_FLAG} of {flag}")
+        check(_INSTANCES, services.instance_count, quotas.max_instances)
+        check(_SERVICES, len(services), quotas.max_services)
+        for namespace in dict.fromkeys(namespace for _, namespace in demand if namespace):
             record = self.durable_records.namespaces.get(namespace)
-            if record is not None and record.max_instances is not None:
-                count = services.namespace_usage(namespace).instances
-                _check_quota("instances", count, len(added), record.max_instances, namespace)
-            self._check_namespace_services(namespace, len(names.get(namespace, ())))
+            if record is None:
+                continue
+            usage = services.namespace_usage(namespace)
+            if record.max_instances is not None:
+                check(("instances", namespace), usage.instances, record.max_instances)
+            if record.max_services is not None:
+                check(("services", namespace), usage.services, record.max_services)
+
+    def reserve_quotas(self, demand: Demand) -> None:
+        """Count an accepted write as used until :meth:`release_quotas`, because it is applied in steps."""
+        self._reserved += demand
+
+    def release_quotas(self, demand: Demand) -> None:
+        self._reserved -= demand
 
     def check_service_limits(self, keys: Iterable[ServiceKey], *, trusted: bool = False) -> None:
         """Check that there is room to create these services without instances."""
-        new: dict[str, set[object]] = {}
-        for key in keys:
-            if self.services.get(key) is None:
-                new.setdefault(key.namespace, set()).add(key)
-        count = sum(map(len, new.values()))
-        _check_quota("services", len(self.services), count, self.quotas.max_services)
-        if self.quotas.ownerless_share < 1 and not trusted:
-            self._check_podless_services(count)
-        for namespace, names in new.items():
-            self._check_namespace_services(namespace, len(names))
+        new = [key for key in dict.fromkeys(keys) if self.services.get(key) is None]
+        demand: Demand = Counter(("services", key.namespace) for key in new)
+        demand[_SERVICES] = demand[_PODLESS_SERVICES] = len(new)
+        # Report the overall limit in preference to the share.
+        self.check_demand(Counter({_SERVICES: len(new)}))
+        self.check_demand(demand, trusted=trusted)
 
     def check_settings_limits(
         self, key: ServiceKey, settings: ServiceSettings, *, trusted: bool = False
     ) -> None:
         known = self.durable_records.service_settings.get(key)
         more = max(0, settings_size(settings) - settings_size(known))
-        size = self.services.totals.metadata + self.durable_records.service_metadata_size
-        _check_quota("bytes of metadata", size, more, self.quotas.max_metadata, setting=_METADATA_FLAG)
-        if self.quotas.ownerless_share < 1 and not trusted:
-            self._check_podless_metadata(more)
+        self.check_demand(Counter({_METADATA: more, _PODLESS_METADATA: more}), trusted=trusted)
 
     @contextlib.contextmanager
     def use_namespace_quotas(self, namespaces: Mapping[str, Namespace]) -> Iterator[None]:
@@ -149,49 +206,6 @@ class QuotaCommands(CatalogState):
             )
             and not (namespaces and any(entry.namespace in namespaces for entry in entries))
         )
-
-    def _check_metadata(self, id_: LeaseId, entries: Iterable[tuple[Entry, bool]], *, trusted: bool) -> None:
-        services, quotas = self.services, self.quotas
-        ownerless: set[object] = set()
-        podless: set[object] = set()
-        size = ownerless_size = 0
-        for entry, is_known in entries:
-            replaces = is_known and not self._is_duplicate_entry(id_, entry)
-            more = self._metadata_growth(entry) if replaces else metadata_size(entry.metadata)
-            size += more
-            if not entry.owner:
-                ownerless_size += more
-                if not is_known:
-                    ownerless.add(entry.ref)
-                    if services.get(entry.service_key) is None:
-                        podless.add(entry.service_key)
-        totals, share = services.totals, quotas.ownerless_share
-        current = totals.metadata + self.durable_records.service_metadata_size
-        _check_quota("bytes of metadata", current, size, quotas.max_metadata, setting=_METADATA_FLAG)
-        if share < 1 and not trusted:
-            limit, setting = int(share * quotas.max_instances), f"{_SHARE_FLAG} of --max-instances"
-            _check_quota("instances without a pod", totals.ownerless, len(ownerless), limit, setting=setting)
-            self._check_podless_services(len(podless))
-            self._check_podless_metadata(ownerless_size)
-
-    def _check_namespace_services(self, namespace: str, new: int) -> None:
-        record = self.durable_records.namespaces.get(namespace)
-        if record is not None and record.max_services is not None:
-            count = self.services.namespace_usage(namespace).services
-            _check_quota("services", count, new, record.max_services, namespace)
-
-    def _check_podless_services(self, new: int) -> None:
-        limit = int(self.quotas.ownerless_share * self.quotas.max_services)
-        setting = f"{_SHARE_FLAG} of --max-services"
-        _check_quota(
-            "services without a pod", self.services.totals.podless_services, new, limit, setting=setting
-        )
-
-    def _check_podless_metadata(self, more: int) -> None:
-        limit = int(self.quotas.ownerless_share * self.quotas.max_metadata)
-        size = self.services.totals.ownerless_metadata + self.durable_records.service_metadata_size
-        setting = f"{_SHARE_FLAG} of {_METADATA_FLAG}"
-        _check_quota("bytes of metadata without a pod", size, more, limit, setting=setting)
 
     def _metadata_growth(self, entry: Entry) -> int:
         service = self.services.get(entry.service_key)

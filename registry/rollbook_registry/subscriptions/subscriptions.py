@@ -56,6 +56,9 @@ class KnownList(NamedTuple):
 
 _NO_LIST = KnownList()
 
+SUBSCRIPTIONS_STARTED_AT_ONCE = 1000
+"""The number of subscriptions that a pattern can start before it postpones the rest."""
+
 
 class Subscriber:
     """Base class for clients that receive frames through ``send_frame`` while they are not ``blocked``."""
@@ -340,12 +343,14 @@ class Subscriptions(ListFrames):
         pattern: Pattern,
         known_lists: Mapping[ServiceKey, KnownList],
         matching: list[ServiceKey] | None = None,
+        postponed: list[ServiceKey] | None = None,
     ) -> tuple[list[ServiceKey], Problem | None]:
         """Subscribe to all current and future services that match a pattern.
 
         If the subscription limit does not allow all of them, the services in ``known_lists`` take priority.
         This prevents a reconnecting client from losing its lists to services that were created while it was
         away. ``matching`` is the result of :meth:`find_matching_services`, if the caller has just run it.
+        If there are many, ``postponed`` receives the services to pass to :meth:`start_postponed`.
 
         Returns:
             The matching services that are now subscribed, and an error if any had to be omitted.
@@ -361,21 +366,20 @@ class Subscriptions(ListFrames):
         if matching is None:
             matching = finish_steps(self.find_matching_services(pattern))
         subscribed = subscriber.subscriptions
-        omitted = 0
-        for key, known_list in known_lists.items():
-            if subscriber.has_room_for(key):
-                self._end_if_service_removed(self._start_subscription(subscriber, key, known_list))
-            else:
-                omitted += 1
-                self._omit_service(subscriber, key)
+        omitted = self._resume_known_lists(subscriber, known_lists)
         found = []
+        room, started = subscriber.max_subscriptions - len(subscribed), 0
         for key in matching:
             if key in subscribed:
                 found.append(key)
             elif key in known_lists:
                 continue
-            elif len(subscribed) < subscriber.max_subscriptions:
-                self._start_subscription(subscriber, key, _NO_LIST)
+            elif started < room:
+                if postponed is None or started < SUBSCRIPTIONS_STARTED_AT_ONCE:
+                    self._start_subscription(subscriber, key, _NO_LIST)
+                else:
+                    postponed.append(key)
+                started += 1
                 found.append(key)
             else:
                 omitted += 1
@@ -387,6 +391,31 @@ class Subscriptions(ListFrames):
                 subscriber, f"cannot subscribe to {format_count(omitted, 'more service')} matching {pattern}"
             )
         return found, problem
+
+    def _resume_known_lists(self, subscriber: Subscriber, known_lists: Mapping[ServiceKey, KnownList]) -> int:
+        """Subscribe to the lists that the subscriber already has, and return how many had to be omitted."""
+        omitted = 0
+        for key, known_list in known_lists.items():
+            if subscriber.has_room_for(key):
+                self._end_if_service_removed(self._start_subscription(subscriber, key, known_list))
+            else:
+                omitted += 1
+                self._omit_service(subscriber, key)
+        return omitted
+
+    def start_postponed(self, subscriber: Subscriber, keys: list[ServiceKey]) -> Steps[None]:
+        """Start the remaining subscriptions of a pattern.
+
+        The client already expects these lists, so it is told if a new service has taken the room for one.
+        Barriers need not wait for a postponed subscription, because its first list will be a current one.
+        """
+        for key in keys:
+            if self._pattern_work.spend(SUBSCRIPTION_COST):
+                yield
+            if not subscriber.has_room_for(key):
+                self._omit_service(subscriber, key)
+            elif key not in subscriber.subscriptions:
+                self._start_subscription(subscriber, key, _NO_LIST)
 
     def _omit_service(self, subscriber: Subscriber, key: ServiceKey) -> None:
         subscriber.has_omitted_services = True

@@ -9,6 +9,7 @@ from rollbook._shared.model.cluster_view import ClusterView
 from rollbook._shared.model.identifiers import format_url_host
 from rollbook._shared.model.responses import DriftReport, ExplainedInstance, ServiceEvent, ServiceEvents
 from rollbook_registry.api.http import parameters
+from rollbook_registry.api.http.json_stream import make_list_response
 from rollbook_registry.api.http.requests import make_json_response
 from rollbook_registry.api.http.routes import ResponseSpec, Route
 from rollbook_registry.naming.diagnostics import MAX_EVENTS_PER_SERVICE, explain_instance, find_drifting_pods
@@ -132,7 +133,7 @@ class DiagnosticsApi:
         found = find_drifting_pods(
             registry.catalog, registry.now(), stuck_after=registry.settings.stuck_after
         )
-        return make_json_response(DriftReport(disagreements=list(found)))
+        return await make_list_response("disagreements", found)
 
     async def describe_cluster(self, _: web.Request, __: ParameterValues) -> web.Response:
         """Get the status of the registry's replicas.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -64,6 +65,15 @@ async def make_large_response(parts: Iterable[bytes], content_type: str = JSON) 
         if len(start) > MAX_BUFFERED_BYTES:
             return web.Response(body=_prepend(bytes(start), chunks), headers={"Content-Type": content_type})
     return web.Response(body=bytes(start), headers={"Content-Type": content_type})
+
+
+async def make_list_response(field: str, items: Iterable[object]) -> web.Response:
+    """Build a response of the form ``{field: [...]}``, leaving out the items that are ``None``.
+
+    Other tasks run between the items, so the iterator must tolerate changes to its underlying data.
+    """
+    array = _separate_items(b"" if item is None else _encode(item) for item in items)
+    return await make_large_response(chain((b"{%b:" % _encode(field),), array, (b"}",)))
 
 
 async def _join_parts(parts: Iterable[bytes]) -> AsyncIterator[bytes]:

@@ -38,6 +38,7 @@ from rollbook.errors import Problem, bad_value
 from rollbook.model import Instance, check_metadata, check_weight
 from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.dry_run import allow_dry_run
+from rollbook_registry.api.http.json_stream import make_list_response
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response, read_json_body
 from rollbook_registry.api.http.routes import RequestBody, ResponseSpec, Route
 from rollbook_registry.auth import permissions
@@ -45,6 +46,7 @@ from rollbook_registry.auth.identity import ANONYMOUS_CLIENT
 from rollbook_registry.naming.diagnostics import find_listed_instance
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.namespaces import find_namespaces
+from rollbook_registry.pacing import run_paced
 from rollbook_registry.records.kinds import (
     MAX_QUOTA,
     Namespace,
@@ -55,6 +57,7 @@ from rollbook_registry.records.kinds import (
     check_description,
     check_namespace_limits,
 )
+from rollbook_registry.steps import sort_in_steps
 
 if TYPE_CHECKING:
     from rollbook._shared.model.identifiers import ServiceKey
@@ -304,11 +307,10 @@ class RecordsApi:
         """
         self._record_service.check_records_known()
         namespace = values[parameters.NAMESPACE_FILTER]
-        instances = self._records.persistent_instances
-        found = [
-            instance for ref, instance in instances.items() if namespace is None or namespace == ref.namespace
-        ]
-        return make_json_response(PersistentInstanceList(definitions=found))
+        instances = list(self._records.persistent_instances.values())
+        return await make_list_response(
+            "definitions", (one if namespace in {None, one.entry.namespace} else None for one in instances)
+        )
 
     async def delete_instance_record(self, request: web.Request, values: ParameterValues) -> web.Response:
         """Delete a persistent instance.
@@ -367,7 +369,8 @@ class RecordsApi:
         self._record_service.check_records_known()
         namespace = None if values[ALL_NAMESPACES] else values[parameters.NAMESPACE]
         wanted = values[ONLY_PRESENT]
-        found = [
+        overrides = self._records.overrides
+        found = (
             OverrideListed(
                 namespace=ref.namespace,
                 group=ref.group,
@@ -376,11 +379,12 @@ class RecordsApi:
                 present=present,
                 override=override,
             )
-            for ref, override in self._records.overrides.items()
             if namespace in {None, ref.namespace}
             and wanted in {None, present := self._find_instance(ref) is not None}
-        ]
-        return make_json_response(Overrides(overrides=found))
+            else None
+            for ref, override in zip(list(overrides), list(overrides.values()), strict=True)
+        )
+        return await make_list_response("overrides", found)
 
     async def get_override(self, _: web.Request, values: ParameterValues) -> web.Response:
         """Get an instance's override."""
@@ -481,17 +485,19 @@ class RecordsApi:
         # Hide instance cluster settings from the operator. It compares the response with its custom
         # resources, which cannot express those settings.
         hidden: dict[str, Any] = {"clusters": {}} if _is_operator_request(request) else {}
-        found = [
+        stored = self._records.service_settings
+        found = (
             SettingsListed(
                 namespace=key.namespace,
                 group=key.group,
                 service=key.name,
                 settings=msgspec.structs.replace(settings, **hidden),
             )
-            for key, settings in self._records.service_settings.items()
             if namespace in {None, key.namespace}
-        ]
-        return make_json_response(AllSettings(services=found))
+            else None
+            for key, settings in zip(list(stored), list(stored.values()), strict=True)
+        )
+        return await make_list_response("services", found)
 
     async def get_settings(self, _: web.Request, values: ParameterValues) -> web.Response:
         """Get a service's settings."""
@@ -507,17 +513,18 @@ class RecordsApi:
         key = parameters.build_service_key(values)
         self._check_namespace_rules(request, key)
         wanted = await read_json_body(request, SettingsBody)
-        settings = msgspec.convert(msgspec.to_builtins(wanted), ServiceSettings)
-        settings = msgspec.structs.replace(settings, made_by="")
-        threshold = settings.protect_threshold
+        threshold = wanted.protect_threshold
         if threshold is not None and not 0 <= threshold <= 1:
             raise bad_value(
                 "protect_threshold", threshold, "a number between 0 and 1, or unset to disable protection"
             )
-        check_metadata(settings.metadata, "metadata")
-        if settings.check is not None:
-            validate_health_check(settings.check, "check")
-        check_cluster_settings(settings.clusters)
+        check_metadata(wanted.metadata, "metadata")
+        if wanted.check is not None:
+            validate_health_check(wanted.check, "check")
+        check_cluster_settings(wanted.clusters)  # type: ignore[arg-type]  # has the same fields
+        # Convert only now, because the conversion copies metadata of any size twice.
+        settings = msgspec.convert(msgspec.to_builtins(wanted), ServiceSettings)
+        settings = msgspec.structs.replace(settings, made_by="")
         if settings.balancing is not None:
             check_balancing(settings.balancing, "balancing.")
         if _is_operator_request(request):
@@ -558,8 +565,9 @@ class RecordsApi:
             # token must not hide what anonymous clients can see.
             identity = ANONYMOUS_CLIENT
         self._record_service.check_records_known()
-        names = sorted(find_namespaces(self._registry.catalog, self._configs.count_readable(identity)))
-        return make_json_response(Namespaces(namespaces=[self._describe_namespace(name) for name in names]))
+        found = find_namespaces(self._registry.catalog, self._configs.count_readable(identity))
+        names = await run_paced(sort_in_steps(list(found)))
+        return await make_list_response("namespaces", map(self._describe_namespace, names))
 
     async def set_namespace(self, request: web.Request, values: ParameterValues) -> web.Response:
         """Set a namespace's description and quotas."""

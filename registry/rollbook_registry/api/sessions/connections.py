@@ -27,6 +27,7 @@ from rollbook_registry.api.sessions.messages import RegistrySession, SessionTran
 from rollbook_registry.auth import permissions
 from rollbook_registry.naming.events import PodsEnded
 from rollbook_registry.naming.timer_wheel import TimerWheel
+from rollbook_registry.pacing import run_slice
 from rollbook_registry.transport.http_connection import get_connection
 from rollbook_registry.transport.websocket import (
     BINARY_OPCODE,
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.registry import Registry
+    from rollbook_registry.steps import Steps
     from rollbook_registry.subscriptions.subscriptions import Subscriber
     from rollbook_registry.transport.websocket import ServerWebSocket
 
@@ -426,6 +428,18 @@ class SessionConnection(SessionTransport):
         try:
             if self.session.handle_held_requests():
                 self.release_requests()
+        except Exception as error:  # noqa: BLE001  # handled like an error in any other message
+            self._socket.handle_failure(error)
+        self._resume_reading()
+
+    def run_steps(self, steps: Steps[None]) -> None:
+        if not run_slice(steps):
+            self.pause_reading()
+            asyncio.get_running_loop().call_soon(self._continue_steps, steps)
+
+    def _continue_steps(self, steps: Steps[None]) -> None:
+        try:
+            self.run_steps(steps)
         except Exception as error:  # noqa: BLE001  # handled like an error in any other message
             self._socket.handle_failure(error)
         self._resume_reading()

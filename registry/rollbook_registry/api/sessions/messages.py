@@ -2,10 +2,14 @@
 
 This module performs no I/O. Responses go through a ``SessionTransport``, which is also the subscriber that
 receives instance list updates.
+
+A handler returns steps if its message is too large for one event loop iteration. Until they have finished,
+the session's later messages wait in a backlog, so the client sees its messages take effect in order.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -25,15 +29,28 @@ from rollbook._shared.model.limits import MAX_ENTRIES_PER_FRAME, MAX_HELD_PER_FR
 from rollbook.errors import Problem, bad_value
 from rollbook.model import check_entry, check_entry_ref
 from rollbook_registry.api.sessions.configs import SessionConfigs
+from rollbook_registry.api.sessions.frame_size import (
+    MAX_UNCHECKED_FRAME_BYTES,
+    check_frame_size,
+    read_frame_id,
+)
 from rollbook_registry.api.sessions.held_requests import ORDERED_FRAMES, HeldRequests
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.identity import Role
+from rollbook_registry.bulk_writes import (
+    ENTRIES_PER_STEP,
+    deregister_in_steps,
+    register_in_steps,
+    split_into_steps,
+)
+from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.leases import LeaseKind, is_client_lease_id
+from rollbook_registry.steps import finish_steps
 from rollbook_registry.subscriptions.subscriptions import KnownList, Subscriber
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Callable, Collection, Iterable
+    from collections.abc import Callable, Collection, Iterable, Sequence
 
     from rollbook.model import Entry, EntryRef
     from rollbook.patterns import Pattern
@@ -68,6 +85,10 @@ class SessionTransport(Subscriber):
     def pause_reading(self) -> None:
         """Stop reading from the client until :attr:`RegistrySession.can_read_more` is true again."""
 
+    def run_steps(self, steps: Steps[None]) -> None:
+        """Run steps to their end, and do not read from the client in the meantime."""
+        finish_steps(steps)
+
     def call_later(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
         raise NotImplementedError
 
@@ -91,6 +112,7 @@ class _PendingBarrier:
 
 class RegistrySession:
     __slots__ = (
+        "_backlog",
         "_barriers",
         "_codec",
         "_config_services",
@@ -99,6 +121,7 @@ class RegistrySession:
         "_heartbeat_counts",
         "_held",
         "_identity",
+        "_is_ending",
         "_is_operator",
         "_operator_epoch",
         "_registry",
@@ -126,6 +149,8 @@ class RegistrySession:
         self._config_services = config_services
         self._configs: SessionConfigs | None = None  # most sessions use no configurations
         self._held: HeldRequests | None = None
+        self._backlog: deque[bytes | str] | None = None
+        self._is_ending = False
         self.lease: LeaseId | None = None
         self._heartbeat_counts = registry.metrics.heartbeats.counts
 
@@ -156,6 +181,10 @@ class RegistrySession:
 
     def end_session(self) -> None:
         """Clean up the session. The lease remains until it expires, so that the client can resume it."""
+        if self._backlog is not None:
+            # Finish the messages that have arrived, so that none of them is applied only in part.
+            self._is_ending = True
+            return
         for barrier in self._barriers or ():
             barrier.cancel_barrier()
         self._barriers = self._held = None
@@ -171,7 +200,7 @@ class RegistrySession:
 
     @property
     def can_read_more(self) -> bool:
-        return self._held is None or not self._held.is_full
+        return self._backlog is None and (self._held is None or not self._held.is_full)
 
     def hold_requests(self) -> None:
         """Make further subscription requests wait, because the current one takes several steps."""
@@ -196,26 +225,68 @@ class RegistrySession:
 
     def handle_message(self, data: bytes | str) -> None:
         """Handle one message, validating it before it is applied. Any error is sent to the client."""
+        if self._backlog is not None:
+            self._backlog.append(data)
+            self._transport.pause_reading()
+            return
+        steps = (
+            self._start_message(data) if len(data) <= MAX_UNCHECKED_FRAME_BYTES else self._check_message(data)
+        )
+        if steps is not None:
+            self._backlog = deque()
+            self._transport.run_steps(self._finish_messages(steps, self._backlog))
+
+    def _start_message(self, data: bytes | str) -> Steps[None] | None:
         id_ = 0
         try:
             frame = self._codec.decode_client_frame(data)
             id_ = getattr(frame, "id", 0)
             if self._held is None or not isinstance(frame, ORDERED_FRAMES):
-                self._handle_request(frame)
-                return
+                steps = self._handle_request(frame)
+                return None if steps is None else self._refuse_on_error(id_, steps)
             self._held.add_frame(frame, len(data))
             if self._held.is_full:
                 self._transport.pause_reading()
         except Problem as problem:
             self._refuse(id_, problem)
+        return None
+
+    def _check_message(self, data: bytes | str) -> Steps[None]:
+        """Handle a message of any size, counting its values first if it is large."""
+        if len(data) > MAX_UNCHECKED_FRAME_BYTES:
+            try:
+                yield from check_frame_size(data, is_binary=self._codec.is_binary)
+            except Problem as problem:
+                self._refuse(read_frame_id(data, is_binary=self._codec.is_binary), problem)
+                return
+        yield from self._start_message(data) or ()
+
+    def _finish_messages(self, steps: Steps[None], backlog: deque[bytes | str]) -> Steps[None]:
+        try:
+            yield from steps
+            while backlog:
+                yield
+                yield from self._check_message(backlog.popleft())
+        finally:
+            self._backlog = None
+            if self._is_ending:
+                self.end_session()
+
+    def _refuse_on_error(self, frame_id: int, steps: Steps[None]) -> Steps[None]:
+        try:
+            yield from steps
+        except Problem as problem:
+            self._refuse(frame_id, problem)
 
     def _refuse(self, frame_id: int, problem: Problem) -> None:
         self._registry.metrics.refusals.labels(problem.code).inc()
         self._transport.send_response(protocol.Refused(id=frame_id, problem=problem.details()))
 
-    def _handle_request(self, frame: protocol.ClientFrame) -> None:  # noqa: C901, PLR0912  # one case for each message
+    def _handle_request(self, frame: protocol.ClientFrame) -> Steps[None] | None:  # noqa: C901, PLR0912  # one case for each message
         match frame:
             case protocol.Beat():
+                if frame.entries:
+                    return self._handle_heartbeat_with_entries(frame)
                 self._handle_heartbeat(frame)
             case protocol.Ack():
                 self._handle_ack(frame)
@@ -236,12 +307,15 @@ class RegistrySession:
             case protocol.Attach():
                 self._handle_attach(frame)
             case protocol.Register():
+                if len(frame.entries) > ENTRIES_PER_STEP:
+                    return self._handle_large_register(frame)
                 self._handle_register(frame)
             case protocol.Deregister():
+                if len(frame.entries) > ENTRIES_PER_STEP:
+                    return self._handle_large_deregister(frame)
                 self._handle_deregister(frame)
             case protocol.Release():
-                lease = self._own_lease()
-                self._apply_and_confirm(frame.id, lambda c, now: c.release_lease(lease, now))
+                return self._handle_release(frame)
             case protocol.Barrier():
                 self._handle_barrier(frame)
             case protocol.Close():
@@ -256,6 +330,7 @@ class RegistrySession:
             case protocol.Synced():
                 lease = self._require_operator("mark the pod list as synced")
                 self._apply_and_confirm(frame.id, lambda c, now: c.complete_operator_sync(lease, now))
+        return None
 
     def _apply_and_confirm(self, frame_id: int, command: Callable[[Catalog, float], object]) -> None:
         self._registry.apply(command)
@@ -372,14 +447,27 @@ class RegistrySession:
         lease = self._own_lease()
         try:
             entries = self._check_frame_entries(frame.entries)
-        except Problem as problem:
-            if problem.code != "too_large":
-                self._deregister_forbidden(lease, frame.entries)
+        except Problem:
+            self._deregister_forbidden(lease, frame.entries)
             raise
         known = self._registry.catalog.get_lease(lease)
         if known is not None:
             self._check_max_entries(known, entries)
         term = self._registry.apply(lambda c, now: c.register_entries(lease, entries, now))
+        self._transport.send_response(protocol.Done(id=frame.id, term=term))
+
+    def _handle_large_register(self, frame: protocol.Register) -> Steps[None]:
+        lease = self._own_lease()
+        _check_item_count(frame.entries)
+        try:
+            entries = yield from self._check_entries_in_steps(frame.entries)
+        except Problem:
+            self._deregister_forbidden(self._own_lease(), frame.entries)
+            raise
+        known = self._registry.catalog.get_lease(lease)
+        if known is not None:
+            self._check_max_entries(known, entries)
+        term = yield from register_in_steps(self._registry, lease, entries, check_holder=self._own_lease)
         self._transport.send_response(protocol.Done(id=frame.id, term=term))
 
     def _deregister_forbidden(self, lease: LeaseId, entries: list[Entry]) -> None:
@@ -413,17 +501,39 @@ class RegistrySession:
 
     def _handle_deregister(self, frame: protocol.Deregister) -> None:
         lease = self._own_lease()
-        _check_item_count(frame.entries)
         refs = [check_entry_ref(ref, f"entries[{n}].") for n, ref in enumerate(frame.entries)]
         self._apply_and_confirm(frame.id, lambda c, now: c.deregister_entries(lease, refs, now))
 
-    def _handle_heartbeat(self, frame: protocol.Beat) -> None:
+    def _handle_large_deregister(self, frame: protocol.Deregister) -> Steps[None]:
+        lease = self._own_lease()
+        _check_item_count(frame.entries)
+        refs = []
+        for n, ref in enumerate(frame.entries):
+            refs.append(check_entry_ref(ref, f"entries[{n}]."))
+            yield
+        yield from deregister_in_steps(self._registry, lease, refs, check_holder=self._own_lease)
+        self._transport.send_response(protocol.Done(id=frame.id))
+
+    def _handle_release(self, frame: protocol.Release) -> Steps[None]:
+        lease = self._own_lease()
+        known = self._registry.catalog.get_lease(lease)
+        if known is not None and len(known.entries) > ENTRIES_PER_STEP:
+            yield from deregister_in_steps(
+                self._registry, lease, list(known.entries), EventReason.RELEASED, check_holder=self._own_lease
+            )
+        self._apply_and_confirm(frame.id, lambda c, now: c.release_lease(lease, now))
+
+    def _handle_heartbeat_with_entries(self, frame: protocol.Beat) -> Steps[None]:
+        self._attached_lease()
+        _check_item_count(frame.entries)
+        self._handle_heartbeat(frame, (yield from self._check_entries_in_steps(frame.entries)))
+
+    def _handle_heartbeat(self, frame: protocol.Beat, entries: list[Entry] | None = None) -> None:
         lease = self._attached_lease()
         down = _NOTHING_DOWN
         if frame.down:
             _check_item_count(frame.down)
             down = frozenset(check_entry_ref(ref, f"down[{n}].") for n, ref in enumerate(frame.down))
-        entries = self._check_frame_entries(frame.entries) if frame.entries else []
         try:
             self._registry.apply(lambda c, now: c.renew_lease(lease, term=frame.term, down=down, now=now))
         except Problem as problem:
@@ -445,14 +555,25 @@ class RegistrySession:
         missing = [e for e in entries if known is not None and e.ref not in known.entries]
         if known is not None and missing:
             self._check_max_entries(known, missing)
-            self._registry.defer_command(
-                lambda c, now: c.register_entries(lease, missing, now), entries=len(missing)
-            )
+            for part in split_into_steps(missing):
+                self._defer_registration(lease, part)
 
-    def _check_frame_entries(self, entries: list[Entry]) -> list[Entry]:
-        _check_item_count(entries)
-        checked = [check_entry(e, f"entries[{n}].") for n, e in enumerate(entries)]
-        for n, entry in enumerate(checked):
+    def _defer_registration(self, lease: LeaseId, entries: Sequence[Entry]) -> None:
+        self._registry.defer_command(
+            lambda c, now: c.register_entries(lease, entries, now), entries=len(entries)
+        )
+
+    def _check_entries_in_steps(self, entries: list[Entry]) -> Steps[list[Entry]]:
+        checked: list[Entry] = []
+        for part in split_into_steps(entries):
+            if checked:
+                yield
+            checked += self._check_frame_entries(part, first=len(checked))
+        return checked
+
+    def _check_frame_entries(self, entries: Sequence[Entry], *, first: int = 0) -> list[Entry]:
+        checked = [check_entry(e, f"entries[{n}].") for n, e in enumerate(entries, first)]
+        for n, entry in enumerate(checked, first):
             if not entry.ephemeral:
                 raise bad_value(
                     f"entries[{n}].ephemeral",
@@ -498,7 +619,10 @@ class RegistrySession:
     ) -> Steps[None]:
         subscriptions = self._registry.subscriptions
         matching = yield from subscriptions.find_matching_services(pattern)
-        found, problem = subscriptions.subscribe_pattern(self._transport, pattern, known_lists, matching)
+        postponed: list[ServiceKey] = []
+        found, problem = subscriptions.subscribe_pattern(
+            self._transport, pattern, known_lists, matching, postponed
+        )
         self._send_ended_pods()
         self._transport.send_response(
             protocol.Followed(
@@ -508,6 +632,7 @@ class RegistrySession:
             )
         )
         self._send_unchanged_lists(known_lists)
+        yield from subscriptions.start_postponed(self._transport, postponed)
 
     def _send_ended_pods(self) -> None:
         """Report the pods that ended during initial sync, once per session.

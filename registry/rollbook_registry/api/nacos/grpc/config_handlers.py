@@ -170,7 +170,7 @@ class ConfigRequestHandlers:
         if connection.is_closed:
             return messages.ConfigFuzzyWatchResponse()
         if connection.config_watcher is None:
-            connection.config_watcher = ConfigWatcher(self._watches, connection.stream.send_payload)
+            connection.config_watcher = ConfigWatcher(self._watches, connection.stream.send_unacknowledged)
         await self._watches.watch_pattern(
             connection.config_watcher,
             identity,

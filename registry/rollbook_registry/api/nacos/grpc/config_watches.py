@@ -7,7 +7,6 @@ that it already knows. Acknowledgments are not tracked, because the client does 
 from __future__ import annotations
 
 import asyncio
-import time
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook._shared.configs.models import MAX_DATA_ID_LENGTH, ConfigKey
@@ -16,7 +15,7 @@ from rollbook.errors import Problem, bad_size, bad_value
 from rollbook.patterns import check_name_pattern, compile_wildcards
 from rollbook_registry.api.nacos.grpc import messages
 from rollbook_registry.configs.records import VersionKey
-from rollbook_registry.pacing import SLICE_SECONDS, paced, select_paced
+from rollbook_registry.pacing import paced, run_slice, select_paced
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -221,11 +220,8 @@ class ConfigWatches:
             self._pushes = None
 
     def _push_some(self, pushes: Iterator[None]) -> None:
-        deadline = time.perf_counter() + SLICE_SECONDS
-        for _ in pushes:
-            if time.perf_counter() >= deadline:
-                asyncio.get_running_loop().call_soon(self._push_some, pushes)
-                return
+        if not run_slice(pushes):
+            asyncio.get_running_loop().call_soon(self._push_some, pushes)
 
 
 def _parse_pattern(text: str) -> _WatchPattern:

@@ -9,6 +9,7 @@ the client registers them again over a new connection.
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
@@ -24,8 +25,15 @@ from rollbook_registry.api.nacos.grpc.config_listener import GrpcConfigListener
 from rollbook_registry.api.nacos.grpc.messages import NotifySubscriber, encode_message
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.api.nacos.service_names import check_cluster_filter
+from rollbook_registry.bulk_writes import (
+    ENTRIES_PER_STEP,
+    deregister_in_steps,
+    register_in_steps,
+    release_soon,
+)
 from rollbook_registry.configs.catalog import ANY_CLIENT
 from rollbook_registry.naming.leases import CONNECTION_LEASE_PREFIX, LeaseKind
+from rollbook_registry.pacing import run_paced
 from rollbook_registry.subscriptions.subscriptions import Subscriber
 
 if TYPE_CHECKING:
@@ -36,6 +44,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.grpc.config_watches import ConfigWatcher
     from rollbook_registry.api.nacos.service_info import ServiceInfoCache
     from rollbook_registry.configs.catalog import ConfigClient
+    from rollbook_registry.steps import Steps
 
 log = structlog.get_logger("rollbook.nacos")
 
@@ -53,6 +62,8 @@ class ClientStream(Protocol):
     def is_writing(self) -> bool: ...
 
     def send_payload(self, data: bytes) -> None: ...
+
+    def send_unacknowledged(self, data: bytes) -> None: ...
 
     def terminate_stream(self, reason: str) -> None: ...
 
@@ -163,6 +174,7 @@ class NacosConnection:
         "_context",
         "_entry_count",
         "_last_renewed_at",
+        "_latest_write",
         "_lease_holder",
         "_subscribers",
         "_unpublished_services",
@@ -193,6 +205,7 @@ class NacosConnection:
         self.last_active_at = now
         self.published_entries: dict[ServiceKey, list[Entry]] = {}
         self._entry_count = 0
+        self._latest_write: asyncio.Task[None] | None = None
         self._subscribers: dict[str, GrpcSubscriber] = {}
         # Leases are excluded from garbage collection, so a reference from the lease back to this object could
         # create a cycle that is never freed. Use a plain token as the holder instead.
@@ -268,7 +281,7 @@ class NacosConnection:
         """Remove the client's instances after it has closed the connection deliberately."""
         lease_id = self._clear_client_state()
         if lease_id is not None:
-            self._context.registry.apply(lambda c, now: c.release_lease(lease_id, now))
+            release_soon(self._context.registry, lease_id)
 
     def handle_connection_loss(self, *, closed_by_server: bool) -> None:
         """Keep the client's instances until they expire, so that it has time to reconnect.
@@ -298,12 +311,63 @@ class NacosConnection:
 
     # --- instances -------------------------------------------------------------------------------------
 
-    def publish_service_entries(self, key: ServiceKey, entries: Sequence[Entry]) -> None:
-        """Replace all instances that this client has registered for a service."""
-        if not entries and key not in self.published_entries:
-            return
+    async def publish_service_entries(self, key: ServiceKey, entries: Sequence[Entry]) -> None:
+        """Replace all instances that this client has registered for a service.
+
+        A large write takes several event loop iterations, and the client's later writes wait for it. It runs
+        in its own task, so that canceling the request cannot leave it half done.
+        """
+        former = self.published_entries.get(key, ())
+        if self._latest_write is not None or max(len(entries), len(former)) > ENTRIES_PER_STEP:
+            write = self._latest_write = asyncio.create_task(
+                self._publish_after(self._latest_write, key, entries)
+            )
+            write.add_done_callback(self._forget_write)
+            await asyncio.shield(write)
+        elif entries or former:
+            self.check_entry_limit(key, len(entries))
+            self._write_entries(key, entries)
+            self._remember_entries(key, entries)
+
+    def _forget_write(self, write: asyncio.Task[None]) -> None:
+        if self._latest_write is write:
+            self._latest_write = None
+        if not write.cancelled() and isinstance(error := write.exception(), Problem):
+            # Retrieving the error keeps asyncio from reporting it if the request was canceled.
+            log.debug("nacos_batch_refused", connection=self.id, detail=error.detail)
+
+    async def _publish_after(
+        self, earlier: asyncio.Task[None] | None, key: ServiceKey, entries: Sequence[Entry]
+    ) -> None:
+        if earlier is not None:
+            await asyncio.wait((earlier,))
+        if not self.is_closed and (entries or key in self.published_entries):
+            await run_paced(self._publish_in_steps(key, entries))
+
+    def _publish_in_steps(self, key: ServiceKey, entries: Sequence[Entry]) -> Steps[None]:
+        """Add the new instances first, and then remove the ones that are no longer wanted."""
         self.check_entry_limit(key, len(entries))
-        self._write_entries(key, entries)
+        registry, lease_id = self._context.registry, self._ensure_lease()
+
+        def check_holder() -> None:
+            if not self._owns_lease(lease_id) or self.is_closed:
+                raise Problem("lease_ended", f"lease {lease_id} has ended; register the instances again")
+
+        yield from register_in_steps(
+            registry,
+            lease_id,
+            entries,
+            check_holder=check_holder,
+            on_accepted=lambda: self._remember_entries(key, entries),
+        )
+        lease = registry.catalog.get_lease(lease_id)
+        unwanted = dict.fromkeys(ref for ref in (lease.entries if lease else ()) if ref.service_key == key)
+        for entry in entries:
+            unwanted.pop(entry.ref, None)
+            yield
+        yield from deregister_in_steps(registry, lease_id, list(unwanted), check_holder=check_holder)
+
+    def _remember_entries(self, key: ServiceKey, entries: Sequence[Entry]) -> None:
         self._unpublished_services.pop(key, None)
         self._entry_count += len(entries) - len(self.published_entries.get(key, ()))
         if entries:
@@ -322,20 +386,24 @@ class NacosConnection:
             )
 
     def _write_entries(self, key: ServiceKey, entries: Sequence[Entry]) -> None:
-        apply = self._context.registry.apply
+        lease_id = self._ensure_lease()
+        self._context.registry.apply(
+            lambda c, now: c.register_entries(lease_id, entries, now, replaced_service=key)
+        )
+
+    def _ensure_lease(self) -> LeaseId:
         lease_id = self.lease_id
         if lease_id is None or not self._owns_lease(lease_id):
             if lease_id is not None:
                 # The lease has expired, so the client's other instances must be registered again too.
                 self._unpublished_services = dict.fromkeys(self.published_entries)
             new_id = lease_id = self.lease_id = LeaseId(f"{CONNECTION_LEASE_PREFIX}{secrets.token_hex(8)}")
-            apply(
+            self._context.registry.apply(
                 lambda c, now: c.attach_lease(
                     new_id, kind=LeaseKind.CONNECTION, term=0, holder=self._lease_holder, now=now
                 )
             )
-        owned_id = lease_id
-        apply(lambda c, now: c.register_entries(owned_id, entries, now, replaced_service=key))
+        return lease_id
 
     def _owns_lease(self, id_: LeaseId) -> bool:
         lease = self._context.registry.catalog.get_lease(id_)

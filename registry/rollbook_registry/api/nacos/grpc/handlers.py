@@ -69,7 +69,7 @@ class NamingRequestHandlers:
         if request.type == REGISTER:
             entries.append(_read_instance(request).to_instance_input(ephemeral=True).to_checked_entry(key))
             self._context.service_persistence.claim_service(key, ephemeral=True)
-        connection.publish_service_entries(key, entries)
+        await connection.publish_service_entries(key, entries)
         return messages.InstanceResponse(type=request.type or "")
 
     async def handle_persistent_instance_request(
@@ -116,7 +116,7 @@ class NamingRequestHandlers:
         entries = [] if connection.is_closed else list(by_ref.values())
         if entries:
             self._context.service_persistence.claim_service(key, ephemeral=True)
-        connection.publish_service_entries(key, entries)
+        await connection.publish_service_entries(key, entries)
         return messages.BatchInstanceResponse(type=request.type)
 
     async def handle_service_query(

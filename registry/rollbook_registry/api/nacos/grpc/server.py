@@ -57,6 +57,12 @@ SETUP_REQUEST_WAIT: Final = 1.0
 MAX_QUEUED_MESSAGES: Final = 100
 """Maximum number of unsent messages on a secondary stream."""
 
+MAX_UNREAD_PUSH_BYTES: Final = 16 * 1024 * 1024
+"""Limit on queued fuzzy watch pushes. It allows for the longest names of 20,000 configurations."""
+
+_QUEUED_MESSAGE_OVERHEAD: Final = 256
+_QUEUE_CHECK_BYTES: Final = 256 * 1024
+
 DRAIN_TIMEOUT: Final = 2.0
 """Seconds to wait for clients to disconnect during shutdown."""
 
@@ -123,6 +129,7 @@ class NacosStream:
         self.reset_requested = False
         self.is_secondary = False
         self.secondary_streams: list[NacosStream] = []
+        self._unchecked_bytes = 0
 
     @property
     def is_writing(self) -> bool:
@@ -135,9 +142,22 @@ class NacosStream:
         for stream in (self, *self.secondary_streams):
             stream.queue_payload(data)
 
+    def send_unacknowledged(self, data: bytes) -> None:
+        """Send a push that does not wait for acknowledgments, and end the stream if too many pile up.
+
+        The client then reconnects and receives whatever it has missed.
+        """
+        self.send_payload(data)
+        self._unchecked_bytes += len(data) + _QUEUED_MESSAGE_OVERHEAD
+        if self._unchecked_bytes >= _QUEUE_CHECK_BYTES:
+            self._unchecked_bytes = 0
+            unsent = self._call.unsent
+            if sum(map(len, unsent)) + len(unsent) * _QUEUED_MESSAGE_OVERHEAD > MAX_UNREAD_PUSH_BYTES:
+                self.terminate_stream("the client is not reading its messages")
+
     def queue_payload(self, data: bytes) -> None:
         if self.is_secondary and self._call.unsent_messages >= MAX_QUEUED_MESSAGES:
-            # The primary stream needs no such limit, because its pushes wait for acknowledgments.
+            # On the primary stream, pushes either wait for acknowledgments or have their own limit.
             self.terminate_stream("the client is not reading its messages")
             return
         self._call.send_message(data)

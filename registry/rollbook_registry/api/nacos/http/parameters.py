@@ -7,14 +7,11 @@ ignored.
 
 from __future__ import annotations
 
-import contextlib
-import json
+import binascii
 import math
 import re
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NoReturn
-
-import msgspec
 
 from rollbook._shared.model.identifiers import MAX_PORT, NO_PORT
 from rollbook._shared.model.limits import MAX_METADATA_BYTES
@@ -40,9 +37,7 @@ Spring treats 1 as true and rejects unrecognized values, whereas v1 treats both 
 
 _TRUE_WORDS: Final = frozenset({"true", "t", "yes", "y", "on"})
 _FALSE_WORDS: Final = frozenset({"false", "f", "no", "n", "off", "0"})
-_JSON_ESCAPE: Final = r"\u00"
-_decode_json_string: Final = msgspec.json.Decoder(str).decode
-_decode_loose_json: Final = json.JSONDecoder(strict=False).decode
+_TO_QUOTED_PRINTABLE: Final = bytes.maketrans(b"%+", b"= ")
 _INTEGER_PATTERN = re.compile(r"[+-]?[0-9]{1,10}")
 
 MAX_CACHED_LENGTH: Final = 512
@@ -273,30 +268,23 @@ def _invalid_number(text: str) -> NacosError:
 
 
 def _decode_percent(text: str) -> str:
-    text = text.replace("+", " ")
-    try:
-        return _decode_escapes(text).encode("latin-1").decode()
-    except json.JSONDecodeError:
+    """Decode percent escapes as quoted-printable ones, which is over ten times faster than urllib."""
+    encoded = text.encode("latin-1")
+    decoded = binascii.a2b_qp(encoded.replace(b"=", b"=3D").translate(_TO_QUOTED_PRINTABLE))
+    # Each valid escape saves two bytes. An invalid one saves fewer, unless it looks like a soft line break.
+    if len(decoded) != len(encoded) - 2 * encoded.count(b"%") or _has_soft_line_break(text):
         raise NacosError(
             "invalid percent-encoding in a parameter: encode a literal '%' as %25",
             code=NacosErrorCode.INVALID,
-        ) from None
+        )
+    try:
+        return decoded.decode()
     except UnicodeDecodeError:
         raise NacosError("a parameter is not valid UTF-8", code=NacosErrorCode.INVALID) from None
 
 
-def _decode_escapes(text: str) -> str:
-    """Decode percent escapes by rewriting them as JSON escapes, which is ten times faster than urllib.
-
-    Raises:
-        JSONDecodeError: If a percent sign does not start a valid escape.
-    """
-    if "\\" not in text and '"' not in text:
-        with contextlib.suppress(msgspec.DecodeError):
-            return _decode_json_string(f'"{text.replace("%", _JSON_ESCAPE)}"')
-    # Unlike msgspec, this decoder accepts control characters, so they do not have to be escaped first.
-    escaped = text.replace("\\", "\\\\").replace('"', '\\"').replace("%", _JSON_ESCAPE)
-    return str(_decode_loose_json(f'"{escaped}"'))
+def _has_soft_line_break(text: str) -> bool:
+    return ("\n" in text and "%\n" in text) or ("\r" in text and "%\r" in text)
 
 
 _cached_decode_percent: Final = lru_cache(maxsize=4096)(_decode_percent)
