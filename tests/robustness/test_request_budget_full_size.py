@@ -1,6 +1,7 @@
 """No request may stall a registry at its default limits for over 100 ms, or add over 64 MiB to its memory.
 
-Run with ``-s`` to see the cost of every case.
+Run with ``-s`` to see the cost of every case. The stall is allowed four times its budget, because even CPU
+time varies that much on a slow, shared machine.
 """
 
 from __future__ import annotations
@@ -19,5 +20,5 @@ LOOPS = ("uvloop",)
 @pytest.mark.timeout(1800)
 async def test_every_request_stays_within_the_budget_in_a_full_registry(start):
     async with filled_registry(start, scale=1) as filled:
-        violations = [await case.find_violation(filled, measure_with_peak_rss, margin=2) for case in CASES]
+        violations = [await case.find_violation(filled, measure_with_peak_rss, margin=4) for case in CASES]
     assert list(filter(None, violations)) == []

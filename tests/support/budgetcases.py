@@ -31,11 +31,9 @@ MAX_STALL_MS = 100
 MAX_ADDED_MIB = 64
 
 EXCEPTIONS = {
-    # The quotas are checked, or a console page is prepared, in one step.
-    "POST /quotas/check: many instances": (250, 64),
+    # The first page compiles the templates, and a user's readable configurations are counted in one step.
     "GET /console: loading the console": (200, 64),
     "GET /console/configs: 200 grants": (200, 64),
-    "GET /console/configs/compare: largest result": (200, 64),
 }
 """The cases that are known to exceed the budget, with the stall and memory that they must stay within."""
 
@@ -679,8 +677,23 @@ def prepare_datagrams(filled):
 
 CASES.append(Case("udp acknowledgment", "largest datagrams", prepare_datagrams, OK, quick=True))
 
-# This case comes last, because its instances can outlive their connection and fill the registry.
+
+def prepare_huge_list(target):
+    def prepare(filled):
+        filled.add_huge_service()
+        return lambda: filled.send("GET", target)
+
+    return prepare
+
+
+# These cases come last, because they add instances that stay.
 grpc("BatchInstanceRequest", "most instances", lambda: batch(20_000))
+for entry_point, target in {
+    "GET /services/{service}": "/services/huge",
+    "GET /nacos/v1/ns/instance/list": "/nacos/v1/ns/instance/list?serviceName=huge",
+    "GET /nacos/v3/client/ns/instance/list": "/nacos/v3/client/ns/instance/list?serviceName=huge",
+}.items():
+    CASES.append(Case(entry_point, "100,000 instances", prepare_huge_list(target), OK))
 
 MEASURED_ELSEWHERE = {
     "Logins and passwords have their own limits and tests.": expand(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ctypes
+import dataclasses
 import gc
 import random
 import re
@@ -22,6 +23,7 @@ from yarl import URL
 
 from loginkit import CHEAP, SECRET
 from rollbook._shared.configs.models import MAX_CONFIG_BYTES, ConfigKey, compute_md5
+from rollbook._shared.model.identifiers import make_service_key
 from rollbook.model import Entry, check_entry
 from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_check import PasswordHasher
@@ -165,6 +167,17 @@ class FilledRegistry:
             ip = f"10.{n >> 16}.{n >> 8 & 255}.{n & 255}"
             entry = check_entry(Entry(service=service, ip=ip, port=80, metadata=metadata))
             self.registry.core.register_http_instance(http_lease_id(entry.ref), entry)
+
+    def add_huge_service(self):
+        """Add the service ``huge`` with 100,000 instances, raising the instance limit to make room."""
+        catalog = self.registry.catalog
+        if catalog.get_service(make_service_key("huge")) is not None:
+            return
+        catalog.quotas = dataclasses.replace(catalog.quotas, max_instances=400_000)
+        for n in range(self.count(100_000)):
+            entry = Entry(service="huge", ip=f"11.{n >> 16}.{n >> 8 & 255}.{n & 255}", port=80)
+            self.registry.core.register_http_instance(http_lease_id(entry.ref), entry)
+        gc.collect(1)
 
     async def send(self, method, target, *, user="root", body=None, headers=None):
         """Send a request and discard most of the response. Return its status and its first bytes."""

@@ -30,6 +30,7 @@ from rollbook.errors import Problem, bad_value
 from rollbook.model import TIMING_KEYS, Entry, Instance, ServiceCount, ServiceList, ServicePage, check_entry
 from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.dry_run import DRY_RUN, allow_dry_run
+from rollbook_registry.api.http.json_stream import make_large_response
 from rollbook_registry.api.http.list_cache import ServiceListCache
 from rollbook_registry.api.http.requests import (
     authenticate_request,
@@ -337,7 +338,16 @@ class InstancesApi:
             await self._wait_for_list_change(request, key, wait)
         filter_ = parameters.build_instance_filter(values)
         reply = self._make_list_reply(key, filter_, request.headers.get("If-None-Match", ""))
-        return reply.make_aiohttp_response()
+        if reply is not None:
+            return reply.make_aiohttp_response()
+        etag = f'"{self._list_cache.get_list_revision(key)}"'
+        data = await self._list_cache.load_large_list(key, filter_)
+        if data is not None:
+            return HttpReply(200, data, etag).make_aiohttp_response()
+        etag = f'"{self._list_cache.get_list_revision(key)}"'
+        response = await make_large_response(self._list_cache.encode_large_list(key, filter_))
+        response.headers["ETag"] = etag
+        return response
 
     def make_list_handler(self, values: ParameterValues) -> ImmediateHandler:
         key, filter_ = parameters.build_service_key(values), parameters.build_instance_filter(values)
@@ -348,11 +358,15 @@ class InstancesApi:
 
         return handle
 
-    def _make_list_reply(self, key: ServiceKey, filter_: InstanceFilter, if_none_match: str) -> HttpReply:
+    def _make_list_reply(
+        self, key: ServiceKey, filter_: InstanceFilter, if_none_match: str
+    ) -> HttpReply | None:
+        """Return the response, or ``None`` if the list is too large to encode at once."""
         etag = f'"{self._list_cache.get_list_revision(key)}"'
         if if_none_match and etag in if_none_match:
             return HttpReply(304, etag=etag)
-        return HttpReply(200, self._list_cache.get_encoded_list(key, filter_), etag)
+        data = self._list_cache.find_encoded_list(key, filter_)
+        return None if data is None else HttpReply(200, data, etag)
 
     async def _wait_for_list_change(self, request: web.Request, key: ServiceKey, timeout: float) -> None:
         changed = asyncio.Event()

@@ -1,21 +1,30 @@
 """Caches encoded instance lists, so that repeated lookups do not have to encode them again.
 
 Lists are cached per service and query. They are invalidated on the next lookup after the service changes or
-the initial sync completes.
+the initial sync completes. A list that is too large to encode in one event loop iteration can be encoded in
+parts instead.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections import OrderedDict
+from itertools import accumulate, chain
 from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
 from rollbook._shared.model.filters import NO_FILTER, InstanceFilter
-from rollbook.model import ServiceList
+from rollbook.model import ServiceList, is_protected
+from rollbook_registry.naming.services import metadata_size
+from rollbook_registry.pacing import paced
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Generator, Iterator, Sequence
+
     from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model import Instance
+    from rollbook_registry.naming.services import Service
     from rollbook_registry.registry import Registry
 
 MAX_CACHED_QUERIES: Final = 64
@@ -23,6 +32,15 @@ MAX_CACHED_QUERIES: Final = 64
 
 ENTRY_OVERHEAD_BYTES: Final = 512
 """The approximate memory used by a cache entry, excluding the encoded list."""
+
+MAX_INSTANCES_AT_ONCE: Final = 5000
+MAX_METADATA_AT_ONCE: Final = 8 * 1024 * 1024
+"""A service with more instances or more bytes of metadata than this has a large list."""
+
+MAX_CACHED_LARGE_BYTES: Final = 16 * 1024 * 1024
+"""A large list is shared and cached up to this size. Beyond it, each response encodes the list as it goes."""
+
+_INSTANCES_PER_PART: Final = 250
 
 Query = TypeVar("Query")
 
@@ -48,11 +66,81 @@ class EncodedListCache(Generic[Query]):
         self._registry = registry
         self._subscriptions = registry.subscriptions
         self._cached: OrderedDict[ServiceKey, _CachedLists] = OrderedDict()
+        self._loading: dict[tuple[ServiceKey, Query, int, bool], asyncio.Task[bytes | None]] = {}
         self.cached_bytes = 0
 
     def encode_list(self, key: ServiceKey, query: Query) -> bytes:
         """Encode a service's instance list for the given query, bypassing the cache."""
         raise NotImplementedError
+
+    def _encode_parts(self, service: Service, query: Query) -> Iterator[bytes]:
+        """Yield the bytes of :meth:`encode_list`, reading all mutable state before the first part."""
+        raise NotImplementedError
+
+    def is_large_list(self, key: ServiceKey) -> bool:
+        service = self._registry.catalog.get_service(key)
+        if service is None or len(service.instances) <= _INSTANCES_PER_PART:
+            return False
+        if len(service.instances) > MAX_INSTANCES_AT_ONCE:
+            return True
+        sizes = accumulate(metadata_size(instance.metadata) for instance in service.instances.values())
+        return any(size > MAX_METADATA_AT_ONCE for size in sizes)
+
+    def find_encoded_list(self, key: ServiceKey, query: Query) -> bytes | None:
+        """Return an encoded list, or ``None`` if the caller must use :meth:`load_large_list`."""
+        service, cached = self._registry.catalog.get_service(key), self._cached.get(key)
+        if (
+            service is not None
+            and cached is not None
+            and cached.version == service.version
+            and cached.is_synced is self._subscriptions.initial_sync_complete
+            and (data := cached.by_query.get(query)) is not None
+            and len(data) <= MAX_CACHED_LARGE_BYTES
+        ):
+            return data
+        return None if self.is_large_list(key) else self.get_encoded_list(key, query)
+
+    async def load_large_list(self, key: ServiceKey, query: Query) -> bytes | None:
+        """Encode the current list in steps, or return ``None`` if it needs :meth:`encode_large_list`.
+
+        Concurrent callers share the work, because one change can end thousands of long polls.
+        """
+        service = self._registry.catalog.get_service(key)
+        if service is None:
+            return self.encode_list(key, query)
+        lists = _CachedLists(service.version, self._subscriptions.initial_sync_complete, {})
+        name = (key, query, lists.version, lists.is_synced)
+        task = self._loading.get(name)
+        if task is None:
+            parts = self._encode_parts(service, query)
+            # Take the first part now, so that the list has the version that the callers saw.
+            started = chain([next(parts)], parts)
+            task = self._loading[name] = asyncio.create_task(self._join_list(service, query, lists, started))
+            task.add_done_callback(lambda _: self._loading.pop(name))
+        return await asyncio.shield(task)
+
+    async def _join_list(
+        self, service: Service, query: Query, lists: _CachedLists, parts: Iterator[bytes]
+    ) -> bytes | None:
+        joined = bytearray()
+        async for part in paced(parts):
+            joined += part
+            if len(joined) > MAX_CACHED_LARGE_BYTES:
+                return None
+        data = bytes(joined)
+        if service.version == lists.version:
+            cached = self._cached.get(service.key)
+            if cached is None or (cached.version, cached.is_synced) != (lists.version, lists.is_synced):
+                self._evict_service(service.key)
+                cached = lists
+            if query not in cached.by_query and len(cached.by_query) < MAX_CACHED_QUERIES:
+                self._cache_list(service.key, cached, query, data)
+        return data
+
+    def encode_large_list(self, key: ServiceKey, query: Query) -> Iterator[bytes]:
+        """Yield the list as it is when iteration starts. The service can change between the parts."""
+        service = self._registry.catalog.get_service(key)
+        yield from [self.encode_list(key, query)] if service is None else self._encode_parts(service, query)
 
     def get_encoded_list(self, key: ServiceKey, query: Query) -> bytes:
         service = self._registry.catalog.get_service(key)
@@ -84,6 +172,32 @@ class EncodedListCache(Generic[Query]):
             self.cached_bytes -= sum(len(data) + ENTRY_OVERHEAD_BYTES for data in cached.by_query.values())
 
 
+def select_in_parts(
+    instances: Sequence[Instance], select: Callable[[Sequence[Instance]], list[Instance]]
+) -> Generator[bytes, None, list[Instance]]:
+    """Filter instances, yielding an empty part wherever the caller can pause."""
+    selected = []
+    for start in range(0, len(instances), _INSTANCES_PER_PART):
+        selected += select(instances[start : start + _INSTANCES_PER_PART])
+        yield b""
+    return selected
+
+
+def insert_instances(
+    envelope: object,
+    field: bytes,
+    instances: Sequence[Instance],
+    convert: Callable[[Sequence[Instance]], Sequence[object]],
+) -> Iterator[bytes]:
+    """Encode ``envelope`` in parts, with the converted instances in place of its empty list ``field``."""
+    head, _, tail = msgspec.json.encode(envelope).partition(b'"%b":[]' % field)
+    yield b'%b"%b":[' % (head, field)
+    for start in range(0, len(instances), _INSTANCES_PER_PART):
+        items = msgspec.json.encode(convert(instances[start : start + _INSTANCES_PER_PART]))[1:-1]
+        yield b"," + items if start else items
+    yield b"]" + tail
+
+
 class ServiceListCache(EncodedListCache[InstanceFilter]):
     """The response cache for ``GET /services/{service}``."""
 
@@ -98,16 +212,27 @@ class ServiceListCache(EncodedListCache[InstanceFilter]):
     def encode_list(self, key: ServiceKey, query: InstanceFilter) -> bytes:
         service = self._registry.catalog.get_service(key)
         instances = service.instances.values() if service else ()
-        threshold = self._registry.catalog.durable_records.protect_threshold(key)
-        return msgspec.json.encode(
-            ServiceList(
-                namespace=key.namespace,
-                group=key.group,
-                service=key.name,
-                revision=self.get_list_revision(key),
-                settled=self._registry.subscriptions.initial_sync_complete,
-                instances=query.filter_instances(instances),
-                protect_threshold=threshold,
-                protected=query.is_protection_reached(instances, threshold),
-            )
+        result = self._make_empty_list(key)
+        result.instances = query.filter_instances(instances)
+        result.protected = query.is_protection_reached(instances, result.protect_threshold)
+        return msgspec.json.encode(result)
+
+    def _encode_parts(self, service: Service, query: InstanceFilter) -> Iterator[bytes]:
+        result, any_health = self._make_empty_list(service.key), query._replace(healthy=None)
+        matching = yield from select_in_parts(list(service.instances.values()), any_health.filter_instances)
+        result.protected = is_protected(matching, result.protect_threshold)
+        shown = yield from select_in_parts(
+            matching, NO_FILTER._replace(healthy=query.healthy).filter_instances
+        )
+        yield from insert_instances(result, b"instances", shown, list)
+
+    def _make_empty_list(self, key: ServiceKey) -> ServiceList:
+        return ServiceList(
+            namespace=key.namespace,
+            group=key.group,
+            service=key.name,
+            revision=self.get_list_revision(key),
+            settled=self._registry.subscriptions.initial_sync_complete,
+            instances=[],
+            protect_threshold=self._registry.catalog.durable_records.protect_threshold(key),
         )

@@ -14,13 +14,16 @@ import msgspec
 
 from rollbook._shared.model.identifiers import DEFAULT_CLUSTER
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
-from rollbook_registry.api.http.list_cache import EncodedListCache
+from rollbook_registry.api.http.list_cache import EncodedListCache, insert_instances, select_in_parts
 from rollbook_registry.api.nacos import service_names
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
     from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
+    from rollbook_registry.naming.services import Service
     from rollbook_registry.registry import Registry
 
 CACHE_MILLIS: Final = 10_000
@@ -82,6 +85,14 @@ class ServiceInfoQuery(NamedTuple):
     clusters: str = ""
     healthy_only: bool = False
 
+    def select_instances(self, instances: Iterable[Instance]) -> list[Instance]:
+        clusters, healthy_only = service_names.parse_cluster_filter(self.clusters), self.healthy_only
+        return [
+            i
+            for i in instances
+            if i.enabled and (not clusters or i.cluster in clusters) and (i.healthy or not healthy_only)
+        ]
+
 
 class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
     default_query = ServiceInfoQuery(NacosTransport.HTTP)
@@ -96,34 +107,55 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
     def build_service_info(self, key: ServiceKey, query: ServiceInfoQuery) -> ServiceInfo:
         """Build the instance list of a service. An unknown service has an empty list."""
         service = self._registry.catalog.get_service(key)
-        instances = service.instances.values() if service else ()
-        clusters = service_names.parse_cluster_filter(query.clusters)
-        shown = [
-            i
-            for i in instances
-            if i.enabled and (not clusters or i.cluster in clusters) and (i.healthy or not query.healthy_only)
-        ]
-        protected = self._is_below_threshold(key, shown)
+        shown = query.select_instances(service.instances.values() if service else ())
+        protected = _is_below_threshold(shown, self._registry.catalog.durable_records.protect_threshold(key))
+        return self._wrap_hosts(
+            key, query, self._build_hosts(key, shown, protected=protected), protected=protected
+        )
+
+    def iterate_hosts(self, key: ServiceKey, query: ServiceInfoQuery) -> Iterator[HostInfo]:
+        """Return the hosts of :meth:`build_service_info`, building each one only when it is needed."""
+        service = self._registry.catalog.get_service(key)
+        shown = query.select_instances(service.instances.values() if service else ())
+        protected = _is_below_threshold(shown, self._registry.catalog.durable_records.protect_threshold(key))
         grouped_name = service_names.grouped_service_name(key)
-        build_host = self._build_host
+        return (self._build_host(key, grouped_name, i, healthy=protected or i.healthy) for i in shown)
+
+    def _encode_parts(self, service: Service, query: ServiceInfoQuery) -> Iterator[bytes]:
+        key = service.key
+        info = self._wrap_hosts(key, query, [], protected=False)
+        threshold = self._registry.catalog.durable_records.protect_threshold(key)
+        shown = yield from select_in_parts(list(service.instances.values()), query.select_instances)
+        protected = _is_below_threshold(shown, threshold)
+        info = msgspec.structs.replace(info, reach_protection_threshold=protected)
+        yield from insert_instances(
+            info, b"hosts", shown, lambda part: self._build_hosts(key, part, protected=protected)
+        )
+
+    def _build_hosts(
+        self, key: ServiceKey, instances: Sequence[Instance], *, protected: bool
+    ) -> list[HostInfo]:
+        grouped_name, build_host = service_names.grouped_service_name(key), self._build_host
+        return [build_host(key, grouped_name, i, healthy=protected or i.healthy) for i in instances]
+
+    def _wrap_hosts(
+        self, key: ServiceKey, query: ServiceInfoQuery, hosts: list[HostInfo], *, protected: bool
+    ) -> ServiceInfo:
+        service = self._registry.catalog.get_service(key)
         return ServiceInfo(
-            name=key.name if query.transport is NacosTransport.GRPC else grouped_name,
+            name=key.name
+            if query.transport is NacosTransport.GRPC
+            else service_names.grouped_service_name(key),
             group_name=None if query.transport is NacosTransport.UDP else key.group,
             clusters=query.clusters,
             cache_millis=CACHE_MILLIS,
-            hosts=[build_host(key, grouped_name, i, healthy=protected or i.healthy) for i in shown],
+            hosts=hosts,
             last_ref_time=self._ref_times.last_ref_time(key, service.version if service else 0),
             checksum="",
             all_ips=False,
             reach_protection_threshold=protected,
             valid=True,
         )
-
-    def _is_below_threshold(self, key: ServiceKey, instances: list[Instance]) -> bool:
-        threshold = self._registry.catalog.durable_records.protect_threshold(key)
-        if threshold is None or not instances:
-            return False
-        return sum(i.healthy for i in instances) <= threshold * len(instances)
 
     def build_host(self, key: ServiceKey, instance: Instance) -> HostInfo:
         grouped_name = service_names.grouped_service_name(key)
@@ -153,6 +185,12 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
             ip_delete_timeout=_timing_millis(metadata, REMOVE_AFTER_KEY, settings.remove_after),
             instance_id_generator=metadata.get(service_names.ID_GENERATOR_KEY) if metadata else "simple",
         )
+
+
+def _is_below_threshold(instances: list[Instance], threshold: float | None) -> bool:
+    if threshold is None or not instances:
+        return False
+    return sum(i.healthy for i in instances) <= threshold * len(instances)
 
 
 def shown_instance_id(key: ServiceKey, instance: Instance) -> str:

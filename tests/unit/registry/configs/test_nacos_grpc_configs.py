@@ -509,3 +509,14 @@ async def test_watches_have_a_limit_and_end_with_the_connection(start):
     assert len(watchers) == 1
     await client.close()
     await until(lambda: not watchers)
+
+
+async def test_client_that_does_not_read_its_watch_pushes_is_disconnected(registry, connect):
+    client = await connect()
+    # Each request makes the registry push about 2 MiB of deletions.
+    missing = [f"{n:a>250}" for n in range(7000)]
+    for _ in range(30):
+        kind, _body = await watch(client, known=missing)
+        if kind == "ErrorResponse":
+            break
+    assert len(registry.server.nacos_grpc) == 0

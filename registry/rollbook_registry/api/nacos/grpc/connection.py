@@ -173,6 +173,7 @@ class NacosConnection:
     __slots__ = (
         "_context",
         "_entry_count",
+        "_large_list_turn",
         "_last_renewed_at",
         "_latest_write",
         "_lease_holder",
@@ -205,6 +206,7 @@ class NacosConnection:
         self.last_active_at = now
         self.published_entries: dict[ServiceKey, list[Entry]] = {}
         self._entry_count = 0
+        self._large_list_turn: asyncio.Lock | None = None
         self._latest_write: asyncio.Task[None] | None = None
         self._subscribers: dict[str, GrpcSubscriber] = {}
         # Leases are excluded from garbage collection, so a reference from the lease back to this object could
@@ -225,6 +227,12 @@ class NacosConnection:
     def is_closed(self) -> bool:
         """Whether the client has left. A request that has paused must not add any state after that."""
         return self.config_listener.is_closed
+
+    @property
+    def large_list_turn(self) -> asyncio.Lock:
+        """A lock for queries of large lists, which is created lazily because few clients need it."""
+        self._large_list_turn = self._large_list_turn or asyncio.Lock()
+        return self._large_list_turn
 
     def iter_subscriptions(self) -> Iterator[NacosSubscription]:
         peer = self.peer

@@ -120,11 +120,20 @@ class NamingRequestHandlers:
         return messages.BatchInstanceResponse(type=request.type)
 
     async def handle_service_query(
-        self, _: NacosConnection, __: ClientIdentity, request: messages.ServiceQueryRequest
+        self, connection: NacosConnection, _: ClientIdentity, request: messages.ServiceQueryRequest
     ) -> messages.NacosResponse:
         healthy_only = bool(request.healthy_only or request.health_only)
         query = ServiceInfoQuery(NacosTransport.GRPC, request.cluster or "", healthy_only)
-        return messages.QueryServiceResponse(service_info=self._encode_list(_read_service(request), query))
+        key, lists = _read_service(request), self._context.service_info_cache
+        data = lists.find_encoded_list(key, query)
+        if data is None:
+            # Encode one large list at a time, so that a client's concurrent queries do not each hold a copy.
+            async with connection.large_list_turn:
+                await connection.stream.wait_until_writable()
+                data = await lists.load_large_list(key, query) or b"".join(
+                    [part async for part in paced(lists.encode_large_list(key, query))]
+                )
+        return messages.QueryServiceResponse(service_info=msgspec.Raw(data))
 
     async def handle_service_list(
         self, _: NacosConnection, __: ClientIdentity, request: messages.ServiceListRequest

@@ -111,7 +111,7 @@ def make_call_table(
     )
     register_v3 = NacosCall(instances.register_persistent_instance, instances.prepare_v3_registration)
     deregister = NacosCall(instances.deregister_instance, handle_entry=instances.deregister_entry)
-    list_instances = NacosCall(prepare=instances.prepare_instance_list)
+    list_instances = NacosCall(instances.stream_instance_list, instances.prepare_instance_list)
     table: dict[str, NacosCall | Handler] = {
         # Instances
         "POST /v1/ns/instance": register,

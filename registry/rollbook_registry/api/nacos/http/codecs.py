@@ -18,6 +18,8 @@ from rollbook_registry.api.http.routes import JSON, HttpReply
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from aiohttp import web
 
     from rollbook_registry.api.nacos.http.parameters import Parameters
@@ -42,11 +44,13 @@ class V1Codec:
 
     async def encode_large_result(self, result: Any) -> web.Response:
         """Encode a result whose long lists are iterators, which are consumed while the response is sent."""
+        return await self.wrap_large_json(encode_in_parts(result))
+
+    async def wrap_large_json(self, parts: Iterable[bytes]) -> web.Response:
         placeholder = b"\0"
         wrapped = self.wrap_json(placeholder)
         before, after = wrapped.body.split(placeholder)
-        parts = chain([before], encode_in_parts(result), [after])
-        return await make_large_response(parts, wrapped.content_type)
+        return await make_large_response(chain([before], parts, [after]), wrapped.content_type)
 
     def encode_error(self, error: NacosError) -> HttpReply:
         if error.from_parameter_filter:

@@ -268,32 +268,41 @@ class InstanceHandlers:
 
     def prepare_instance_list(self, parameters: Parameters, codec: V1Codec) -> PreparedCall:
         """Prepare an instance lookup. A request that includes a UDP port also subscribes to changes."""
-        clusters_name, port_name = "clusters", "udpPort"
-        if codec is not V1:
-            clusters_name, port_name = "clusterName", "port"
-            parameters.require_typed("serviceName")
-        key = parameters.get_target_service()
-        query = ServiceInfoQuery(
-            NacosTransport.HTTP,
-            parameters.get_text(clusters_name),
-            healthy_only=parameters.get_boolean("healthyOnly", default=False),
+        key, query = _read_list_query(parameters, codec)
+        port, app = (
+            parameters.get_integer("udpPort" if codec is V1 else "port", 0),
+            parameters.get_text("app"),
         )
-        port, app = parameters.get_integer(port_name, 0), parameters.get_text("app")
-        encode, subscribers = self._service_info_cache.get_encoded_list, self._udp_subscribers
+        find, subscribers = self._service_info_cache.find_encoded_list, self._udp_subscribers
         wrap_json = codec.wrap_json
 
-        def answer(client_ip: str, user_agent: str, _: ClientIdentity) -> HttpReply:
+        def answer(client_ip: str, user_agent: str, _: ClientIdentity) -> HttpReply | None:
             if port > 0:
                 subscribers.subscribe_http_client(key, query.clusters, client_ip, port, user_agent, app)
-            return wrap_json(encode(key, query))
+            data = find(key, query)
+            return None if data is None else wrap_json(data)
 
         return answer
+
+    async def stream_instance_list(self, request: RequestContext) -> Any:
+        """Send a list that is too large for the handler from :meth:`prepare_instance_list`."""
+        key, query = _read_list_query(request.parameters, request.codec)
+        data = await self._service_info_cache.load_large_list(key, query)
+        if data is not None:
+            return request.codec.wrap_json(data)
+        return await request.codec.wrap_large_json(self._service_info_cache.encode_large_list(key, query))
 
     def list_hosts(self, request: RequestContext) -> Any:
         parameters = request.parameters
         parameters.require_typed("serviceName")
         query = ServiceInfoQuery(NacosTransport.HTTP, parameters.get_text("clusterName"))
-        return self._service_info_cache.build_service_info(parameters.get_target_service(), query).hosts
+        key = parameters.get_target_service()
+        hosts = self._service_info_cache.iterate_hosts(key, query)
+        return (
+            request.codec.encode_large_result(hosts)
+            if self._service_info_cache.is_large_list(key)
+            else list(hosts)
+        )
 
     def describe_instance(self, request: RequestContext) -> dict[str, Any]:
         ref = self._read_instance_ref(request)
@@ -542,3 +551,13 @@ def _parse_json_parameter(name: str, text: str, type_: type[T]) -> T:
         raise NacosError(
             f"Param '{name}' is illegal: {problem.detail}", code=NacosErrorCode.INVALID
         ) from None
+
+
+def _read_list_query(parameters: Parameters, codec: V1Codec) -> tuple[ServiceKey, ServiceInfoQuery]:
+    if codec is not V1:
+        parameters.require_typed("serviceName")
+    return parameters.get_target_service(), ServiceInfoQuery(
+        NacosTransport.HTTP,
+        parameters.get_text("clusters" if codec is V1 else "clusterName"),
+        healthy_only=parameters.get_boolean("healthyOnly", default=False),
+    )

@@ -1,0 +1,74 @@
+"""A list that is encoded in parts has the same bytes as one that is encoded at once."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+
+from grpckit import connected
+from rollbook._shared.model.filters import NO_FILTER
+from rollbook._shared.model.identifiers import make_service_key
+from rollbook._shared.model.record_models import ServiceSettings
+from rollbook.model import Entry
+from rollbook_registry.api.http import list_cache
+from rollbook_registry.naming.leases import http_lease_id
+
+ORDERS = make_service_key("orders")
+NACOS_QUERY = "ns/instance/list?serviceName=orders"
+
+
+def register(registry, port):
+    entry = Entry(service="orders", ip="10.0.0.1", port=port, cluster=f"c{port % 2}", alive=port % 3 == 0)
+    registry.core.register_http_instance(http_lease_id(entry.ref), entry)
+
+
+@pytest.fixture
+async def registry(start, monkeypatch):
+    """A registry with a protected service whose list counts as large."""
+    monkeypatch.setattr(list_cache, "MAX_INSTANCES_AT_ONCE", 300)
+    registry = await start(nacos_grpc=True, grpc_port=0, max_list_cache=1024 * 1024)
+    for port in range(1, 601):
+        register(registry, port)
+    settings = ServiceSettings(protect_threshold=0.5)
+    registry.core.apply(lambda c, now: c.apply_service_settings(ORDERS, settings, now))
+    return registry
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "/services/orders",
+        "/services/orders?healthy=true&cluster=c1",
+        "/services/orders?selector=missing",
+        f"/nacos/v1/{NACOS_QUERY}&clusters=c1",
+        f"/nacos/v2/{NACOS_QUERY}&healthyOnly=true",
+        f"/nacos/v3/client/{NACOS_QUERY}",
+    ],
+)
+async def test_a_large_list_matches_the_ordinary_encoding(registry, monkeypatch, path):
+    monkeypatch.setattr(list_cache, "MAX_CACHED_QUERIES", 0)
+    joined = await registry.text(path)
+    with monkeypatch.context() as patch:
+        patch.setattr(list_cache, "MAX_CACHED_LARGE_BYTES", 0)
+        streamed = await registry.text(path)
+    monkeypatch.setattr(list_cache, "MAX_INSTANCES_AT_ONCE", 1000)
+    assert joined == streamed == await registry.text(path)
+
+
+async def test_a_grpc_query_returns_a_large_list(registry):
+    async with connected(registry.server.grpc_port) as client:
+        _, body = await client.about("ServiceQueryRequest")
+    assert len(body["serviceInfo"]["hosts"]) == 600
+
+
+async def test_a_large_list_is_consistent_and_cached_only_while_it_is_current(registry):
+    lists = list_cache.ServiceListCache(registry.core)
+    loading = asyncio.create_task(lists.load_large_list(ORDERS, NO_FILTER))
+    await asyncio.sleep(0)
+    register(registry, 601)
+    assert len(json.loads(await loading)["instances"]) == 600
+    assert lists.find_encoded_list(ORDERS, NO_FILTER) is None
+    first, second = await asyncio.gather(*(lists.load_large_list(ORDERS, NO_FILTER) for _ in range(2)))
+    assert first is second is lists.find_encoded_list(ORDERS, NO_FILTER)
