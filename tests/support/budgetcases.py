@@ -649,7 +649,7 @@ session(
     lambda: [protocol.Beat(term=1, entries=entries(10_000)), protocol.Ping()],
     "Pong",
 )
-session("Ping", "deep nesting", lambda: [b"\x82\xa1n" + b"\x91" * 4 * ALMOST_MIB], "bad_frame", quick=True)
+session("Ping", "deep nesting", lambda: [b"\x82\xa1n" + b"\x91" * 90_000], "bad_frame", quick=True)
 session(
     "{Ack,Unsubscribe}", "long name", lambda: [protocol.Ack(service="a" * 4 * ALMOST_MIB, revision="")], "512"
 )

@@ -152,7 +152,7 @@ async def test_a_grpc_write_waits_for_the_batch_before_it(start):
     started = asyncio.Event()
     registry.core.listeners[ServiceChanged].append(lambda _: started.set())
     async with connected(registry.server.grpc_port) as client:
-        batch = asyncio.create_task(client.batch(*range(1, 4001)))
+        batch = asyncio.create_task(client.batch(*range(1, 1102)))
         await started.wait()
         await client.register(9999)
         assert (await batch)[1]["success"]

@@ -517,10 +517,12 @@ class RegistrySession:
     def _handle_release(self, frame: protocol.Release) -> Steps[None]:
         lease = self._own_lease()
         known = self._registry.catalog.get_lease(lease)
-        if known is not None and len(known.entries) > ENTRIES_PER_STEP:
+        # Deferred registrations from heartbeats can add entries between the steps.
+        while known is not None and known.holder is self and len(known.entries) > ENTRIES_PER_STEP:
             yield from deregister_in_steps(
                 self._registry, lease, list(known.entries), EventReason.RELEASED, check_holder=self._own_lease
             )
+            known = self._registry.catalog.get_lease(lease)
         self._apply_and_confirm(frame.id, lambda c, now: c.release_lease(lease, now))
 
     def _handle_heartbeat_with_entries(self, frame: protocol.Beat) -> Steps[None]:
