@@ -79,7 +79,10 @@ class Attach(Frame, frozen=True, kw_only=True):
 
 
 class Register(Frame, frozen=True, kw_only=True):
-    """Registers or updates entries atomically."""
+    """Registers or updates entries. If one of them is rejected, none is registered.
+
+    Subscribers can see a registration of more than 500 entries as several changes.
+    """
 
     id: int
     entries: list[Entry]
