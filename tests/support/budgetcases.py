@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 MAX_STALL_MS = 100
 MAX_ADDED_MIB = 64
+CLIENT_MIB = 10
+"""An allowance for the client's own copy of a request, because it runs in the measured process."""
 
 EXCEPTIONS = {
     # The first page compiles the templates, and a user's readable configurations are counted in one step.
@@ -69,7 +71,8 @@ class Case:
         stall_ms, added_mib = EXCEPTIONS.get(
             f"{self.entry_point}: {self.label}", (MAX_STALL_MS, MAX_ADDED_MIB)
         )
-        return report if cost.stall_ms > stall_ms * margin or cost.added_mib > added_mib else None
+        is_exceeded = cost.stall_ms > stall_ms * margin or cost.added_mib > added_mib + CLIENT_MIB
+        return report if is_exceeded else None
 
 
 def expand(*names):
