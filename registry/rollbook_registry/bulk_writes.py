@@ -25,12 +25,15 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-ENTRIES_PER_STEP: Final = 500
-"""Batch size. Keeps each step to about 15 milliseconds. Smaller writes are a single command."""
+MAX_ENTRIES_AT_ONCE: Final = 500
+"""Writes up to this size are a single command."""
+
+_ENTRIES_PER_STEP: Final = 200
+"""Batch size. Keeps each step to a few milliseconds, because several can share an event loop iteration."""
 
 
 def split_into_steps(items: Sequence[T]) -> list[Sequence[T]]:
-    return [items[start : start + ENTRIES_PER_STEP] for start in range(0, len(items), ENTRIES_PER_STEP)]
+    return [items[start : start + _ENTRIES_PER_STEP] for start in range(0, len(items), _ENTRIES_PER_STEP)]
 
 
 def register_in_steps(
@@ -88,7 +91,7 @@ def deregister_in_steps(
 def release_soon(registry: Registry, lease: LeaseId) -> None:
     """End a lease whose client has left. A large lease is emptied in the background first."""
     known = registry.catalog.get_lease(lease)
-    if known is None or len(known.entries) <= ENTRIES_PER_STEP:
+    if known is None or len(known.entries) <= MAX_ENTRIES_AT_ONCE:
         registry.apply(lambda c, now: c.release_lease(lease, now))
         return
     for part in split_into_steps(list(known.entries)):

@@ -38,7 +38,7 @@ from rollbook_registry.api.sessions.held_requests import ORDERED_FRAMES, HeldReq
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.identity import Role
 from rollbook_registry.bulk_writes import (
-    ENTRIES_PER_STEP,
+    MAX_ENTRIES_AT_ONCE,
     deregister_in_steps,
     register_in_steps,
     split_into_steps,
@@ -307,11 +307,11 @@ class RegistrySession:
             case protocol.Attach():
                 self._handle_attach(frame)
             case protocol.Register():
-                if len(frame.entries) > ENTRIES_PER_STEP:
+                if len(frame.entries) > MAX_ENTRIES_AT_ONCE:
                     return self._handle_large_register(frame)
                 self._handle_register(frame)
             case protocol.Deregister():
-                if len(frame.entries) > ENTRIES_PER_STEP:
+                if len(frame.entries) > MAX_ENTRIES_AT_ONCE:
                     return self._handle_large_deregister(frame)
                 self._handle_deregister(frame)
             case protocol.Release():
@@ -518,11 +518,12 @@ class RegistrySession:
         lease = self._own_lease()
         known = self._registry.catalog.get_lease(lease)
         # Deferred registrations from heartbeats can add entries between the steps.
-        while known is not None and known.holder is self and len(known.entries) > ENTRIES_PER_STEP:
+        while known is not None and known.holder is self and len(known.entries) > MAX_ENTRIES_AT_ONCE:
             yield from deregister_in_steps(
                 self._registry, lease, list(known.entries), EventReason.RELEASED, check_holder=self._own_lease
             )
-            known = self._registry.catalog.get_lease(lease)
+            yield
+            known = self._registry.catalog.get_lease(self._own_lease())
         self._apply_and_confirm(frame.id, lambda c, now: c.release_lease(lease, now))
 
     def _handle_heartbeat_with_entries(self, frame: protocol.Beat) -> Steps[None]:

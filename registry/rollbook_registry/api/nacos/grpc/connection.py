@@ -26,7 +26,7 @@ from rollbook_registry.api.nacos.grpc.messages import NotifySubscriber, encode_m
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.api.nacos.service_names import check_cluster_filter
 from rollbook_registry.bulk_writes import (
-    ENTRIES_PER_STEP,
+    MAX_ENTRIES_AT_ONCE,
     deregister_in_steps,
     register_in_steps,
     release_soon,
@@ -326,7 +326,7 @@ class NacosConnection:
         in its own task, so that canceling the request cannot leave it half done.
         """
         former = self.published_entries.get(key, ())
-        if self._latest_write is not None or max(len(entries), len(former)) > ENTRIES_PER_STEP:
+        if self._latest_write is not None or max(len(entries), len(former)) > MAX_ENTRIES_AT_ONCE:
             write = self._latest_write = asyncio.create_task(
                 self._publish_after(self._latest_write, key, entries)
             )
