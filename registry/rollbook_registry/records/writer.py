@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections import Counter
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -20,6 +21,7 @@ from rollbook.errors import Problem
 from rollbook.model import check_metadata
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.identity import CURRENT_IDENTITY, Role, format_record_creator
+from rollbook_registry.bulk_writes import split_into_steps
 from rollbook_registry.naming.diagnostics import find_listed_instance
 from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID
 from rollbook_registry.records.authorship import anonymous_creator_address
@@ -37,10 +39,12 @@ if TYPE_CHECKING:
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook._shared.model.record_models import PersistentInstance
     from rollbook.model import Entry, EntryRef, Instance
+    from rollbook_registry.naming.quotas import Demand
     from rollbook_registry.records.authorship import CreatedRecord
     from rollbook_registry.records.kinds import Namespace
     from rollbook_registry.records.service import RecordService
     from rollbook_registry.registry import Registry
+    from rollbook_registry.steps import Steps
 
 
 class RecordWriter:
@@ -64,15 +68,20 @@ class RecordWriter:
 
     def check_planned_records(
         self, entries: list[Entry], services: list[ServiceKey], namespaces: dict[str, Namespace]
-    ) -> None:
+    ) -> Steps[None]:
         """Raise 429 ``limit_reached`` if the planned persistent instances and services exceed a quota.
 
         ``namespaces`` contains quota changes that will be applied before those records are written.
         """
         trusted = _may_use_reserved_quota()
+        demand: Demand = Counter()
+        keys, counted = set(services), set[object]()
+        for part in split_into_steps(entries):
+            demand.update(self._catalog.measure_demand(PERSISTENT_LEASE_ID, part, counted))
+            keys.update(entry.service_key for entry in part)
+            yield
         with self._catalog.use_namespace_quotas(namespaces):
-            self._catalog.check_instance_limits(PERSISTENT_LEASE_ID, entries, trusted=trusted)
-            keys = {*services, *(entry.service_key for entry in entries)}
+            self._catalog.check_demand(demand, trusted=trusted)
             self._catalog.check_service_limits(keys, trusted=trusted)
 
     # --- persistent instances --------------------------------------------------------------------------

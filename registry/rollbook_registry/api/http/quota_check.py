@@ -23,7 +23,7 @@ from rollbook_registry.api.http.instances import ClusterField, IpField, Metadata
 from rollbook_registry.api.http.requests import authenticate_request, read_json_body
 from rollbook_registry.api.http.routes import RequestBody, ResponseSpec, Route
 from rollbook_registry.auth import permissions
-from rollbook_registry.pacing import paced
+from rollbook_registry.pacing import paced, run_paced
 from rollbook_registry.records.kinds import MAX_QUOTA, Namespace, check_namespace_limits
 
 if TYPE_CHECKING:
@@ -123,9 +123,10 @@ class QuotaCheckApi:
         """
         permissions.check_is_administrator(await authenticate_request(request), "check quotas")
         planned = await read_json_body(request, PlannedRecords)
-        self._record_writer.check_planned_records(
+        check = self._record_writer.check_planned_records(
             [instance.make_entry() async for instance in paced(planned.instances)],
             [service.make_key() async for service in paced(planned.services)],
             {check_namespace(q.namespace): q.make_record() async for q in paced(planned.namespaces)},
         )
+        await run_paced(check)
         return web.Response(status=204)

@@ -29,6 +29,8 @@ from rollbook_registry.console.page import Page
 from rollbook_registry.console.rendering import SECURITY_HEADERS
 from rollbook_registry.console.views.config_text import DiffLine, describe_hidden_characters, split_diff
 from rollbook_registry.console.views.service_list import PageNumbers, paginate
+from rollbook_registry.pacing import paced, run_paced
+from rollbook_registry.steps import sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -265,11 +267,13 @@ class ConfigPages:
             for namespace in (old, new)
         ]
         # Avoid set operations, which would discard the order and make sorting expensive.
-        old_md5s = {config.key.config[1:]: config.record.md5 for config in before}
-        new_names = {config.key.config[1:] for config in after}
-        only_old = [config.key.config for config in before if config.key.config[1:] not in new_names]
+        old_md5s = {config.key.config[1:]: config.record.md5 async for config in paced(before)}
+        new_names = {config.key.config[1:] async for config in paced(after)}
+        only_old = [
+            config.key.config async for config in paced(before) if config.key.config[1:] not in new_names
+        ]
         only_new, different = [], []
-        for config in after:
+        async for config in paced(after):
             md5 = old_md5s.get(config.key.config[1:])
             if md5 is None:
                 only_new.append(config.key.config)
@@ -280,9 +284,9 @@ class ConfigPages:
             old=old,
             new=new,
             namespaces=sorted(self._center.count_readable(request.viewer)),
-            only_old=sorted(only_old),
-            only_new=sorted(only_new),
-            different=sorted(different),
+            only_old=await run_paced(sort_in_steps(only_old)),
+            only_new=await run_paced(sort_in_steps(only_new)),
+            different=await run_paced(sort_in_steps(different)),
             equal=len(after) - len(only_new) - len(different),
             pages=paginate(total, page=request.get_page_number(), size=ROWS_PER_PAGE),
         )
