@@ -61,6 +61,9 @@ MIN_REMOVALS: Final = 5
 MAX_CONCURRENT_MAPS: Final = 4
 """Maximum number of ConfigMaps whose content one pass holds in memory. At most two passes run at a time."""
 
+MANY_KEYS: Final = 1000
+"""ConfigMaps with more keys than this are published one at a time, since each key takes about a kilobyte."""
+
 MAX_NAMED_CONFIGS: Final = 20
 """Maximum number of data IDs that an Event lists."""
 
@@ -249,7 +252,11 @@ class ConfigPublisher:
             return
         # ConfigMaps that share a key take turns, so that each sees what the previous one has published.
         keys, done = set(summary.list_valid_keys()), asyncio.Event()
-        earlier = [event for event, others in self._in_progress.items() if not keys.isdisjoint(others)]
+        earlier = [
+            event
+            for event, others in self._in_progress.items()
+            if min(len(keys), len(others)) > MANY_KEYS or not keys.isdisjoint(others)
+        ]
         self._in_progress[done] = keys
         try:
             await asyncio.sleep(0)  # a pass that finds no differences would otherwise never yield

@@ -279,9 +279,12 @@ class KubeApi:
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=10, sock_read=WATCH_READ_TIMEOUT),
         ) as response:
             await _raise_kube_error(response)
-            buffer = b""
+            buffer = bytearray()
             async for chunk in response.content.iter_any():
-                *lines, buffer = (buffer + chunk).split(b"\n")
+                buffer += chunk
+                if b"\n" not in chunk:
+                    continue  # an event can span hundreds of chunks, so avoid copying it for each one
+                *lines, buffer = buffer.split(b"\n")
                 for event in map(json.loads, filter(None, lines)):
                     if event["type"] == "ERROR":
                         response.close()  # do not reuse the connection, which may have unread watch events

@@ -633,6 +633,16 @@ async def test_a_change_does_not_wait_for_a_long_pass(registry, publishing, even
         assert len(made.fetched) == publisher_module.MAX_CONCURRENT_MAPS + 1
 
 
+async def test_config_maps_with_many_keys_are_published_one_at_a_time(
+    registry, publishing, eventually, monkeypatch
+):
+    monkeypatch.setattr(publisher_module, "MANY_KEYS", 10)
+    async with publishing() as made:
+        made.replace(*(config_map(name, **{f"{name}{n}": "1" for n in range(40)}) for name in "abc"))
+        await eventually(lambda: len(registry.writes) == 120)
+    assert "".join(data_id[0] for data_id, _ in registry.writes) == "a" * 40 + "b" * 40 + "c" * 40
+
+
 async def test_many_problems_are_counted_but_cause_few_events(registry, publishing):
     async with publishing() as made:
         made.replace(config_map(**{f"k{n}": "" for n in range(500)}))
