@@ -138,7 +138,7 @@ def test_a_published_config_map_is_the_only_source(stage, kubectl, registry):
 def test_a_configuration_moves_to_another_namespace_only_when_its_owner_transfers_it(
     stage, kubectl, registry
 ):
-    name, preview = f"{stage.namespace}.yaml", Stage(kubectl, f"{stage.namespace[-30:].strip('-')}-preview")
+    name, preview_namespace = f"{stage.namespace}.yaml", f"{stage.namespace}-preview"
 
     def wait_for(content):
         status = 200 if content else 404
@@ -159,7 +159,8 @@ def test_a_configuration_moves_to_another_namespace_only_when_its_owner_transfer
             seconds=120,
         )
 
-    kubectl("create", "namespace", preview.namespace)
+    kubectl("create", "namespace", preview_namespace)
+    preview = Stage(kubectl, preview_namespace)
     try:
         publish(stage, "env: production\n")
         wait_for("env: production\n")
