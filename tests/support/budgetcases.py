@@ -32,13 +32,6 @@ MAX_ADDED_MIB = 64
 CLIENT_MIB = 10
 """An allowance for the client's own copy of a request, because it runs in the measured process."""
 
-EXCEPTIONS = {
-    # The first page compiles the templates, and a user's readable configurations are counted in one step.
-    "GET /console: loading the console": (200, 64),
-    "GET /console/configs: 200 grants": (200, 64),
-}
-"""The cases that are known to exceed the budget, with the stall and memory that they must stay within."""
-
 
 @dataclass(frozen=True)
 class Case:
@@ -68,10 +61,7 @@ class Case:
         print(report)
         if not re.search(self.expected, outcomes[0], re.DOTALL):
             return f"{report}: expected {self.expected!r}, got {outcomes[0][:300]!r}"
-        stall_ms, added_mib = EXCEPTIONS.get(
-            f"{self.entry_point}: {self.label}", (MAX_STALL_MS, MAX_ADDED_MIB)
-        )
-        is_exceeded = cost.stall_ms > stall_ms * margin or cost.added_mib > added_mib + CLIENT_MIB
+        is_exceeded = cost.stall_ms > MAX_STALL_MS * margin or cost.added_mib > MAX_ADDED_MIB + CLIENT_MIB
         return report if is_exceeded else None
 
 

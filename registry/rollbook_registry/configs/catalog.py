@@ -172,6 +172,18 @@ class ConfigCatalog:
         reloaded, self._reloading = self._reloading, set()
         return list(reloaded)
 
+    @property
+    def is_reloading(self) -> bool:
+        return bool(self._reloading)
+
+    def list_keys(self) -> list[ConfigKey]:
+        """Return the keys of all configurations, including those that are deleted or being reloaded."""
+        return list(self._configs.keys() | self._reloading if self._reloading else self._configs)
+
+    def exists(self, key: ConfigKey) -> bool:
+        """Return whether a configuration exists. One that is being reloaded is assumed to exist."""
+        return key in self._reloading or self._is_served(key)
+
     def measure_growth(self, changes: Iterable[RecordChange]) -> CatalogGrowth:
         """Return how much the catalog would grow if the changes were applied."""
         size = 0

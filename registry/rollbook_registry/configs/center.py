@@ -206,9 +206,9 @@ class ConfigCenter:
             sort_key=lambda config: -config.record.changed_at,
         )
 
-    def count_readable(self, identity: ClientIdentity) -> Counter[str]:
+    async def count_readable(self, identity: ClientIdentity) -> Counter[str]:
         """Count the configurations that the client can read in each namespace. Do not modify the result."""
-        return self._readable_counts.count(identity)
+        return await self._readable_counts.count(identity)
 
     def describe_clients(self, key: ConfigKey, limit: int) -> ListeningReport:
         """Report on this replica's listeners for a configuration, listing at most ``limit`` individually."""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_registry.auth.config_access import READ
+from rollbook_registry.pacing import paced
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -34,35 +35,30 @@ class ReadableCounts:
         # Keyed by grants instead of by identity, so that a change to a role cannot leave a stale result.
         self._results: dict[frozenset[Grant], Counter[str]] = {}
 
-    def count(self, identity: ClientIdentity) -> Counter[str]:
+    async def count(self, identity: ClientIdentity) -> Counter[str]:
         """Return the counts that are not zero. The result is shared, so do not modify it."""
         grants = frozenset(grant for grant, _ in self._access.list_grants(identity) if grant.allows(READ))
-        if grants not in self._results:
-            if len(self._results) >= MAX_CACHED_RESULTS:
-                self.invalidate()
-            self._results[grants] = self._count_uncached(identity, grants)
-        return self._results[grants]
+        if grants not in self._results and len(self._results) >= MAX_CACHED_RESULTS:
+            self.invalidate()
+        # If the catalog changes during the count, the result goes into a cache that has been replaced.
+        results = self._results
+        if grants not in results:
+            results[grants] = await self._count_uncached(identity, grants)
+        return results[grants]
 
     def invalidate(self) -> None:
-        self._results.clear()
+        self._results = {}
 
-    def _count_uncached(self, identity: ClientIdentity, grants: Collection[Grant]) -> Counter[str]:
+    async def _count_uncached(self, identity: ClientIdentity, grants: Collection[Grant]) -> Counter[str]:
         catalog = self._catalog
-        whole = self._match_namespaces({g.namespace for g in grants if g.group == g.data_id == WILDCARD})
-        counts = Counter({namespace: catalog.counts[namespace] for namespace in whole})
-        if partial := self._match_namespaces({grant.namespace for grant in grants}) - whole:
-            keys = {key.config for key in catalog.iter_version_keys() if key.config.namespace in partial}
-            counts.update(
-                key.namespace
-                for key in keys
-                if self._access.can_read(identity, key) and catalog.has_config(key)
-            )
+        counts: Counter[str] = Counter()
+        # The catalog's totals lack the configurations that are being reloaded.
+        if not catalog.is_reloading and all(grant.group == grant.data_id == WILDCARD for grant in grants):
+            async for namespace, count in paced(list(catalog.counts.items())):
+                if count and any(matches_wildcards(grant.namespace, namespace) for grant in grants):
+                    counts[namespace] = count
+            return counts
+        async for key in paced(catalog.list_keys()):
+            if self._access.can_read(identity, key) and catalog.exists(key):
+                counts[key.namespace] += 1
         return counts
-
-    def _match_namespaces(self, patterns: set[str]) -> set[str]:
-        wild = [pattern for pattern in patterns if WILDCARD in pattern]
-        return {
-            namespace
-            for namespace, count in self._catalog.counts.items()
-            if count and (namespace in patterns or any(matches_wildcards(each, namespace) for each in wild))
-        }

@@ -82,8 +82,9 @@ class ConsoleEntrance:
 
     async def _handle_page(self, request: web.Request) -> web.StreamResponse:
         if self._console is None:
-            # The import takes about 100 ms, which is too long to block the event loop.
+            # Importing the console and compiling its shared templates takes too long for the event loop.
             await asyncio.to_thread(importlib.import_module, "rollbook_registry.console.routes")
+            await asyncio.to_thread(self._load_console().compile_shared_templates)
         return await self._load_console().handle_request(request)
 
     def _load_console(self) -> Console:

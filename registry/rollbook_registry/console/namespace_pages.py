@@ -55,7 +55,7 @@ class NamespacePages:
 
     async def show_namespaces(self, request: PageRequest) -> web.Response:
         rows = []
-        config_counts = self._configs.count_readable(request.viewer)
+        config_counts = await self._configs.count_readable(request.viewer)
         for name in sorted(find_namespaces(self._catalog, config_counts)):
             usage = self._catalog.services.namespace_usage(name)
             rows.append(
@@ -108,7 +108,7 @@ class NamespacePages:
         name = check_namespace(request.path["namespace"])
         counts = {
             "service": self._catalog.services.namespace_usage(name).services,
-            "configuration": self._configs.count_readable(request.viewer)[name],
+            "configuration": (await self._configs.count_readable(request.viewer))[name],
             "override": sum(ref.namespace == name for ref in self._records.overrides),
         }
         contents = " and ".join(format_count(count, noun) for noun, count in counts.items() if count)

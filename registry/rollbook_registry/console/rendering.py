@@ -115,6 +115,11 @@ class Renderer:
             **constants,
         )
 
+    def compile_templates(self, *names: str) -> None:
+        """Compile templates ahead of their first use. This is safe to call from another thread."""
+        for name in names:
+            self._environment.get_template(name)
+
     def render_page(
         self,
         template: str,

@@ -77,6 +77,9 @@ class Console:
             Page("GET", "/console/static/{name}", self._send_static_file, open_to_all=True),
         ]
 
+    def compile_shared_templates(self) -> None:
+        self._renderer.compile_templates("base.html", "macros.html", "overview.html")
+
     async def handle_request(self, request: web.Request) -> web.StreamResponse:
         sessions = self._sessions
         if request.path == "/" and sessions.login_kinds.any:

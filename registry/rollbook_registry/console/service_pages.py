@@ -89,7 +89,7 @@ class ServicePages:
     async def show_overview(self, request: PageRequest) -> web.Response:
         cluster = self._replication.describe_cluster() if self._replication is not None else None
         view = build_overview(self._registry, cluster, self._registry.now())
-        view = view._replace(namespaces=len(self._find_namespaces(request)))
+        view = view._replace(namespaces=len(await self._find_namespaces(request)))
         return self._renderer.render_page("overview.html", view, viewer=request.viewer, path="/")
 
     async def show_services(self, request: PageRequest) -> web.Response:
@@ -104,13 +104,13 @@ class ServicePages:
         )
         catalog = self._registry.catalog
         view = list_services(catalog, query, await run_paced(find_services(catalog, query)))
-        view = view._replace(namespaces=sorted(self._find_namespaces(request)))
+        view = view._replace(namespaces=sorted(await self._find_namespaces(request)))
         return self._renderer.render_page(
             "services.html", view, viewer=request.viewer, path="/console/services"
         )
 
-    def _find_namespaces(self, request: PageRequest) -> set[str]:
-        return find_namespaces(self._registry.catalog, self._configs.count_readable(request.viewer))
+    async def _find_namespaces(self, request: PageRequest) -> set[str]:
+        return find_namespaces(self._registry.catalog, await self._configs.count_readable(request.viewer))
 
     async def name_service(self, request: PageRequest) -> web.Response:
         """Prompt for the name of a new service, then redirect to its settings form."""

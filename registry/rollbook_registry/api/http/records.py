@@ -565,7 +565,7 @@ class RecordsApi:
             # token must not hide what anonymous clients can see.
             identity = ANONYMOUS_CLIENT
         self._record_service.check_records_known()
-        found = find_namespaces(self._registry.catalog, self._configs.count_readable(identity))
+        found = find_namespaces(self._registry.catalog, await self._configs.count_readable(identity))
         names = await run_paced(sort_in_steps(list(found)))
         return await make_list_response("namespaces", map(self._describe_namespace, names))
 

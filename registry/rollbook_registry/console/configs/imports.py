@@ -322,7 +322,7 @@ class ConfigImport:
     ) -> web.Response:
         view = ImportView(
             namespace=namespace,
-            namespaces=sorted(self._center.count_readable(request.viewer)),
+            namespaces=sorted(await self._center.count_readable(request.viewer)),
             form_token=self._sessions.make_form_token(request.http),
             preview=preview,
             published=list(published[:MAX_LISTED]),

@@ -192,7 +192,7 @@ class ConfigPages:
         pages = paginate(len(found), page=request.get_page_number(), size=CONFIGS_PER_PAGE)
         view = ConfigListing(
             query,
-            sorted(self._center.count_readable(request.viewer)),
+            sorted(await self._center.count_readable(request.viewer)),
             CONFIG_TYPES,
             found[pages.slice()],
             pages,
@@ -283,7 +283,7 @@ class ConfigPages:
         view = NamespaceComparison(
             old=old,
             new=new,
-            namespaces=sorted(self._center.count_readable(request.viewer)),
+            namespaces=sorted(await self._center.count_readable(request.viewer)),
             only_old=await run_paced(sort_in_steps(only_old)),
             only_new=await run_paced(sort_in_steps(only_new)),
             different=await run_paced(sort_in_steps(different)),

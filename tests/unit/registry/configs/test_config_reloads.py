@@ -11,6 +11,7 @@ from configkit import ALICE, KEY, RecordingListener, open_replica
 from rollbook._shared.configs.models import MAX_CONFIG_BYTES, compute_md5
 from rollbook.errors import Problem
 from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.configs.search import ConfigFilter
 from rollbook_registry.configs.write_request import ConfigWrite
 from rollbook_registry.records.stores.etcd import loader
 from scriptedetcd import serve_scripted_etcd
@@ -100,7 +101,9 @@ async def test_an_interrupted_reload_serves_unchanged_configurations_and_resumes
         await until(lambda: center._record_service._store.failure)
         assert read_contents(center.catalog) == {KEY: b"old"}
         with pytest.raises(Problem, match="being reloaded"):
-            center.count_readable(UNRESTRICTED_CLIENT)
+            await center.search_configs(ConfigFilter(), UNRESTRICTED_CLIENT)
+        # Namespaces stay listed, because the console's service pages and exports depend on that list.
+        assert (await center.count_readable(UNRESTRICTED_CLIENT)).keys() == {"public"}
         # The values that were discarded must be loaded again, even though they have not changed after all.
         center._record_service.outdated_listeners.remove(fail_from_now_on)
         restore(emulated, original)

@@ -44,42 +44,42 @@ class NamespaceHandlers:
         self._count_configs = context.configs.count_readable
         self._record_writer = context.record_writer
 
-    def show_namespaces_v1(self, request: RequestContext) -> Any:
+    async def show_namespaces_v1(self, request: RequestContext) -> Any:
         parameters = request.parameters
         if parameters.get_text("show") == "all":
-            return self._find_namespace(request, parameters.get_namespace_id())
+            return await self._find_namespace(request, parameters.get_namespace_id())
         if parameters.get_boolean("checkNamespaceIdExist", default=False):
-            return self._namespace_exists(request, parameters.get_text("customNamespaceId"))
-        return {"code": 200, "message": None, "data": self.list_nacos_namespaces(request)}
+            return await self._namespace_exists(request, parameters.get_text("customNamespaceId"))
+        return {"code": 200, "message": None, "data": await self.list_nacos_namespaces(request)}
 
-    def list_nacos_namespaces(self, request: RequestContext) -> list[dict[str, Any]]:
+    async def list_nacos_namespaces(self, request: RequestContext) -> list[dict[str, Any]]:
         """List the namespaces that were created explicitly or that contain anything the client can read."""
-        counts = self._count_configs(request.identity)
+        counts = await self._count_configs(request.identity)
         others = find_namespaces(self._catalog, counts) - {DEFAULT_NAMESPACE}
         return [self._describe_namespace(id_, counts) for id_ in ("", *sorted(others))]
 
-    def describe_nacos_namespace(self, request: RequestContext) -> dict[str, Any]:
+    async def describe_nacos_namespace(self, request: RequestContext) -> dict[str, Any]:
         parameters = request.parameters
         if "namespaceId" not in parameters.values:
             parameters.require_typed("namespaceId")
         # An empty ID means the default namespace.
-        return self._find_namespace(request, parameters.get_namespace_id())
+        return await self._find_namespace(request, parameters.get_namespace_id())
 
-    def list_nacos_namespaces_v3(self, request: RequestContext) -> list[dict[str, Any]]:
-        return [_name_default_namespace(shown) for shown in self.list_nacos_namespaces(request)]
+    async def list_nacos_namespaces_v3(self, request: RequestContext) -> list[dict[str, Any]]:
+        return [_name_default_namespace(shown) for shown in await self.list_nacos_namespaces(request)]
 
-    def describe_nacos_namespace_v3(self, request: RequestContext) -> dict[str, Any]:
-        return _name_default_namespace(self.describe_nacos_namespace(request))
+    async def describe_nacos_namespace_v3(self, request: RequestContext) -> dict[str, Any]:
+        return _name_default_namespace(await self.describe_nacos_namespace(request))
 
-    def _find_namespace(self, request: RequestContext, id_: str) -> dict[str, Any]:
-        if id_ not in {"", DEFAULT_NAMESPACE} and not self._namespace_exists(request, id_):
+    async def _find_namespace(self, request: RequestContext, id_: str) -> dict[str, Any]:
+        if id_ not in {"", DEFAULT_NAMESPACE} and not await self._namespace_exists(request, id_):
             raise _unknown_namespace(id_)
         return self._describe_namespace(
-            "" if id_ == DEFAULT_NAMESPACE else id_, self._count_configs(request.identity)
+            "" if id_ == DEFAULT_NAMESPACE else id_, await self._count_configs(request.identity)
         )
 
-    def _namespace_exists(self, request: RequestContext, id_: str) -> bool:
-        return id_ in find_namespaces(self._catalog, self._count_configs(request.identity))
+    async def _namespace_exists(self, request: RequestContext, id_: str) -> bool:
+        return id_ in find_namespaces(self._catalog, await self._count_configs(request.identity))
 
     def _describe_namespace(self, id_: str, config_counts: Counter[str]) -> dict[str, Any]:
         record = self._catalog.durable_records.namespaces.get(id_) or Namespace()

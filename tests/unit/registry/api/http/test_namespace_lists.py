@@ -83,8 +83,8 @@ async def test_configurations_are_scanned_only_for_partial_grants_after_a_change
     root, catalog, scans = Cli.as_user(registry, "root", tmp_path), registry.server.configs.catalog, []
     role = manifest("Role", "a", users=["ann"], grants=[{"access": "read", "namespace": "*", "dataId": "a"}])
     await root.apply([role])
-    iterate = catalog.iter_version_keys
-    monkeypatch.setattr(catalog, "iter_version_keys", lambda: scans.append(1) or iterate())
+    iterate = catalog.list_keys
+    monkeypatch.setattr(catalog, "list_keys", lambda: scans.append(1) or iterate())
     for expected in (["one"], ["one", "two"]):
         await root.apply([config("a", namespace=expected[-1])])
         scans.clear()
