@@ -9,24 +9,26 @@ import datetime as dt
 import itertools
 import json
 import os
-import shutil
 
 import aiohttp
 import pytest
 from click.testing import CliRunner
 
 import etcdkit
+from etcdkit import install_etcdctl
 from etcdmemberkit import Members
 from ports import free_port
 from processkit import RegistryProcess
 from rollbook.cli.commands import main
 from rollbook.errors import Problem
+from rollbook_registry.records.digests import IndexedStore
 from rollbook_registry.records.stores.etcd.access import EtcdAccess, EtcdEndpoints
 from rollbook_registry.records.stores.etcd.client import EtcdClient
 from rollbook_registry.records.stores.etcd.maintenance_api import EtcdMaintenanceApi
 from rollbook_registry.records.stores.etcd.monitored_store import MonitoredEtcdStore
 from rollbook_registry.records.stores.etcd.store import EtcdStore
 from rollbook_registry.records.stores.interface import KeyChange
+from rollbook_registry.records.stores.move_state import digest_value
 from serverkit import until
 
 MIB = 1024 * 1024
@@ -273,15 +275,34 @@ async def test_the_quota_of_an_older_etcd_is_read_from_its_metrics(start_etcd, m
         await store.close()
 
 
-@pytest.mark.skipif(not shutil.which("etcdctl"), reason="etcdctl is not on the PATH")
+async def test_an_import_into_a_full_etcd_keeps_the_large_record_that_it_cannot_replace(start_etcd):
+    etcd = await start_etcd(flags=[f"--quota-backend-bytes={8 * MIB}"])
+    store = EtcdStore(EtcdAccess(endpoints=etcd.urls), prefix="/rollbook/", directory=None)
+    await store.open_store(None)
+    try:
+        old = os.urandom(MIB)
+        await store.write_batch([KeyChange("kept", old)])
+        await fill_with_revisions(store)
+
+        async def read_new(_):
+            return os.urandom(MIB)
+
+        with pytest.raises(Problem, match="disk_full"):
+            await IndexedStore(store, {"kept": digest_value(old)}).write_records(["kept"], read_new)
+        assert await store.read_value("kept") == old
+    finally:
+        await store.close()
+
+
 async def test_the_manual_procedure_recovers_an_external_etcd(start_etcd):
+    path = f"{await asyncio.to_thread(install_etcdctl)}{os.pathsep}{os.environ['PATH']}"
     etcd = await start_etcd(3, flags=[QUOTA_FLAG, "--election-timeout=2000"])
     store = MonitoredEtcdStore(EtcdAccess(endpoints=etcd.urls), maintains=False, prefix="/r/", directory=None)
     await store.open_store(lambda _: None)
     try:
         await fill_with_revisions(store)
         shell = await asyncio.create_subprocess_exec(
-            "sh", "-ec", MANUAL_RECOVERY, env=os.environ | {"ETCDCTL_ENDPOINTS": etcd.urls[0]}
+            "sh", "-ec", MANUAL_RECOVERY, env=os.environ | {"ETCDCTL_ENDPOINTS": etcd.urls[0], "PATH": path}
         )
         assert await shell.wait() == 0
         await until(lambda: store.failure is None, timeout=WAIT)

@@ -12,6 +12,9 @@ import functools
 import ipaddress
 import os
 import signal
+import subprocess
+import tempfile
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import aiohttp
@@ -19,12 +22,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from clusters.recipe import CONDA_ENVIRONMENTS
 from clusters.testbed import Testbed
 from ports import free_port
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from fleet.network import Host
 
 
@@ -32,6 +34,20 @@ if TYPE_CHECKING:
 def program() -> Path:
     """Return the test cluster's etcd. The first call may build it, which takes minutes."""
     return Testbed().etcd()
+
+
+def install_etcdctl() -> Path:
+    """Return the directory that contains etcdctl. The first call installs it from conda-forge."""
+    directory = Testbed().recipe.home / "etcdctl"
+    if not (directory / "etcdctl").exists():
+        directory.mkdir(parents=True, exist_ok=True)
+        package = next(spec for specs in CONDA_ENVIRONMENTS for spec in specs if spec.startswith("etcd="))
+        with tempfile.TemporaryDirectory(dir=directory) as temporary:
+            argv = ["micromamba", "create", "--yes", "--override-channels", "--channel=conda-forge"]
+            argv += [f"--root-prefix={temporary}/mamba", f"--prefix={temporary}/environment", package]
+            subprocess.run(argv, env=os.environ | {"MAMBA_REGISTER_ENVS": "false"}, check=True)
+            Path(temporary, "environment/bin/etcdctl").replace(directory / "etcdctl")
+    return directory
 
 
 class Member:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
+import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -20,23 +21,27 @@ from rollbook._shared.program import logs
 from rollbook._shared.program.settings import list_settings
 from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem
-from rollbook_registry.records.codec import decode_records
-from rollbook_registry.records.export import encode_export, parse_export, plan_import
+from rollbook_registry.records.codec import UnreadableRecord, decode_record
+from rollbook_registry.records.digests import IndexedStore, find_equivalent_keys, list_differing_keys
+from rollbook_registry.records.export import ExportEncoder, plan_import
+from rollbook_registry.records.import_input import ImportInput
 from rollbook_registry.records.move import Mover, check_copy_complete
 from rollbook_registry.records.stores.checked_etcd import make_etcd_store_without_copy
 from rollbook_registry.records.stores.etcd.local_copy import ORIGIN_KEY
 from rollbook_registry.records.stores.interface import (
-    MAX_BATCH_BYTES,
     KeyChange,
     StoreOpenError,
     StoreOutcome,
     StoreState,
-    measure_batch,
-    split_into_batches,
 )
 from rollbook_registry.records.stores.local_socket import SocketStore, store_socket_path
 from rollbook_registry.records.stores.location_checks import find_other_place
-from rollbook_registry.records.stores.move_state import describe_etcd, read_marker, remove_marker
+from rollbook_registry.records.stores.move_state import (
+    describe_etcd,
+    digest_value,
+    read_marker,
+    remove_marker,
+)
 from rollbook_registry.records.stores.sqlite import MOVED_SUFFIX, RECORDS_FILE, SqliteStore
 from rollbook_registry.settings import RegistrySettings
 
@@ -65,19 +70,14 @@ _PLACE_HELP: Final = (
 
 
 @contextlib.asynccontextmanager
-async def open_records(
-    place: str, settings: RegistrySettings, *, use_socket: bool = True
-) -> AsyncIterator[tuple[RecordStore, dict[str, bytes]]]:
-    """Open a store and read all its records, using the socket of a running registry if there is one."""
-    found: dict[str, bytes] = {}
-
-    def sink(changes: Sequence[KeyChange]) -> None:
-        for change in changes:
-            if change.value is None:
-                found.pop(change.key, None)
-            else:
-                found[change.key] = change.value
-
+async def open_place(
+    place: str,
+    settings: RegistrySettings,
+    *,
+    sink: Callable[[Sequence[KeyChange]], None] | None = None,
+    use_socket: bool = True,
+) -> AsyncIterator[RecordStore]:
+    """Open a store, using the socket of a running registry if there is one."""
     store = _make_store_for_place(_resolve_place(place, settings), settings)
     if use_socket and isinstance(store, SqliteStore) and store_socket_path(store.path).exists():
         running = SocketStore(store.path)
@@ -85,14 +85,34 @@ async def open_records(
         with contextlib.suppress(StoreOpenError):
             await running.open_store(sink)
             store = running
-    if not isinstance(store, SocketStore):
-        await store.open_store(sink)
     try:
+        if not isinstance(store, SocketStore):
+            await store.open_store(sink)
         if store.state is not StoreState.CURRENT:
             raise StoreOpenError(StoreOutcome.NOT_LOADED, "etcd did not respond; check --etcd-endpoints")
-        yield store, {key: value for key, value in found.items() if key != ORIGIN_KEY}
+        yield store
     finally:
         await store.close()
+
+
+@contextlib.asynccontextmanager
+async def open_records(
+    place: str, settings: RegistrySettings, *, use_socket: bool = True
+) -> AsyncIterator[IndexedStore]:
+    """Open a store and compute the digests of its records."""
+    digests: dict[str, bytes] = {}
+    is_loading = True
+
+    def sink(changes: Sequence[KeyChange]) -> None:
+        for key, value in changes if is_loading else ():
+            if value is None:
+                digests.pop(key, None)
+            elif key != ORIGIN_KEY:
+                digests[sys.intern(key)] = digest_value(value)
+
+    async with open_place(place, settings, sink=sink, use_socket=use_socket) as store:
+        is_loading = False
+        yield IndexedStore(store, digests)
 
 
 def _resolve_place(place: str, settings: RegistrySettings) -> str:
@@ -105,23 +125,6 @@ def _make_store_for_place(place: str, settings: RegistrySettings) -> RecordStore
     if not settings.etcd_endpoints:
         raise click.UsageError("--etcd-endpoints is required when PLACE is etcd")
     return make_etcd_store_without_copy(settings)
-
-
-async def apply_import_plan(store: RecordStore, plan: ImportPlan, existing: Mapping[str, bytes]) -> None:
-    """Write the planned changes, failing if any of the records changed after ``existing`` was read.
-
-    Batches that were committed before an error are not rolled back, but it is safe to repeat the import.
-    """
-    for batch in split_into_batches(plan.changes, existing):
-        expect = {change.key: existing.get(change.key) for change in batch}
-        if measure_batch(batch, expect) > MAX_BATCH_BYTES:
-            # The old and new values of this record do not fit in one write, which can happen with large
-            # configuration content. Delete the record first and then create it. Both writes are conditional,
-            # so a concurrent change is still detected, and running registries serve the old content until the
-            # new content arrives.
-            await store.write_batch([KeyChange(key, None) for key in expect], expect=expect)
-            expect = dict.fromkeys(expect)
-        await store.write_batch(batch, expect=expect)
 
 
 def _find_missing_file(place: str, settings: RegistrySettings) -> Path | None:
@@ -180,18 +183,29 @@ def export(place: str, **values: Any) -> None:
     """
 
     async def work(settings: RegistrySettings) -> str:
-        async with _open_existing_records(place, settings) as (_, existing):
-            for line in encode_export(existing):
-                sys.stdout.buffer.write(line)
-            sys.stdout.buffer.flush()
-            _, unreadable = decode_records(KeyChange(key, value) for key, value in existing.items())
-            for record in unreadable:
-                click.echo(
-                    f"{record.key} was exported, but this version cannot parse it: {record.detail}", err=True
-                )
-            return f"{format_count(len(existing), 'record')} exported"
+        _check_place_exists(place, settings)
+        encoder = ExportEncoder()
+        async with open_place(place, settings) as store, contextlib.aclosing(store.read_pages()) as pages:
+            async for page in pages:
+                # A slow reader must not block the event loop, or requests to etcd would time out.
+                await asyncio.to_thread(_export_page, page, encoder)
+        sys.stdout.buffer.write(encoder.encode_closing_line())
+        sys.stdout.buffer.flush()
+        return f"{format_count(encoder.count, 'record')} exported"
 
     click.echo(_run_records_command(work, values), err=True)
+
+
+def _export_page(page: Sequence[KeyChange], encoder: ExportEncoder) -> None:
+    for record in page:
+        if record.key == ORIGIN_KEY:
+            continue
+        sys.stdout.buffer.write(encoder.encode_record(record.key, record.value or b""))
+        # Decode one record at a time, because a page of compressed content can expand a hundredfold.
+        if isinstance(found := decode_record(record), UnreadableRecord):
+            click.echo(
+                f"{found.key} was exported, but this version cannot parse it: {found.detail}", err=True
+            )
 
 
 @main.command("import", epilog=_PLACE_HELP)
@@ -221,25 +235,71 @@ def import_(
 
     The whole input is validated before anything is written. By default, the import fails without making
     changes if any record already exists with a different value. It is safe to repeat an import.
+
+    If the input is a pipe, new and changed records are buffered in the data directory until they are written.
     """
 
     async def work(settings: RegistrySettings) -> str:
-        wanted = parse_export(sys.stdin.buffer.read(), keep_unreadable=keep_unreadable)
-        for note in wanted.notes:
-            click.echo(note, err=True)
-        if (file := _find_missing_file(place, settings)) is not None:
-            if dry_run:
-                return _print_import_plan(plan_import(wanted.records, {}), {})
-            # Importing into a database that was moved away is a deliberate return to it.
-            remove_marker(file)
-        async with open_records(place, settings) as (store, existing):
-            plan = plan_import(wanted.records, existing, overwrite=overwrite, replace=replace)
-            if dry_run:
-                return _print_import_plan(plan, existing)
-            await apply_import_plan(store, plan, existing)
-            return _summarize_import(plan)
+        directory = _choose_spool_directory(place, settings)
+        wanted = ImportInput(sys.stdin.buffer, spool_directory=directory, keep_unreadable=keep_unreadable)
+        with contextlib.closing(wanted):
+            await wanted.validate(lambda: _peek_at_digests(place, settings))
+            for note in wanted.notes:
+                click.echo(note, err=True)
+            if (file := _find_missing_file(place, settings)) is not None:
+                if dry_run:
+                    return _print_import_plan(plan_import(wanted.digests, {}), {})
+                # Importing into a database that was moved away is a deliberate return to it.
+                remove_marker(file)
+            async with open_records(place, settings) as target:
+                plan = await _plan_import(wanted, target, overwrite=overwrite, replace=replace)
+                if dry_run:
+                    return _print_import_plan(plan, target.digests)
+                keys = [change.key for change in plan.changes]
+                for key in keys:
+                    wanted.check_available(key)
+                await target.write_records(keys, wanted.take_value)
+                return _summarize_import(plan)
 
     click.echo(_run_records_command(work, values), err=True)
+
+
+def _choose_spool_directory(place: str, settings: RegistrySettings) -> Path:
+    """Prefer the data directory, which is the only writable directory in the registry's pod."""
+    place = _resolve_place(place, settings)
+    directory = settings.data_dir if place == ETCD_PLACE else Path(place).parent
+    if not directory.is_dir():
+        with contextlib.suppress(OSError):
+            return Path(tempfile.gettempdir())
+    return directory
+
+
+async def _peek_at_digests(place: str, settings: RegistrySettings) -> Mapping[str, bytes]:
+    """Return the digests in PLACE if it can be opened now. The command that feeds the pipe may lock it."""
+    if _find_missing_file(place, settings) is None:
+        try:
+            async with open_records(place, settings) as opened:
+                return opened.digests
+        except StoreOpenError as error:
+            if error.outcome is not StoreOutcome.LOCKED:
+                raise
+    return {}
+
+
+async def _plan_import(
+    wanted: ImportInput, target: IndexedStore, *, overwrite: bool, replace: bool
+) -> ImportPlan:
+    differing = [] if overwrite or replace else list_differing_keys(wanted.digests, target.digests)
+    equivalent = await find_equivalent_keys(
+        differing, read_one=target.read_value, read_other=wanted.read_value
+    )
+    return plan_import(
+        wanted.digests,
+        target.digests,
+        overwrite=overwrite,
+        replace=replace,
+        is_same=lambda key, *_: key in equivalent,
+    )
 
 
 @main.command(epilog=_PLACE_HELP)
@@ -311,20 +371,21 @@ def _make_mover(file: Path, place: str, settings: RegistrySettings, *, prefer: S
         place=place,
         prefer=prefer,
         open_file=lambda path: open_records(str(path.absolute()), settings, use_socket=False),
-        apply_plan=apply_import_plan,
         report=lambda text: click.echo(text, err=True),
     )
 
 
-@contextlib.asynccontextmanager
-async def _open_existing_records(
-    place: str, settings: RegistrySettings
-) -> AsyncIterator[tuple[RecordStore, dict[str, bytes]]]:
+def _check_place_exists(place: str, settings: RegistrySettings) -> None:
     if (file := _find_missing_file(place, settings)) is not None:
         moved_to = read_marker(file)
         raise click.UsageError(
             f"{file} does not exist" + (f"; its records were moved to {moved_to}" if moved_to else "")
         )
+
+
+@contextlib.asynccontextmanager
+async def _open_existing_records(place: str, settings: RegistrySettings) -> AsyncIterator[IndexedStore]:
+    _check_place_exists(place, settings)
     async with open_records(place, settings) as opened:
         yield opened
 

@@ -10,27 +10,33 @@ the number of records. Handwritten files can omit both.
 from __future__ import annotations
 
 import base64
+import io
 import json
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
+import sys
+from typing import IO, TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
-from rollbook._shared.program.text_files import decode_text
+from rollbook._shared.program.text_files import BYTE_ORDER_MARK, detect_encoding, explain_decoding_error
 from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.records import codec
 from rollbook_registry.records.import_check import check_imported_record
-from rollbook_registry.records.stores.interface import KeyChange
+from rollbook_registry.records.stores.interface import MAX_BATCH_BYTES, KeyChange, measure_batch
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
 EXPORT_FORMAT: Final = 1
 """Increment this only if older versions would misinterpret an export."""
 
 MAX_REPORTED_LINES: Final = 10
+
+MAX_LINE_LENGTH: Final = 4 * MAX_BATCH_BYTES
+"""Limit on the characters in a line. Escaping at most triples the size of a record."""
+_READ_BYTES: Final = 256 * 1024
 
 
 class _ExportLine(msgspec.Struct, omit_defaults=True):
@@ -52,77 +58,153 @@ class ImportPlan(NamedTuple):
     unchanged: int
 
 
+class ExportEncoder:
+    """Encodes an export line by line. Without its closing line, an export cannot be imported."""
+
+    def __init__(self) -> None:
+        self.count = 0
+
+    def encode_record(self, key: str, value: bytes) -> bytes:
+        line = _make_export_line(key, value)
+        line.records = UNSET if self.count else None
+        self.count += 1
+        return _escape_non_ascii(msgspec.json.encode(line).decode()).encode() + b"\n"
+
+    def encode_closing_line(self) -> bytes:
+        # The format version goes in ``key`` and ``value``, which older parsers ignore in the closing line.
+        line = _ExportLine(key="format", value=Raw(b"%d" % EXPORT_FORMAT), records=self.count)
+        return msgspec.json.encode(line) + b"\n"
+
+
 def encode_export(records: Mapping[str, bytes]) -> Iterator[bytes]:
-    begins: UnsetType | None = None
+    """Encode records that fit in memory."""
+    encoder = ExportEncoder()
     for key in sorted(records):
-        line = _make_export_line(key, records[key])
-        line.records, begins = begins, UNSET
-        yield _escape_non_ascii(msgspec.json.encode(line).decode()).encode() + b"\n"
-    # The format version goes in ``key`` and ``value``, which older parsers ignore in the closing line.
-    yield (
-        msgspec.json.encode(_ExportLine(key="format", value=Raw(b"%d" % EXPORT_FORMAT), records=len(records)))
-        + b"\n"
-    )
+        yield encoder.encode_record(key, records[key])
+    yield encoder.encode_closing_line()
 
 
 def parse_export(data: bytes, *, keep_unreadable: bool = False) -> ParsedExport:
-    """Parse an export or a handwritten file, in any encoding that `decode_text` recognizes.
+    """Parse an export that fits in memory. See `ExportReader`."""
+    reader = ExportReader(io.BytesIO(data), keep_unreadable=keep_unreadable)
+    return ParsedExport({key: value for key, value, _ in reader.read_records()}, reader.notes)
+
+
+class ExportReader:
+    """Reads an export or a handwritten file line by line, in any encoding that `decode_text` recognizes.
 
     Args:
+        stream: The input.
         keep_unreadable: Accept records that this version cannot parse or would reject.
-
-    Raises:
-        Problem: 400 ``bad_value`` if the export is truncated or has invalid lines, which the message lists.
     """
-    try:
-        text = decode_text(data)
-    except ValueError as error:
-        raise Problem("bad_value", str(error), field="file", accepted="UTF-8") from None
-    parser = _ExportParser(keep_unreadable=keep_unreadable)
-    faults: list[str] = []
-    # Avoid splitlines(), which also splits at Unicode line separators inside JSON strings.
-    for number, line in enumerate(text.split("\n"), 1):
-        try:
-            if line.strip():
-                parser.add_line(number, line)
-        except Problem as problem:
-            faults.append(f"line {number}: {problem.detail}")
-    if faults:
-        lines = faults[:MAX_REPORTED_LINES]
-        if len(faults) > len(lines):
-            lines.append(f"and {format_count(len(faults) - len(lines), 'more invalid line')}")
-        if parser.is_export and parser.count is None:
-            lines.append("the export is also truncated: its closing line is missing")
-        raise Problem("bad_value", "\n".join(lines), field="file")
-    _check_export_complete(len(parser.records), parser.count, is_export=parser.is_export)
-    return ParsedExport(parser.records, parser.notes)
 
-
-class _ExportParser:
-    def __init__(self, *, keep_unreadable: bool) -> None:
+    def __init__(self, stream: IO[bytes], *, keep_unreadable: bool) -> None:
+        self._stream = stream
         self._keep_unreadable = keep_unreadable
-        self.records: dict[str, bytes] = {}
+        self._encoding = ""
+        self._keys: set[str] = set()
+        self._is_export = False
+        self._count: int | None = None  # record count from the closing line
         self.notes: list[str] = []
-        self.is_export = False
-        self.count: int | None = None  # record count from the closing line
 
-    def add_line(self, number: int, text: str) -> None:
-        if self.count is not None:
+    def read_records(self) -> Iterator[tuple[str, bytes, tuple[int, int]]]:
+        """Yield the key, value, and position of each record. Do not use them until the iteration has ended.
+
+        Raises:
+            Problem: 400 ``bad_value`` if the export is truncated or has invalid lines, which the message
+                lists.
+        """
+        faults: list[str] = []
+        fault_count = 0
+        for number, (offset, data) in enumerate(self._split_lines(), 1):
+            text = self._decode_line(number, data)
+            try:
+                record = self._parse_line(number, text) if text.strip() else None
+            except Problem as problem:
+                fault_count += 1
+                if fault_count <= MAX_REPORTED_LINES:
+                    faults.append(f"line {number}: {problem.detail}")
+                continue
+            if record is not None and not faults:
+                yield *record, (offset, len(data))
+        if faults:
+            if fault_count > len(faults):
+                faults.append(f"and {format_count(fault_count - len(faults), 'more invalid line')}")
+            if self._is_export and self._count is None:
+                faults.append("the export is also truncated: its closing line is missing")
+            raise Problem("bad_value", "\n".join(faults), field="file")
+        _check_export_complete(len(self._keys), self._count, is_export=self._is_export)
+        self._keys.clear()
+
+    def read_value_at(self, position: tuple[int, int]) -> bytes | None:
+        """Read a value again from a seekable stream. Return ``None`` if its line is no longer a record."""
+        offset, length = position
+        self._stream.seek(offset)
+        try:
+            text = self._stream.read(length).decode(self._encoding).removeprefix(BYTE_ORDER_MARK)
+            return _decode_line_value(_parse_export_line(text))
+        except (Problem, UnicodeDecodeError):
+            return None
+
+    def _split_lines(self) -> Iterator[tuple[int, bytes]]:
+        """Yield the offset and bytes of each line."""
+        offset = self._stream.tell() if self._stream.seekable() else 0
+        pending = bytearray(self._stream.read(_READ_BYTES))
+        self._encoding = detect_encoding(bytes(pending[:4]))
+        newline = "\n".encode(self._encoding)
+        searched, number = 0, 1
+        while True:
+            end = pending.find(newline, searched)
+            if (len(pending) if end < 0 else end) > MAX_LINE_LENGTH * len(newline):
+                raise Problem(
+                    "bad_value",
+                    f"line {number} is longer than {MAX_LINE_LENGTH} characters: must be a single record",
+                    field="file",
+                )
+            if end < 0:
+                searched = max(0, len(pending) - len(newline) + 1)
+                if not (more := self._stream.read(_READ_BYTES)):
+                    yield offset, bytes(pending)
+                    return
+                pending += more
+            elif end % len(newline):
+                searched = end + 1  # In UTF-16 and UTF-32, these bytes can belong to two other characters.
+            else:
+                yield offset, bytes(pending[:end])
+                del pending[: end + len(newline)]
+                offset, searched, number = offset + end + len(newline), 0, number + 1
+
+    def _decode_line(self, number: int, data: bytes) -> str:
+        try:
+            text = data.decode(self._encoding)
+        except UnicodeDecodeError:
+            text = explain_decoding_error(self._encoding, line=number)
+            raise Problem("bad_value", text, field="file", accepted="UTF-8") from None
+        return text.removeprefix(BYTE_ORDER_MARK) if number == 1 else text
+
+    def _parse_line(self, number: int, text: str) -> tuple[str, bytes] | None:
+        if self._count is not None:
             raise Problem(
                 "bad_value", "unexpected data after the closing line: a file must contain only one export"
             )
         line = _parse_export_line(text)
         if isinstance(line.records, int):
-            self.count = _parse_record_count(line)
-            return
-        self.is_export |= line.records is None
+            self._count = _parse_record_count(line)
+            return None
+        self._is_export |= line.records is None
         if line.key is None:
             raise Problem("bad_value", "missing key: must be a record key, such as namespace/test")
-        if line.key in self.records:
+        if line.key in self._keys:
             raise Problem("bad_value", f"duplicate key {line.key}: each key must appear only once")
-        value = self.records[line.key] = _decode_line_value(line)
+        key, value = sys.intern(line.key), _decode_line_value(line)
+        self._keys.add(key)
         if not self._keep_unreadable:
-            self.notes += [f"line {number}: {note}" for note in check_imported_record(line.key, value)]
+            self.notes += [f"line {number}: {note}" for note in check_imported_record(key, value)]
+        if (size := measure_batch([KeyChange(key, value)], {key: None})) > MAX_BATCH_BYTES:
+            raise Problem(
+                "bad_value", f"{key}: the record is {size} bytes, but the limit is {MAX_BATCH_BYTES} bytes"
+            )
+        return key, value
 
 
 def _check_export_complete(found: int, count: int | None, *, is_export: bool) -> None:
@@ -148,23 +230,23 @@ def plan_import(
     *,
     overwrite: bool = False,
     replace: bool = False,
+    is_same: Callable[[str, bytes, bytes], bool] = codec.is_same_record,
 ) -> ImportPlan:
-    """Compute the changes needed to import records into a store.
+    """Compute the changes needed to import records into a store. The values can also be digests.
 
     Args:
         wanted: The records to import.
         existing: The records currently in the store.
         overwrite: Overwrite existing records that have the same key.
         replace: Overwrite existing records, and delete all records that are not in ``wanted``.
+        is_same: Returns whether two different values of a key are equivalent.
 
     Raises:
         Problem: 409 ``conflict`` if a record exists with a different value and neither option is set.
     """
     other = {key for key, value in wanted.items() if existing.get(key) != value}
     if not (overwrite or replace):
-        other -= {
-            key for key in other & existing.keys() if codec.is_same_record(key, existing[key], wanted[key])
-        }
+        other -= {key for key in other & existing.keys() if is_same(key, existing[key], wanted[key])}
     differing = sorted(other & existing.keys())
     if differing and not (overwrite or replace):
         more = f" and {len(differing) - 1} more already exist" if len(differing) > 1 else " already exists"
@@ -204,6 +286,8 @@ _ESCAPE_REGEX: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4})+|\\.")
 
 
 def _escape_non_ascii(text: str) -> str:
+    if text.isascii():
+        return text
     return _NON_ASCII_REGEX.sub(lambda found: json.dumps(found[0])[1:-1], text)
 
 
@@ -217,7 +301,7 @@ def _unescape_non_ascii(text: str) -> str:
             for one in json.loads(f'"{found[0]}"')
         )
 
-    return _ESCAPE_REGEX.sub(plain, text)
+    return _ESCAPE_REGEX.sub(plain, text) if "\\u" in text else text
 
 
 # --- reading a line --------------------------------------------------------------------------------------

@@ -3,6 +3,8 @@
 Both directions can be interrupted at any point and repeated. Until the final rename, the source still holds
 every record and a registry can start on it. Nothing is discarded: a database that is no longer used is
 renamed, and the records in etcd are exported before a conflict is resolved against them.
+
+Plans are made from the digests of the records, and values are copied a batch at a time (see `digests`).
 """
 
 from __future__ import annotations
@@ -10,11 +12,18 @@ from __future__ import annotations
 import contextlib
 import itertools
 import shutil
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem
-from rollbook_registry.records.export import ImportPlan, encode_export
+from rollbook_registry.records.digests import (
+    IndexedStore,
+    find_equivalent_keys,
+    list_differing_keys,
+    make_changed_problem,
+)
+from rollbook_registry.records.export import ExportEncoder, ImportPlan
 from rollbook_registry.records.move_plan import (
     Ancestry,
     infer_ancestry,
@@ -23,11 +32,13 @@ from rollbook_registry.records.move_plan import (
     name_conflicts,
     plan_move,
 )
+from rollbook_registry.records.stores.disk_space import advise_on_space, format_mib, measure_room
 from rollbook_registry.records.stores.etcd.local_copy import ETCD_COPY_FILE
+from rollbook_registry.records.stores.generated_records import are_all_generated
 from rollbook_registry.records.stores.interface import KeyChange, StoreOpenError, StoreOutcome
 from rollbook_registry.records.stores.move_state import (
-    GENERATED_KEYS,
     Baseline,
+    digest_value,
     log_path,
     moved_path,
     read_baseline,
@@ -41,14 +52,13 @@ from rollbook_registry.records.stores.sqlite import RECORDS_FILE
 from rollbook_registry.snapshots.files import AtomicFile, lock_directory, sync_directory
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
-    from pathlib import Path
 
     from rollbook_registry.records.move_plan import MovePlan, Side
     from rollbook_registry.records.stores.interface import RecordStore
 
-    OpenedRecords = AbstractAsyncContextManager[tuple[RecordStore, dict[str, bytes]]]
+    OpenedRecords = AbstractAsyncContextManager[IndexedStore]
 
 
 class Mover(NamedTuple):
@@ -59,7 +69,6 @@ class Mover(NamedTuple):
     """The name of the other place in messages."""
     prefer: Side | None
     open_file: Callable[[Path], OpenedRecords]
-    apply_plan: Callable[[RecordStore, ImportPlan, Mapping[str, bytes]], Awaitable[None]]
     report: Callable[[str], None]
 
     async def move_out(self, target: OpenedRecords, *, if_empty: bool = False) -> ImportPlan | None:
@@ -68,19 +77,22 @@ class Mover(NamedTuple):
         with self._lock_out_registries():
             records = await self._read_file(file)
             baseline = read_baseline(file)
-            async with target as (store, existing):
+            async with target as other:
+                existing = other.digests
                 # With a baseline, the records in the target may come from an interrupted attempt.
-                if if_empty and baseline is None and not GENERATED_KEYS.issuperset(existing):
+                if if_empty and baseline is None and not are_all_generated(existing):
                     return None
                 check_copy_complete(file)
                 if baseline is None:
                     self._check_not_lost(existing, records)
-                plan = await self._plan(records, existing, baseline)
+                plan = await self._plan(records, other, baseline)
                 pending = make_pending_digests(file=records, etcd=existing, plan=plan)
                 write_baseline(file, Baseline(pending, is_in_use=baseline is not None and baseline.is_in_use))
                 written = sum(change.value is not None for change in plan.changes)
                 done = ImportPlan(plan.changes, len(records) - written)
-                await self.apply_plan(store, done, existing)
+                if plan.changes:
+                    async with self.open_file(file) as own:
+                        await other.write_records([key for key, _ in plan.changes], own.read_value)
             write_baseline(file, Baseline(make_digests(records), is_in_use=False))
             if log_path(file).exists():
                 raise StoreOpenError(
@@ -90,6 +102,7 @@ class Mover(NamedTuple):
                 write_marker(file, self.place)
             file.rename(_free_moved_path(file))
             sync_directory(file.parent)
+            self._warn_if_copy_cannot_fit()
         return done
 
     async def move_back(self, source: OpenedRecords | None) -> int | None:
@@ -105,17 +118,17 @@ class Mover(NamedTuple):
             baseline = read_baseline(file) if exists else None
             if baseline and baseline.is_in_use:
                 return None
-            existing: dict[str, bytes] = {}
-            if source is not None:
-                async with source as (_, found):
-                    existing = dict(found)
-                self._check_not_lost(existing, records)
-            changes = (await self._plan(records, existing, baseline)).changes if exists else []
-            merged = {k: value for k, value in (existing | dict(changes)).items() if value is not None}
-            new = await self._write_new_file(merged, Baseline(make_digests(existing), is_in_use=True))
-            if records:
-                shutil.copy2(file, _free_moved_path(file))
+            async with source or contextlib.nullcontext() as other:
+                if other is not None:
+                    self._check_not_lost(other.digests, records)
+                changes = (await self._plan(records, other, baseline)).changes if exists else []
+                if other is not None:
+                    self._make_room_for_database()
+                new, count = await self._write_new_file(other, changes)
+            previous = _keep_database(file) if records else None
             new.replace(file)
+            if previous is not None:
+                previous.rename(_free_moved_path(file))
             sync_directory(file.parent)
             remove_marker(file)
             if file.name == RECORDS_FILE:
@@ -125,7 +138,7 @@ class Mover(NamedTuple):
                     summarize_database(copy)  # This applies its log, so the renamed file is complete.
                     copy.rename(_free_moved_path(copy))
                 _remove_database(copy)
-        return len(merged)
+        return count
 
     @contextlib.contextmanager
     def _lock_out_registries(self) -> Iterator[None]:
@@ -141,14 +154,15 @@ class Mover(NamedTuple):
                     raise StoreOpenError(error.outcome, text) from None
             yield
 
-    async def _read_file(self, file: Path) -> dict[str, bytes]:
-        async with self.open_file(file) as (_, records):
-            return records
+    async def _read_file(self, file: Path) -> Mapping[str, bytes]:
+        async with self.open_file(file) as opened:
+            return opened.digests
 
     async def _plan(
-        self, records: Mapping[str, bytes], existing: Mapping[str, bytes], baseline: Baseline | None
+        self, records: Mapping[str, bytes], other: IndexedStore | None, baseline: Baseline | None
     ) -> MovePlan:
         file = self.file
+        existing = other.digests if other is not None else {}
         if baseline is not None:
             ancestry = Ancestry(baseline.digests)
         else:
@@ -162,14 +176,22 @@ class Mover(NamedTuple):
                     and summarize_database(file.with_name(ETCD_COPY_FILE)).records > 0
                 ),
             )
-        plan = plan_move(file=records, etcd=existing, ancestry=ancestry, prefer=self.prefer)
+        equivalent: set[str] = set()
+        if other is not None and (differing := list_differing_keys(records, existing)):
+            async with self.open_file(file) as own:
+                equivalent = await find_equivalent_keys(
+                    differing, read_one=own.read_value, read_other=other.read_value
+                )
+        plan = plan_move(
+            file=records, etcd=existing, ancestry=ancestry, equivalent=equivalent, prefer=self.prefer
+        )
         if lost := [unit for unit, side in plan.conflicts.items() if side == "etcd"]:
             self.report(
                 f"keeping the version in {self.place} of {name_conflicts(lost)}; the other version remains "
                 f"in {moved_path(file)}"
             )
         if won := [unit for unit, side in plan.conflicts.items() if side == "sqlite"]:
-            saved = _export_next_to(file, existing, plan)
+            saved = await _export_next_to(file, other, plan)
             self.report(
                 f"keeping the version in {file} of {name_conflicts(won)}; the replaced records are exported "
                 f"to {saved}"
@@ -178,7 +200,7 @@ class Mover(NamedTuple):
 
     def _check_not_lost(self, existing: Mapping[str, bytes], records: Mapping[str, bytes]) -> None:
         """Reject an empty etcd if it had more records than the file has, because those would be lost."""
-        if self.file.name != RECORDS_FILE or not GENERATED_KEYS.issuperset(existing):
+        if self.file.name != RECORDS_FILE or not are_all_generated(existing):
             return
         copy = self.file.with_name(ETCD_COPY_FILE)
         last = copy if copy.exists() else moved_path(self.file)
@@ -191,21 +213,94 @@ class Mover(NamedTuple):
                 f"`rollbook-records move {last}` (with Helm, set store.etcd.moved=true)",
             )
 
-    async def _write_new_file(self, records: Mapping[str, bytes], baseline: Baseline) -> Path:
+    def _warn_if_copy_cannot_fit(self) -> None:
+        directory, size = self.file.parent, moved_path(self.file).stat().st_size
+        copy = directory / ETCD_COPY_FILE
+        needed = size - (copy.stat().st_size if copy.exists() else 0)
+        if self.file.name in {RECORDS_FILE, ETCD_COPY_FILE} and measure_room(directory) < needed:
+            self.report(
+                f"warning: {directory} has no room for the local copy of etcd (about {format_mib(size)}). "
+                "The registry works without it, but has no records if it starts while etcd is down; "
+                f"{advise_on_space(directory)}"
+            )
+
+    def _make_room_for_database(self) -> None:
+        """Delete the local copy of etcd early if the new database would not fit next to it.
+
+        The move would delete the copy anyway. This is safe only if the records come from elsewhere, and if
+        the marker can take over the job of stopping a registry that starts after an interruption.
+        """
+        file, copy = self.file, self.file.with_name(ETCD_COPY_FILE)
+        is_source = Path(self.place).resolve() == copy.resolve()
+        if file.name != RECORDS_FILE or file.exists() or is_source or not copy.exists():
+            return
+        if measure_room(file.parent) < copy.stat().st_size:
+            if not read_marker(file):
+                write_marker(file, self.place)
+            _remove_database(copy)
+
+    async def _write_new_file(
+        self, other: IndexedStore | None, changes: Sequence[KeyChange]
+    ) -> tuple[Path, int]:
+        """Merge the other place's records with the file's ``changes``. Return the result and its count."""
         new = self.file.with_name(self.file.name + ".incoming")
         _remove_database(new)
+        existing = other.digests if other is not None else {}
+        wanted = dict(existing)
+        for key, _ in changes:
+            wanted.pop(key, None)
+        kept = [key for key, digest in changes if digest is not None]
+        count = len(wanted) + len(kept)
         try:
-            async with self.open_file(new) as (store, _):
-                await self.apply_plan(store, ImportPlan([*map(KeyChange._make, records.items())], 0), {})
-            write_baseline(new, baseline)
+            async with self.open_file(new) as target:
+                if other is not None:
+                    await _copy_records(source=other.store, target=target.store, wanted=wanted)
+                if kept:
+                    async with self.open_file(self.file) as own:
+                        await target.write_records(kept, own.read_value)
+            write_baseline(new, Baseline(make_digests(existing), is_in_use=True))
             if log_path(new).exists():
                 raise StoreOpenError(  # noqa: TRY301  # needs the same cleanup
                     StoreOutcome.IO_ERROR, f"cannot apply {log_path(new)}; check the free disk space"
                 )
-        except BaseException:
+        except BaseException as error:
+            is_full = isinstance(error, Problem | OSError) and not measure_room(new.parent)
             _remove_database(new)
+            if is_full:
+                raise StoreOpenError(
+                    StoreOutcome.DISK_FULL,
+                    f"nothing was moved, because {new.parent} has no room for the new database ({error}); "
+                    f"{advise_on_space(new.parent)}",
+                ) from error
             raise
-        return new
+        return new, count
+
+
+async def _copy_records(*, source: RecordStore, target: RecordStore, wanted: dict[str, bytes]) -> None:
+    """Copy the records that have the digests in ``wanted``, which this function empties."""
+    async with contextlib.aclosing(source.read_pages()) as pages:
+        async for page in pages:
+            batch = [record for record in page if wanted.get(record.key) == digest_value(record.value)]
+            for record in batch:
+                del wanted[record.key]
+            if batch:
+                await target.write_batch(batch)
+    if wanted:
+        raise make_changed_problem(next(iter(wanted)))
+
+
+def _keep_database(file: Path) -> Path:
+    """Give a file that is about to be replaced a second name. A hard link does so without using any space.
+
+    The name cannot be ``FILE.moved`` yet. After an interruption, that would follow the changes to the file,
+    and the next move would conclude that there were none.
+    """
+    path = _find_unused_path(file.with_name(f"{moved_path(file).name}.previous"))
+    try:
+        path.hardlink_to(file)
+    except OSError:
+        shutil.copy2(file, path)
+    return path
 
 
 def check_copy_complete(file: Path) -> None:
@@ -234,12 +329,15 @@ def _free_moved_path(file: Path) -> Path:
     return moved
 
 
-def _export_next_to(file: Path, existing: Mapping[str, bytes], plan: MovePlan) -> Path:
+async def _export_next_to(file: Path, other: IndexedStore | None, plan: MovePlan) -> Path:
     path = _find_unused_path(file.with_name(file.name + ".replaced"))
-    export = AtomicFile(path)
+    export, encoder = AtomicFile(path), ExportEncoder()
     try:
-        for line in encode_export({key: existing[key] for key, _ in plan.changes if key in existing}):
-            export.write_chunk(line)
+        if other is not None:
+            async for key, value in other.read_values(sorted(key for key, _ in plan.changes)):
+                if value is not None:
+                    export.write_chunk(encoder.encode_record(key, value))
+        export.write_chunk(encoder.encode_closing_line())
         export.commit_file()
     finally:
         export.discard_file()

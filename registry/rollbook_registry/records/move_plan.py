@@ -4,6 +4,8 @@ A move leaves its source behind as it was, so the target of the next move contai
 both sides with their baseline (see `stores.move_state`) tells stale records from new ones. A record that only
 one side has changed or deleted takes that side's state. A record that both sides have changed is a conflict,
 which only the user can resolve.
+
+All records in this module, including those in a plan, are represented by the digests of their values.
 """
 
 from __future__ import annotations
@@ -14,18 +16,19 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem
 from rollbook_registry.configs.records import CONFIG_HISTORY, CONFIG_TEXTS, CONFIGS
-from rollbook_registry.records.codec import is_same_record
+from rollbook_registry.records.stores.generated_records import are_all_generated, is_generated
 from rollbook_registry.records.stores.interface import KeyChange
-from rollbook_registry.records.stores.move_state import GENERATED_KEYS, digest_value
+from rollbook_registry.records.stores.move_state import digest_value
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Container, Mapping
 
 Side = Literal["sqlite", "etcd"]
 
 MAX_NAMED_CONFLICTS: Final = 10
 
-_ABSENT: Final = frozenset({digest_value(None)})
+_NO_DIGEST: Final = digest_value(None)
+_ABSENT: Final = frozenset({_NO_DIGEST})
 _CONFIG_KINDS: Final = frozenset({CONFIGS.name, CONFIG_TEXTS.name, CONFIG_HISTORY.name})
 _TEXT_PREFIX: Final = f"{CONFIG_TEXTS.name}/"
 
@@ -71,21 +74,28 @@ def infer_ancestry(
         for key, value in file.items()
         if not key.startswith(_TEXT_PREFIX)
     )
-    if is_copy and not GENERATED_KEYS.issuperset(file):
+    if is_copy and not are_all_generated(file):
         return Ancestry(None)
     return Ancestry({}, started_empty=True)
 
 
 def plan_move(
-    *, file: Mapping[str, bytes], etcd: Mapping[str, bytes], ancestry: Ancestry, prefer: Side | None
+    *,
+    file: Mapping[str, bytes],
+    etcd: Mapping[str, bytes],
+    ancestry: Ancestry,
+    equivalent: Container[str],
+    prefer: Side | None,
 ) -> MovePlan:
     """Merge the records of a database into those of etcd.
+
+    ``equivalent`` contains the keys whose values differ only in spelling.
 
     Raises:
         Problem: 409 ``conflict`` if both sides have changed a record and ``prefer`` is not set.
     """
     baseline = ancestry.digests
-    is_etcd_unused = GENERATED_KEYS.issuperset(etcd)
+    is_etcd_unused = are_all_generated(etcd)
     if is_etcd_unused:
         baseline = {}
     elif baseline is not None and _lacks_most_records(etcd, baseline):
@@ -94,7 +104,7 @@ def plan_move(
 
     plan = MovePlan([], {})
     unresolved = []
-    for unit, keys in _group_differences(file, etcd).items():
+    for unit, keys in _group_differences(file=file, etcd=etcd, equivalent=equivalent).items():
         side = None if baseline is None else _find_changed_side(keys, file=file, etcd=etcd, baseline=baseline)
         if side is None:
             if is_etcd_unused:
@@ -116,7 +126,7 @@ def plan_move(
 
 
 def make_digests(records: Mapping[str, bytes]) -> dict[str, frozenset[bytes]]:
-    return {key: frozenset({digest_value(value)}) for key, value in records.items()}
+    return {key: frozenset({digest}) for key, digest in records.items()}
 
 
 def make_pending_digests(
@@ -128,7 +138,7 @@ def make_pending_digests(
     records are replaced in two writes. None of these is a change by someone else.
     """
     return make_digests(file) | {
-        key: _ABSENT | {digest_value(etcd.get(key)), digest_value(value)} for key, value in plan.changes
+        key: _ABSENT | {etcd.get(key, _NO_DIGEST), digest or _NO_DIGEST} for key, digest in plan.changes
     }
 
 
@@ -137,11 +147,12 @@ def name_conflicts(units: list[str]) -> str:
     return ", ".join(units[:MAX_NAMED_CONFLICTS]) + (f", and {more} more" if more > 0 else "")
 
 
-def _group_differences(file: Mapping[str, bytes], etcd: Mapping[str, bytes]) -> dict[str, list[str]]:
+def _group_differences(
+    *, file: Mapping[str, bytes], etcd: Mapping[str, bytes], equivalent: Container[str]
+) -> dict[str, list[str]]:
     differences: dict[str, list[str]] = defaultdict(list)
     for key in sorted(file.keys() | etcd.keys()):
-        ours, theirs = file.get(key), etcd.get(key)
-        if ours != theirs and (ours is None or theirs is None or not is_same_record(key, ours, theirs)):
+        if file.get(key) != etcd.get(key) and key not in equivalent:
             differences[_name_unit(key)].append(key)
     return differences
 
@@ -160,9 +171,9 @@ def _find_changed_side(
     baseline: Mapping[str, frozenset[bytes]],
 ) -> Side | None:
     """Return the only side that has changed these records, or ``None`` if both have."""
-    if all(digest_value(etcd.get(key)) in baseline.get(key, _ABSENT) for key in keys):
+    if all(etcd.get(key, _NO_DIGEST) in baseline.get(key, _ABSENT) for key in keys):
         return "sqlite"
-    if all(baseline.get(key, _ABSENT) == {digest_value(file.get(key))} for key in keys):
+    if all(baseline.get(key, _ABSENT) == {file.get(key, _NO_DIGEST)} for key in keys):
         return "etcd"
     return None
 
@@ -176,7 +187,7 @@ def _was_recreated(keys: list[str]) -> bool:
     """Return whether a record was generated again, or a configuration republished with the same content."""
     if keys[0].partition("/")[0] in _CONFIG_KINDS:
         return not any(key.startswith(_TEXT_PREFIX) for key in keys)
-    return keys[0] in GENERATED_KEYS
+    return is_generated(keys[0])
 
 
 def _make_conflict_error(units: list[str], *, has_baseline: bool) -> Problem:

@@ -11,10 +11,10 @@ import structlog
 from rollbook_registry.records.stores.etcd.local_copy import ETCD_COPY_FILE
 from rollbook_registry.records.stores.etcd.monitored_store import MonitoredEtcdStore
 from rollbook_registry.records.stores.etcd.store import EtcdStore
+from rollbook_registry.records.stores.generated_records import is_generated
 from rollbook_registry.records.stores.interface import StoreState
 from rollbook_registry.records.stores.location_checks import check_start_with_etcd
 from rollbook_registry.records.stores.move_state import (
-    GENERATED_KEYS,
     describe_etcd,
     digest_value,
     summarize_database,
@@ -67,7 +67,7 @@ class CheckedEtcdStore(MonitoredEtcdStore):
 
     async def _count_records(self) -> int | None:
         found = await _read_digests(make_etcd_store_without_copy(self._settings))
-        return None if found is None else len(found.keys() - GENERATED_KEYS)
+        return None if found is None else sum(not is_generated(key) for key in found)
 
     async def _contains(self, file: Path) -> bool:
         wanted = await _read_digests(SqliteStore(file)) or {}

@@ -23,6 +23,7 @@ from urllib.parse import quote
 import xxhash
 
 from rollbook_registry.records.stores.etcd.local_copy import ORIGIN_KEY
+from rollbook_registry.records.stores.generated_records import are_all_generated
 from rollbook_registry.records.stores.interface import StoreOpenError, StoreOutcome
 from rollbook_registry.records.stores.sqlite import MOVED_SUFFIX
 from rollbook_registry.snapshots.files import ReplaceableFile
@@ -30,9 +31,6 @@ from rollbook_registry.snapshots.files import ReplaceableFile
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
-
-GENERATED_KEYS: Final = frozenset({"user/nacos", "key/nacos-token"})
-"""The records that a registry creates by itself. A store that contains nothing else counts as unused."""
 
 _MARKER_START: Final = b"The durable records of this registry are stored in "
 _MARKER_END: Final = "\nDo not delete this file. It prevents a registry from starting here without them.\n"
@@ -128,7 +126,7 @@ def summarize_database(file: Path) -> DatabaseSummary:
         os.utime(file, ns=(modified_at, modified_at))
     return DatabaseSummary(
         records=len(keys),
-        is_unused=GENERATED_KEYS.issuperset(keys),
+        is_unused=are_all_generated(keys),
         has_lasting_records=any(str(key).startswith(("config", "key/")) for key in keys),
         is_in_use=bool(is_in_use),
         origin=bytes(origin[0]).decode(errors="replace") if origin else "",

@@ -10,7 +10,9 @@ import shutil
 import subprocess
 import sys
 import tarfile
+import types
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -20,6 +22,7 @@ from rollbook_registry.records import export, move
 from rollbook_registry.records.cli import main
 from rollbook_registry.records.stores.etcd.store import EtcdStore
 from rollbook_registry.records.stores.interface import KeyChange, StoreOpenError, StoreState
+from rollbook_registry.records.stores.move_state import summarize_database
 from rollbook_registry.records.stores.selection import make_store
 from rollbook_registry.records.stores.sqlite import SqliteStore
 from rollbook_registry.settings import RegistrySettings
@@ -27,6 +30,7 @@ from scriptedetcd import serve_scripted_etcd
 from serverkit import until
 
 RECORDS = {"a": b"1", "b": b"1", "c": b"1", "d": b"1"}
+LOGOUT = "logout/" + "0" * 32
 META, TEXT = "config/public/G/app/formal", "config-text/public/G/app/formal"
 
 
@@ -456,3 +460,97 @@ async def test_deleting_the_last_record_while_a_replica_is_down_is_not_a_loss(si
     await site.serve({"a": b"1"}, etcd=True)
     site.write_in_etcd({"a": None})
     assert await site.serve(etcd=True) == {}
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_records_that_a_new_replica_generates_do_not_hide_that_etcd_was_emptied(site, is_running):
+    records = await site.serve(RECORDS | {"key/nacos-token": b"first"}, etcd=True)
+
+    def replace_etcd():
+        site.wipe_etcd()
+        site.write_in_etcd({"key/nacos-token": b"second", "user/nacos": b"generated", LOGOUT: b"{}"})
+
+    if not is_running:
+        replace_etcd()
+    async with site.registry(etcd=True, etcd_start_wait=0.5, etcd_look_interval=0.1) as (store, served):
+        if is_running:
+            await store.wait_until_current()
+            await store.write_batch([KeyChange("a", b"1")])
+            replace_etcd()
+        await until(lambda: store.state is StoreState.LAST_KNOWN and store.failure == "not_loaded")
+        assert served == records
+
+
+async def test_deleting_everything_but_the_signing_key_is_not_a_loss(site):
+    await site.serve(RECORDS | {"key/nacos-token": b"first"}, etcd=True)
+    site.write_in_etcd(dict.fromkeys(RECORDS))
+    assert await site.serve(etcd=True) == {"key/nacos-token": b"first"}
+
+
+async def test_a_logout_does_not_make_a_store_count_as_used(site):
+    await site.move_like_an_earlier_version()
+    await write_file(site.file, {"user/nacos": b"generated", LOGOUT: b"{}"})
+    with pytest.raises(StoreOpenError, match="move-back"):
+        await site.serve()
+    site.wipe_etcd()
+    site.write_in_etcd({LOGOUT: b"{}"})
+    assert "has no records" in await site.run("move-back", status=1)
+    await site.run("move", "--if-empty", file=site.copy)
+    assert site.in_etcd() == RECORDS | {LOGOUT: b"{}"}
+
+
+# --- small volumes ---------------------------------------------------------------------------------------
+
+LARGE_RECORDS = {f"large/{number}": bytes([number]) * 500_000 for number in range(12)}
+
+
+@pytest.fixture
+def small_volume(site, monkeypatch):
+    """Report a volume that holds `LARGE_RECORDS` once, but not twice. Return a function for its usage."""
+    total = 10_000_000
+
+    def disk_usage(_):
+        used = 0
+        for path in site.directory.glob("*.db*"):
+            with contextlib.suppress(FileNotFoundError):
+                used += 0 if path.name.endswith("-wal") else path.stat().st_size
+        return types.SimpleNamespace(total=total, free=total - used)
+
+    monkeypatch.setattr(shutil, "disk_usage", disk_usage)
+    monkeypatch.setattr("rollbook_registry.records.stores.etcd.local_copy.COPY_RETRY_INTERVAL", 0.1)
+    return disk_usage
+
+
+async def write_large_records(store):
+    for item in LARGE_RECORDS.items():
+        await store.write_batch([KeyChange(*item)])
+
+
+async def test_a_copy_that_does_not_fit_next_to_the_moved_database_is_given_up(site, small_volume):
+    async with site.registry() as (store, _):
+        await write_large_records(store)
+    moved = site.directory / "rulings.db.moved"
+    assert f"left behind: {moved} (" in await site.run("move")
+    (site.directory / "ballast.db").write_bytes(bytes(small_volume(None).free - 700_000))
+    async with site.registry(etcd=True) as (store, served):
+        await until(lambda: store.copy_failure == "disk_full")
+        assert served == LARGE_RECORDS
+        await store.write_batch([KeyChange("a", b"1")])
+        moved.unlink()
+        (site.directory / "ballast.db").unlink()
+        await until(lambda: store.copy_failure is None, timeout=60)
+    assert summarize_database(site.copy).records == len(LARGE_RECORDS) + 1
+
+
+@pytest.mark.usefixtures("small_volume")
+async def test_a_move_back_deletes_the_copy_first_if_both_do_not_fit(site):
+    async with site.registry(etcd=True) as (store, _):
+        await write_large_records(store)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(move, "write_baseline", Mock(side_effect=OSError("interrupted")))
+        await site.run("move-back", status=1)
+    assert not site.copy.exists()
+    with pytest.raises(StoreOpenError, match="move-back"):
+        await site.serve()
+    await site.run("move-back")
+    assert await site.serve() == LARGE_RECORDS

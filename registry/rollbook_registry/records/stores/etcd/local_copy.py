@@ -2,7 +2,8 @@
 
 The copy is only a cache. Changes are written after a short delay, so a crash can lose the most recent
 changes. A copy that is corrupted or has fallen too far behind is rebuilt from etcd while the registry runs.
-The old file is removed first, so that the disk never has to hold two copies.
+The old file is removed first, so that the disk never has to hold two copies. A new copy that does not fit is
+abandoned before it fills the disk, because an incomplete copy is useless.
 """
 
 from __future__ import annotations
@@ -16,11 +17,13 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from rollbook.errors import Problem
+from rollbook_registry.records.stores.disk_space import advise_on_space, measure_room
 from rollbook_registry.records.stores.etcd.client import EtcdError
 from rollbook_registry.records.stores.interface import (
     KeyChange,
     StoreOpenError,
     StoreOutcome,
+    measure_batch,
     split_into_batches,
 )
 from rollbook_registry.records.stores.sqlite import SqliteStore
@@ -85,6 +88,7 @@ class EtcdCopy:
         self._is_stalled = False
         self._needs_rebuild = False
         self._needs_origin = False
+        self._is_incomplete = False
         self._retry_interval = COPY_RETRY_INTERVAL
 
     @property
@@ -204,7 +208,10 @@ class EtcdCopy:
             left = len(queue)
             while left > 0 and queue:
                 batch = next(split_into_batches(map(KeyChange._make, queue.items())))
+                if self._is_incomplete and await self._abandon_if_no_room(file, batch):
+                    return False
                 await file.write_batch(batch)
+                self._is_incomplete &= all(key != ORIGIN_KEY for key, _ in batch)
                 left -= len(batch)
                 # Changes stay in the queue until they are written, so a failure or shutdown loses none.
                 for key, value in batch:
@@ -216,6 +223,25 @@ class EtcdCopy:
             self._on_file_failed(file.failure or StoreOutcome.OVERLOADED)
             return False
         self._unusable_since = None
+        return True
+
+    async def _abandon_if_no_room(self, file: SqliteStore, batch: Sequence[KeyChange]) -> bool:
+        directory = file.path.parent
+        try:
+            if await asyncio.to_thread(measure_room, directory) >= measure_batch(batch, {}):
+                return False
+            advice = await asyncio.to_thread(advise_on_space, directory)
+        except OSError:
+            return False  # The write reports what is wrong with the directory.
+        log.warning(
+            "store_copy_not_rebuilt",
+            file=str(file.path),
+            detail=f"{directory} has no room for the local copy of etcd; {advice}",
+        )
+        self.request_rebuild()
+        self._on_file_failed(StoreOutcome.DISK_FULL)
+        with contextlib.suppress(OSError):
+            await self._replace_copy_file(file.path, is_damaged=False)
         return True
 
     def _signal_progress(self, *, is_stalled: bool) -> None:
@@ -275,7 +301,7 @@ class EtcdCopy:
             await file.close()
         await asyncio.to_thread(_remove_copy, path, is_damaged=is_damaged)
         await self._open_copy_file(path)
-        self._unusable_since, self._is_stalled = None, False
+        self._unusable_since, self._is_stalled, self._is_incomplete = None, False, True
 
     async def _open_copy_file(self, path: Path) -> SqliteStore:
         file = SqliteStore(path, is_cache=True)

@@ -27,6 +27,7 @@ from rollbook_registry.records.stores.etcd.client import EtcdError
 from rollbook_registry.records.stores.etcd.loader import RecordLoader, TimeSlicer
 from rollbook_registry.records.stores.etcd.paging import RecordPages
 from rollbook_registry.records.stores.etcd.synced_records import SyncedRecords
+from rollbook_registry.records.stores.generated_records import are_all_generated, is_generated
 from rollbook_registry.records.stores.interface import StoreOutcome
 
 if TYPE_CHECKING:
@@ -81,9 +82,6 @@ class EtcdWatcher:
         self._prefix = prefix
         self._range_end = json_codec.prefix_range_end(prefix)
         self._header_request = json_codec.encode_range_request(prefix, limit=1, keys_only=True)
-        self._count_request = json_codec.encode_range_request(
-            prefix, self._range_end, limit=1, keys_only=True
-        )
         self._check_interval = check_interval
         self._copy = copy
         self._callbacks = callbacks
@@ -248,13 +246,24 @@ class EtcdWatcher:
         """Keep the known records if etcd has lost them, because clients would delete their copies too."""
         # Nothing has ever been written to an etcd at revision 1, so nobody has deleted the records.
         suspect = self.synced_records and (self.expects_records or header.revision <= 1)
-        if suspect and not (await self._fetch_range(url, self._count_request)).count:
+        if suspect and await self._has_lost_records(url):
             raise EtcdError(
                 StoreOutcome.NOT_LOADED,
                 f"etcd has no records under {self._prefix.decode()}, but this registry knows of "
                 f"{len(self.synced_records)} and keeps serving them; restore etcd with `rollbook-records "
                 "import`, as described in docs/guides/high-availability.md",
             )
+
+    async def _has_lost_records(self, url: str) -> bool:
+        """Return whether etcd is empty, apart from what a replica that started without records generated."""
+        synced, is_empty = self.synced_records, True
+        async for page in self.open_pages(url).read():
+            for key, value in page:
+                # A generated record that is already known shows that the others were deleted deliberately.
+                if not is_generated(key.decode(errors="replace")) or synced.has_value(key, value):
+                    return False
+                is_empty = False
+        return is_empty or not are_all_generated(key.decode(errors="replace") for key in synced.copy_keys())
 
     def _on_watch_healthy(self) -> None:
         self.is_watching = self._has_watched = True

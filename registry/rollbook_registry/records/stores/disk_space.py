@@ -1,0 +1,32 @@
+"""Keeps expendable files from filling the volume that the registry needs for its own writes."""
+
+from __future__ import annotations
+
+import shutil
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+MIB: Final = 1024 * 1024
+RESERVED_BYTES: Final = 48 * MIB
+"""Room for the write-ahead log and the snapshots of ephemeral instances. Small volumes reserve less."""
+
+
+def measure_room(directory: Path) -> int:
+    """Return the number of bytes that can be written without using the reserve."""
+    usage = shutil.disk_usage(directory)
+    return max(0, usage.free - min(RESERVED_BYTES, usage.total // 16))
+
+
+def format_mib(size: int) -> str:
+    return f"{-(-size // MIB)} MiB"
+
+
+def advise_on_space(directory: Path) -> str:
+    """Say how to make room, naming the files that earlier moves have left behind."""
+    paths = sorted({*directory.glob("*.db.moved*"), *directory.glob("*.db.replaced-*")})
+    if not paths:
+        return "expand the volume"
+    files = ", ".join(f"{path} ({format_mib(path.stat().st_size)})" for path in paths)
+    return f"expand the volume, or back up and delete what earlier moves have left behind: {files}"

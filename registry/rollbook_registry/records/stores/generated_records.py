@@ -1,0 +1,21 @@
+"""Tells the records that any registry accumulates from those that somebody has chosen to store."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+_GENERATED_KEYS: Final = frozenset({"user/nacos", "key/nacos-token"})
+_LOGOUT_PREFIX: Final = "logout/"
+
+
+def is_generated(key: str) -> bool:
+    """Return whether a registry creates this record by itself, or when someone logs out of the console."""
+    return key in _GENERATED_KEYS or key.startswith(_LOGOUT_PREFIX)
+
+
+def are_all_generated(keys: Iterable[str]) -> bool:
+    """Return whether a store with these keys counts as unused."""
+    return all(map(is_generated, keys))
