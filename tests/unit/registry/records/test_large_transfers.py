@@ -67,7 +67,7 @@ def measure_command(*arguments, stdin=subprocess.DEVNULL, stdout=subprocess.DEVN
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 def test_no_command_holds_the_content_in_memory(tmp_path):
-    count = 2000  # 48 MiB
+    count = 1600  # 38 MiB
     first = write_backup(tmp_path / "first", make_records(count))
     second = write_backup(tmp_path / "second", make_records(count, edition=1))
     database, other = tmp_path / "rulings.db", tmp_path / "other.db"
@@ -83,7 +83,7 @@ def test_no_command_holds_the_content_in_memory(tmp_path):
     with first.open("wb") as file:
         peaks["export"] = measure_command("export", database, stdout=file)
     assert first.read_bytes() == second.read_bytes()
-    assert max(peaks.values()) - idle < 36, (idle, peaks)
+    assert max(peaks.values()) - idle < 30, (idle, peaks)
 
 
 class Pipe(io.BytesIO):
