@@ -50,12 +50,16 @@ def decode_text(data: bytes) -> str:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
         line = data[: error.start].decode(encoding, "replace").count("\n") + 1
-        if encoding == UTF_8:
-            cause = "the file was saved in another encoding, such as a Windows code page; save it as UTF-8"
-        else:
-            cause = "the file is truncated or is not a text file"
-        raise ValueError(f"line {line} is not valid {encoding.upper()}: {cause}") from None
+        raise ValueError(explain_decoding_error(encoding, line=line)) from None
     return text.removeprefix(BYTE_ORDER_MARK)
+
+
+def explain_decoding_error(encoding: str, *, line: int) -> str:
+    if encoding == UTF_8:
+        cause = "the file was saved in another encoding, such as a Windows code page; save it as UTF-8"
+    else:
+        cause = "the file is truncated or is not a text file"
+    return f"line {line} is not valid {encoding.upper()}: {cause}"
 
 
 def decode_leniently(data: bytes) -> str:
