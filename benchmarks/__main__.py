@@ -51,13 +51,21 @@ NAMES: Final = (
     "pods",
     "rollout",
 )
+CAPACITY: Final = ("capacity_sqlite", "capacity_etcd", "capacity_sidecar", "capacity_operator")
+"""The parts of ``capacity``. They take several minutes and gigabytes, so they run only on request."""
+
+MIN_SCALE: Final = 0.005
 OUT: Final = process.ROOT / "build" / "benchmarks"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
+    known = (*NAMES, "capacity", *CAPACITY)
     parser.add_argument(
-        "names", nargs="*", metavar="NAME", help=f"benchmarks to run (default: all): {', '.join(NAMES)}"
+        "names",
+        nargs="*",
+        metavar="NAME",
+        help=f"benchmarks to run (default: all except capacity and its parts): {', '.join(known)}",
     )
     parser.add_argument(
         "--rounds",
@@ -69,22 +77,31 @@ def main() -> None:
         "--seconds", type=float, default=Options.seconds, help="duration of each round in seconds"
     )
     parser.add_argument(
+        "--scale",
+        type=float,
+        default=Options.scale,
+        help="fraction of each limit that the capacity benchmark fills; results below 1 are not saved",
+    )
+    parser.add_argument(
         "--profile",
         action="store_true",
         help="profile the processes under test, which slows them down; writes to build/benchmarks/profile",
     )
     given = parser.parse_args()
-    unknown = [name for name in given.names if name not in NAMES]
+    unknown = [name for name in given.names if name not in known]
     if unknown:
-        parser.error(f"unknown benchmark {unknown[0]!r}: must be one of {', '.join(NAMES)}")
+        parser.error(f"unknown benchmark {unknown[0]!r}: must be one of {', '.join(known)}")
     if given.rounds < 1 or given.seconds <= 0:
         parser.error("--rounds and --seconds must be positive")
+    if not MIN_SCALE <= given.scale <= 1:
+        parser.error(f"--scale must be between {MIN_SCALE} and 1")
     # Turn SIGTERM into SystemExit so that the ``with`` blocks stop the processes under test.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    options = Options(rounds=given.rounds, seconds=given.seconds)
+    options = Options(rounds=given.rounds, seconds=given.seconds, scale=given.scale)
     machine.pin_load()
     for name in given.names or NAMES:
-        _run(name, options, profile=given.profile)
+        for part in CAPACITY if name == "capacity" else (name,):
+            _run(part, options, profile=given.profile)
 
 
 def _run(name: str, options: Options, *, profile: bool) -> None:
@@ -100,7 +117,7 @@ def _run(name: str, options: Options, *, profile: bool) -> None:
     print(report.table(name, result, others))
     if profile:
         print(f"profiles: {process.profile_directory}")
-    else:
+    elif options.scale == 1:
         path = OUT / f"{name}.json"
         report.save(path, name, result, watch=watch, others=others, options=options)
     print(f"took {time.monotonic() - began:.0f} s\n")

@@ -25,11 +25,13 @@ class Options:
         rounds: of each, ours and the limit.
         seconds: of one round.
         warm_up: seconds of load before each round that don't count.
+        scale: the fraction of each limit that the capacity benchmarks use.
     """
 
     rounds: int = 4
     seconds: float = 1.2
     warm_up: float = 0.2
+    scale: float = 1.0
 
 
 class Load(Protocol):

@@ -63,6 +63,7 @@ class Process:
     """
 
     start_timeout = START_TIMEOUT
+    stop_grace = STOP_GRACE
 
     def __init__(
         self,
@@ -168,15 +169,15 @@ class Process:
         return self._process.wait()  # with a timeout, Popen would only poll
 
     def stop(self) -> None:
-        process, self._process = self._process, None
-        if process is not None:
+        if (process := self._process) is not None:
             with contextlib.suppress(ProcessLookupError):
                 process.send_signal(signal.SIGTERM)
             try:
-                process.wait(STOP_GRACE)
+                process.wait(self.stop_grace)
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
+            self._process = None
         if self._log is not None:
             self._log.close()
             self._log = None
