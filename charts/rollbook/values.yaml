@@ -133,19 +133,19 @@ registry:
     storageClass: ""
     # -- Access modes of the registry's PersistentVolumeClaim.
     accessModes: ["ReadWriteOnce"]
-    # -- Size of the registry's volume.
+    # -- Size of the registry's volume. Use 2Gi if both configurations and instance metadata could come close to their limits. To enlarge an existing volume, expand its PersistentVolumeClaim instead.
     size: 1Gi
     # -- Retention policy for the PersistentVolumeClaims when the StatefulSet is deleted: `Retain` or `Delete`.
     whenDeleted: Retain
-  # -- Size limit of the `emptyDir` volume that holds the registry's data when persistence is disabled. If empty or `512Mi`, it is 512Mi, or more if `configs.maxSize` requires it.
+  # -- Size limit of the `emptyDir` volume that holds the registry's data when persistence is disabled. If empty or `512Mi`, it is 1Gi, plus three times `configs.maxSize` if configurations are enabled.
   dataSizeLimit: ""
-  # -- Resource requests and limits for each registry replica. A replica uses at most one CPU core.
+  # -- Resource requests and limits for each registry replica. A replica uses at most one CPU core. The memory limit is enough for a registry that has reached all of its default limits at the same time; see `docs/reference/limits.md`.
   resources:
     requests:
       cpu: 100m
       memory: 128Mi
     limits:
-      memory: 1Gi
+      memory: 3Gi
   peerSecret:
     # -- Name of a Secret that contains the peer secret, which registry replicas and etcd members use to authenticate each other. The peer secret is a line of at least 16 bytes. If empty, Kubernetes generates one.
     existingSecret: ""
@@ -336,7 +336,7 @@ operator:
     tag: ""
     # -- Digest of the operator image (`sha256:...`). Takes precedence over the tag.
     digest: ""
-  # -- Resource requests and limits for the operator. Its memory usage grows with the number of pods and the size of published ConfigMaps.
+  # -- Resource requests and limits for the operator. Its memory usage grows with the number of pods, but not with the size of published ConfigMaps.
   resources:
     requests:
       cpu: 50m

@@ -17,6 +17,7 @@ BUNDLED = ("configs.enabled=true", "etcd.enabled=true")
 FORMER_DEFAULTS = (
     "configs.maxSize=512Mi",
     "registry.dataSizeLimit=512Mi",
+    "registry.resources.limits.memory=1Gi",
     "etcd.resources.limits.memory=1Gi",
 )
 REGISTRY_MEMORY = "registry.resources.limits.memory"
@@ -63,7 +64,7 @@ def test_the_defaults_fit_with_sqlite(objects):
 def test_the_defaults_fit_with_high_availability(objects, more):
     values = f"--values={rendering.CHART / 'values-ha.yaml'}"
     found = objects(more=[values, "--set=configs.enabled=true", *more])
-    assert (get_max_size(found), get_data_size_limit(found)) == (512 * MIB, "1792Mi")
+    assert (get_max_size(found), get_data_size_limit(found)) == (512 * MIB, "2560Mi")
     assert (get_etcd_settings(found), get_go_memory_limit(found)) == ({}, str((768 if more else 1536) * MIB))
     assert rendering.flags_of(found, "StatefulSet/rollbook-registry")["--etcd-maintenance"] == "true"
 
@@ -76,7 +77,7 @@ def test_an_external_etcd_is_not_maintained(objects):
 def test_nothing_is_rejected_or_derived_without_configurations(objects):
     small = (f"{REGISTRY_MEMORY}=64Mi", f"{ETCD_MEMORY}=64Mi", "etcd.persistence.size=1Mi")
     found = objects(more=set_values("etcd.enabled=true", "configs.maxSize=9Ti", *small))
-    assert (get_data_size_limit(found), get_etcd_settings(found)) == ("512Mi", {})
+    assert (get_data_size_limit(found), get_etcd_settings(found)) == ("1Gi", {})
 
 
 @pytest.mark.parametrize(
@@ -106,7 +107,8 @@ def test_a_size_that_does_not_fit_is_rejected_if_set_and_derived_otherwise(rende
 
 
 def test_the_number_of_configurations_counts_too(render):
-    error = render(more=set_values(*SQLITE, "configs.maxSize=512Mi", "configs.maxCount=1000000")).stderr
+    more = set_values(*SQLITE, f"{REGISTRY_MEMORY}=1Gi", "configs.maxSize=512Mi", "configs.maxCount=1000000")
+    error = render(more=more).stderr
     assert "configs.maxCount=1000000" in error
     assert f"{REGISTRY_MEMORY} is 1024Mi" in error
 
@@ -187,15 +189,57 @@ def test_a_volume_that_was_expanded_in_place_counts_with_its_current_size(object
     assert ("checks passed" if passes else "expand the PersistentVolumeClaims") in error
 
 
-def test_the_notes_mention_a_lowered_size_and_little_memory_for_etcd(objects):
+def test_configurations_cannot_take_the_whole_default_memory_limit(render):
+    more = set_values(*SQLITE, "registry.persistence.size=10Gi", "configs.maxSize=2Gi")
+    assert f"{REGISTRY_MEMORY} is 3072Mi" in render(more=more).stderr
+
+
+@pytest.fixture
+def render_notes(objects):
     notes = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "notes"}}
     notes["data"] = {"text": "{{ include `rollbook.capacityNote` $ | replace (printf `%c` 10) ` ` }}"}
 
-    def render_notes(*assignments):
-        found = objects({"extraObjects": [notes]}, more=set_values(*BUNDLED, *assignments))
+    def rendered(*assignments):
+        found = objects({"extraObjects": [notes]}, more=set_values(*assignments))
         return found["ConfigMap/notes"]["data"]["text"]
 
-    assert render_notes() == ""
-    text = render_notes(f"{ETCD_MEMORY}=512Mi")
+    return rendered
+
+
+def test_the_notes_mention_a_lowered_size_and_little_memory_for_etcd(render_notes):
+    text = render_notes(*BUNDLED, f"{ETCD_MEMORY}=512Mi")
     assert "limited to 165Mi" in text
     assert f"set {ETCD_MEMORY}=734Mi" in text
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        (),
+        ("registry.persistence.enabled=true",),
+        ("registry.resources=null",),
+        ("registry.dataSizeLimit=512Mi",),
+        BUNDLED,
+        (*SQLITE, "registry.persistence.size=2Gi"),
+    ],
+)
+def test_there_are_no_notes_if_all_limits_fit(render_notes, values):
+    assert render_notes(*values) == ""
+
+
+@pytest.mark.parametrize(
+    ("store", "small"),
+    [
+        ((), f"{REGISTRY_MEMORY}=1Gi"),
+        ((), "registry.dataSizeLimit=600Mi"),
+        (BUNDLED, f"{REGISTRY_MEMORY}=1Gi"),
+        (BUNDLED, "registry.dataSizeLimit=1Gi"),
+    ],
+)
+def test_the_notes_suggest_a_value_that_fits_all_limits(render_notes, store, small):
+    (suggestion,) = re.findall(rf"{small.partition('=')[0]}=\d+Mi", render_notes(*store, small))
+    assert render_notes(*store, suggestion) == ""
+
+
+def test_the_notes_mention_a_persistent_volume_that_could_fill_up(render_notes):
+    assert "expand its PersistentVolumeClaims to 1499Mi" in render_notes(*SQLITE)

@@ -2,7 +2,8 @@
 Fits the limits for configurations to the memory and storage of the registry and the bundled etcd.
 
 Values that the user has not set are derived from the others. Values that are set and do not fit together are
-rejected. None of this applies unless configurations are enabled.
+rejected, but only if configurations are enabled. Few installations come close to the registry's limits for
+instances and connections, so resources that are too small for those limits only cause a note.
 */}}
 
 {{/*
@@ -28,6 +29,15 @@ invalid, which Kubernetes itself reports.
 {{- end -}}
 
 {{/*
+The bytes that the registry needs for its default limits on instances, services, metadata, and connections,
+as a JSON object. The memory is the 1.3 GiB that `python -m benchmarks capacity` measures, plus a margin for
+TLS, replication, and the kernel's socket buffers. The disk holds two snapshots while one replaces the other.
+*/}}
+{{- define "rollbook.discoveryNeeds" -}}
+{{- dict "memory" (mul 2048 1048576) "disk" (mul 640 1048576) | toJson -}}
+{{- end -}}
+
+{{/*
 The bytes that each resource needs, as a JSON object. docs/reference/limits.md explains the formulas.
 Argument: (dict "root" $ "size" <configs.maxSize in bytes>)
 */}}
@@ -38,9 +48,10 @@ Argument: (dict "root" $ "size" <configs.maxSize in bytes>)
 {{- $count := min (int64 .root.Values.configs.maxCount) (div $size 1024) -}}
 {{- /* The idle process, the content, the bookkeeping for each configuration, and buffers. */ -}}
 {{- $configs := add (mul 65 $mi) (div (mul $size 13) 10) (mul $count 1024) (min $size (mul 48 $mi)) -}}
-{{- /* A fifth of the memory, up to 256 MiB, remains for instances and connections. */ -}}
-{{- $memory := add $configs (min (div (add $configs 3) 4) (mul 256 $mi)) -}}
-{{- /* The content, a partly used page for each configuration, and the write-ahead log and snapshots. */ -}}
+{{- /* A fifth of the memory must remain for instances and connections, unless they cannot use that much. */ -}}
+{{- $discovery := include "rollbook.discoveryNeeds" . | fromJson -}}
+{{- $memory := add $configs (min (div (add $configs 3) 4) $discovery.memory) -}}
+{{- /* The content, a partly used page for each configuration, the write-ahead log, and small snapshots. */ -}}
 {{- $disk := add (div (mul $size 14) 10) (mul $count 4096) (mul 64 $mi) -}}
 {{- /*
 The idle process and the Raft log, plus either the backlog of a watch or a defragmentation of typical
@@ -50,7 +61,7 @@ configurations. "rollbook.capacityNote" covers the worst case, which does not af
 {{- /* The write-ahead log, and the copy of the live data that a defragmentation writes. */ -}}
 {{- $overhead := add (mul 384 $mi) (div (mul $size 3) 2) -}}
 {{- $quota := max (mul $size 2) (mul 16 $mi) -}}
-{{- dict "memory" $memory "disk" $disk "etcdMemory" $etcdMemory "quota" $quota "etcdOverhead" $overhead | toJson -}}
+{{- dict "memory" $memory "disk" $disk "fullMemory" (add $configs $discovery.memory) "fullDisk" (add $disk $discovery.disk) "etcdMemory" $etcdMemory "quota" $quota "etcdOverhead" $overhead | toJson -}}
 {{- end -}}
 
 {{/*
@@ -108,11 +119,11 @@ configs.maxSize.
 {{- define "rollbook.capacity" -}}
 {{- $mi := 1048576 -}}
 {{- $registry := .Values.registry -}}
-{{- $result := dict "dataSizeLimit" (default "512Mi" $registry.dataSizeLimit) "quota" 0 "shortfalls" list -}}
+{{- $derivesDisk := eq (toString (default "512Mi" $registry.dataSizeLimit)) "512Mi" -}}
+{{- $result := dict "dataSizeLimit" (ternary "1Gi" $registry.dataSizeLimit $derivesDisk) "quota" 0 "shortfalls" list -}}
 {{- if include "rollbook.configs" . -}}
 {{- $given := toString .Values.configs.maxSize -}}
 {{- $derivesSize := or (has $given (list "" "<nil>")) (and .Release.IsUpgrade (eq $given "512Mi")) -}}
-{{- $derivesDisk := eq (toString $result.dataSizeLimit) "512Mi" -}}
 {{- $size := ternary "512Mi" $given $derivesSize | include "rollbook.bytes" | int64 -}}
 {{- $needs := include "rollbook.capacityNeeds" (dict "root" . "size" $size) | fromJson -}}
 
@@ -157,7 +168,7 @@ configs.maxSize.
 
 {{- if $derivesDisk -}}
 {{- /* The limit reserves nothing, and exceeding it evicts the pod, so allow for the least efficient records. */ -}}
-{{- $_ := set $result "dataSizeLimit" (max (mul 512 $mi) (add (mul $size 3) (mul 256 $mi)) $needs.disk | include "rollbook.mebibytes") -}}
+{{- $_ := set $result "dataSizeLimit" (max (add (mul $size 3) (mul 1024 $mi)) $needs.fullDisk | include "rollbook.mebibytes") -}}
 {{- end -}}
 {{- if and .Values.etcd.enabled (eq $quota 0) -}}
 {{- $room := sub (get $limits "etcd.persistence.size") $needs.etcdOverhead -}}
@@ -222,7 +233,7 @@ configs.maxSize.
 {{- end -}}
 {{- end -}}
 
-{{/* Paragraphs for NOTES.txt if the chart has lowered configs.maxSize, or if etcd has little memory to spare. */}}
+{{/* Paragraphs for NOTES.txt if the chart has lowered configs.maxSize, or if a resource could run out. */}}
 {{- define "rollbook.capacityNote" -}}
 {{- $capacity := include "rollbook.capacity" . | fromJson -}}
 {{- if $capacity.largest }}
@@ -230,6 +241,21 @@ configs.maxSize.
 Configurations and their history are limited to {{ include "rollbook.mebibytes" $capacity.size }}, which is the most that fits in the memory limits
 and volumes that you have set. Configurations that are already stored remain readable, but publishing fails
 above that size. To see which values to raise, set configs.maxSize to the size that you need.
+{{- end -}}
+{{- $registry := .Values.registry -}}
+{{- $needs := include "rollbook.capacityNeeds" (dict "root" . "size" (int64 $capacity.size)) | fromJson -}}
+{{- $limit := include "rollbook.memoryLimit" $registry | int64 -}}
+{{- if and (gt $limit 0) (lt $limit (int64 $needs.fullMemory)) }}
+
+The default limits for instances, metadata, and connections allow more than fits in the registry memory limit
+of {{ $registry.resources.limits.memory }}. If your installation could come close to those limits, lower them or set
+registry.resources.limits.memory={{ include "rollbook.mebibytes" $needs.fullMemory }}.
+{{- end -}}
+{{- $volume := ternary $registry.persistence.size $capacity.dataSizeLimit (eq (toString $registry.persistence.enabled) "true") -}}
+{{- if lt (include "rollbook.bytes" $volume | int64) (int64 $needs.fullDisk) }}
+
+If {{ if $capacity.size }}both configurations and instance metadata come close to their limits{{ else }}instance metadata comes close to its limit{{ end }}, the registry needs a larger volume
+than {{ $volume }}. To rule that out, {{ if $registry.persistence.enabled }}expand its PersistentVolumeClaims to {{ else }}set registry.dataSizeLimit={{ end }}{{ include "rollbook.mebibytes" $needs.fullDisk }}.
 {{- end -}}
 {{- $memory := include "rollbook.memoryLimit" .Values.etcd | int64 -}}
 {{- $advised := add (mul 288 1048576) (div (mul (int64 $capacity.size) 27) 10) -}}
