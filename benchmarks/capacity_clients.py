@@ -53,7 +53,10 @@ async def call(port: int, method: str, path: str, body: Any = None, *, check: bo
 
 
 async def expect_rejection(flag: str, port: int, method: str, path: str, body: Any = None) -> None:
-    text = await call(port, method, path, body, check=False)
+    async with asyncio.timeout(TIMEOUT):
+        # With etcd, a registry can become ready before it has loaded all configurations.
+        while "store_unavailable" in (text := await call(port, method, path, body, check=False)):
+            await asyncio.sleep(1)
     if f"({flag}" not in text:
         raise RuntimeError(f"{method} {path} was not rejected because of {flag}: {text[:500]}")
 

@@ -35,7 +35,7 @@ SCALED_LIMITS: Final = (
     "max-nacos-connections",
 )
 
-# The simulated clients send no heartbeats or pings, so that a slow machine measures the same sizes.
+# The simulated clients send no heartbeats or pings, and a slow machine must reach the same sizes.
 _LONG_TIMEOUTS: Final = (
     "--unhealthy-after=1h",
     "--remove-after=1h",
@@ -44,6 +44,8 @@ _LONG_TIMEOUTS: Final = (
     "--keepalive-timeout=1h",
     "--nacos-detect-after=1h",
     "--store-timeout=2m",
+    "--etcd-timeout=30s",
+    "--request-timeout=5m",
 )
 
 
