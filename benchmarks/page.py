@@ -2,7 +2,7 @@
 
 The page's prose is written by hand, and its tables are generated. This program copies the latest results from
 ``build/benchmarks`` to ``docs/figures``, then replaces everything between a ``<!-- table: NAME -->`` marker
-and the next ``<!-- end -->``. ``NAME`` is either ``peers`` or a key of :data:`TABLES`.
+and the next ``<!-- end -->``. ``NAME`` is ``peers``, ``capacity``, or a key of :data:`TABLES`.
 """
 
 from __future__ import annotations
@@ -165,6 +165,30 @@ TABLES: Final = {
     ),
 }
 
+CAPACITY: Final = {
+    "capacity_sqlite": "SQLite",
+    "capacity_etcd": "etcd",
+    "capacity_sidecar": "",
+    "capacity_operator": "",
+}
+"""The results in the capacity table, and the store that each of them uses."""
+
+
+def capacity_table(figures: Path) -> str:
+    """Render every row of the capacity results, followed by a note about any part that has no results."""
+    lines = [["Measurement", "Store", "Peak", "Limit or target"], ["---", "---", "---:", "---:"]]
+    missing = ""
+    for benchmark, store in CAPACITY.items():
+        path = figures / f"{benchmark}.json"
+        if not path.exists():
+            missing += f"\nThere are no results for `{benchmark}`.\n"
+            continue
+        for row in json.loads(path.read_text())["rows"]:
+            name, unit = row["name"], f" {row['unit']}".rstrip()
+            label = name if name.startswith("etcd") else name[0].upper() + name[1:]
+            lines.append([label, store, _cell(row["ours"], unit), _cell(row["limit"], unit)])
+    return _format_table(lines) + missing
+
 
 def table(measurements: Iterable[Measurement], figures: Path) -> str:
     """Render measurements as a Markdown table, reading their results from the ``figures`` directory."""
@@ -173,6 +197,10 @@ def table(measurements: Iterable[Measurement], figures: Path) -> str:
         ["---", "---:", "---:", "---:", "---"],
         *(_line(measurement, figures) for measurement in measurements),
     ]
+    return _format_table(lines)
+
+
+def _format_table(lines: Iterable[list[str]]) -> str:
     return "".join(f"| {' | '.join(line)} |\n" for line in lines)
 
 
@@ -205,7 +233,8 @@ def fill(page: str, figures: Path) -> str:
         name = block[1]
         if name == "peers" and not (figures / "peers.json").exists():
             return block[0]
-        content = peer_table.table(figures) if name == "peers" else table(TABLES[name], figures)
+        special = {"peers": peer_table.table, "capacity": capacity_table}
+        content = special[name](figures) if name in special else table(TABLES[name], figures)
         # Without the blank lines, some Markdown renderers treat a marker as part of the table.
         return f"<!-- table: {name} -->\n\n{content}\n<!-- end -->"
 
