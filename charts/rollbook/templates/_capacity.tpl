@@ -45,7 +45,7 @@ Argument: (dict "root" $ "size" <configs.maxSize in bytes>)
 {{- $mi := 1048576 -}}
 {{- $size := int64 .size -}}
 {{- /* Every configuration counts as at least 1 KiB toward the size. */ -}}
-{{- $count := min (int64 .root.Values.configs.maxCount) (div $size 1024) -}}
+{{- $count := min (int64 (.root.Values.configs | default dict).maxCount) (div $size 1024) -}}
 {{- /* The idle process, the content, the bookkeeping for each configuration, and buffers. */ -}}
 {{- $configs := add (mul 65 $mi) (div (mul $size 13) 10) (mul $count 1024) (min $size (mul 48 $mi)) -}}
 {{- /* A fifth of the memory must remain for instances and connections, unless they cannot use that much. */ -}}
