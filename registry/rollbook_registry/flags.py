@@ -605,11 +605,12 @@ class RegistryFlags:
     max_metadata_bytes: int = setting(
         256 * 1024 * 1024,
         "Maximum memory used by all metadata, counted as the length of the keys and values plus 128 bytes "
-        "per pair.",
+        "per pair. A key or value that is not ASCII counts five bytes per character.",
         unit="bytes",
         minimum=1024 * 1024,
         maximum=2**40,
-        formula="Use a quarter of the memory available to the registry.",
+        formula="Use at most a quarter of the memory available to the registry. Snapshots need twice this "
+        "much space in --data-dir.",
         danger="Each instance can have 8 KiB of metadata, so without this limit, 100,000 instances could "
         "use more than 1 GiB.",
     )

@@ -7,11 +7,13 @@ that mount the volume can reach them.
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook._shared.configs.files import parse_reload_target
 from rollbook_operator import pod_annotations
 from rollbook_operator.desired_state import SIDECAR_CONTAINER
+from rollbook_operator.webhook.sidecar_resources import MEBI, parse_quantity
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -32,6 +34,12 @@ MAX_STARTUP_SECONDS: Final = 86_400
 The limit is high because restarting the sidecar would not help, and the kubelet's restart backoff would delay
 the pod further.
 """
+
+FILES_WITHIN_MEMORY_LIMIT: Final = 12
+"""The number of files of the maximum size that fit in the sidecar's default memory limit."""
+
+MEMORY_PER_FILE_MIB: Final = 10
+"""Covers a file's old and new content in the sidecar and on the volume, and its copy in the cache."""
 
 _PROBE_TIMEOUT: Final = 10
 
@@ -64,6 +72,17 @@ def make_config_volume(name: str, config: PodConfig) -> dict[str, Any]:
         "name": name,
         "emptyDir": {"medium": "Memory", "sizeLimit": size},
     }
+
+
+def add_memory_for_files(resources: Mapping[str, Any], config: PodConfig) -> Mapping[str, Any]:
+    """Raise the sidecar's memory limit for a pod that mounts many files, because they are never evicted."""
+    limits = resources.get("limits") or {}
+    limit = parse_quantity(limits.get("memory"))
+    extra_files = len(config.configs) - FILES_WITHIN_MEMORY_LIMIT
+    if not limit or extra_files <= 0:
+        return resources
+    memory = f"{math.ceil(limit / MEBI) + extra_files * MEMORY_PER_FILE_MIB}Mi"
+    return {**resources, "limits": {**limits, "memory": memory}}
 
 
 def find_config_volume(sidecar: Mapping[str, Any]) -> str:

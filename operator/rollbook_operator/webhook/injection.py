@@ -455,8 +455,9 @@ def _create_container_patch(
     patch: list[PatchOperation] = []
     made = make_sidecar_container(config, settings, drain_secret, times, default_namespace)
     made["securityContext"] = make_security_context(metadata, spec)
+    defaults = config_volume.add_memory_for_files(settings.resources, config)
     if resources := fit_sidecar_resources(
-        spec, merge_resources(settings.resources, config.sidecar_resources), policies
+        spec, merge_resources(defaults, config.sidecar_resources), policies
     ):
         made["resources"] = resources
     if spec.get("hostIPC"):

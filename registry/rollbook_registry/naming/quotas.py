@@ -16,7 +16,12 @@ from rollbook._shared.model import limits
 from rollbook.errors import Problem
 from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID
 from rollbook_registry.naming.merge import group_key
-from rollbook_registry.naming.services import METADATA_PAIR_BYTES, metadata_size, settings_size
+from rollbook_registry.naming.services import (
+    METADATA_PAIR_BYTES,
+    WIDE_CHARACTER_BYTES,
+    metadata_size,
+    settings_size,
+)
 from rollbook_registry.naming.state import CatalogState
 
 if TYPE_CHECKING:
@@ -29,7 +34,9 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.state import ExpiryTimings
     from rollbook_registry.records.kinds import Namespace
 
-_MAX_INSTANCE_METADATA: Final = limits.MAX_METADATA_BYTES + limits.MAX_METADATA_PAIRS * METADATA_PAIR_BYTES
+_MAX_INSTANCE_METADATA: Final = (
+    limits.MAX_METADATA_BYTES * WIDE_CHARACTER_BYTES + limits.MAX_METADATA_PAIRS * METADATA_PAIR_BYTES
+)
 _METADATA_FLAG: Final = "--max-metadata-bytes"
 _SHARE_FLAG: Final = "--ownerless-share"
 

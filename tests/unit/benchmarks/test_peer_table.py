@@ -50,7 +50,7 @@ def test_every_recorded_peer_row_has_a_label():
 
 def test_page_shows_every_table_once():
     shown = re.findall(r"<!-- table: (\S+) -->", page.PAGE.read_text())
-    assert sorted(shown) == sorted(["peers", *page.TABLES])
+    assert sorted(shown) == sorted(["peers", "capacity", *page.TABLES])
 
 
 def test_page_matches_the_recorded_results():

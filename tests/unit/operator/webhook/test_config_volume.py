@@ -1,6 +1,7 @@
 """How a pod gets configurations as files."""
 
 import copy
+import dataclasses
 import subprocess
 import sys
 
@@ -142,3 +143,21 @@ def test_probe_prints_what_the_pod_waits_for(pod, tmp_path, state, status, outpu
     program = program.replace("/etc/rollbook/configs", str(tmp_path))
     done = subprocess.run([sys.executable, *flags, program], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (status, output)
+
+
+@pytest.mark.parametrize(
+    ("files", "limits", "annotations", "expected"),
+    [
+        (12, {"memory": "256Mi"}, {}, "256Mi"),
+        (13, {"memory": "256Mi"}, {}, "266Mi"),
+        (64, {"memory": "256Mi"}, {}, "776Mi"),
+        (64, {"memory": "256Mi"}, {"sidecar_resources": "limits.memory=100Mi"}, "100Mi"),
+        (64, {}, {}, None),
+    ],
+)
+def test_the_default_memory_limit_grows_with_many_files(pod, files, limits, annotations, expected):
+    settings = dataclasses.replace(SETTINGS, resources={"requests": {"memory": "64Mi"}, "limits": limits})
+    made = with_configs(pod, configs=",".join(f"file-{n}" for n in range(files)), **annotations)
+    resources = sidecar_of(apply(made, inject_sidecar(made, settings, "s3cret").patch))["resources"]
+    assert resources.get("limits", {}).get("memory") == expected
+    assert resources["requests"]["memory"] == "64Mi"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
 from registrykit import SimulatedCatalog, a_ref, an_entry
@@ -185,6 +187,14 @@ def test_metadata_have_a_limit_in_bytes(state):
         state.deregister("a", a_ref(port))
     totals = state.catalog.services.totals
     assert (totals.metadata, totals.ownerless, totals.ownerless_metadata) == (0, 0, 0)
+
+
+@pytest.mark.parametrize("text", ["x" * 7996 + "😀", "中" * 2666], ids=["emoji", "Chinese"])
+def test_non_ascii_metadata_counts_with_its_size_in_memory(state, text):
+    state.catalog.quotas = Quotas(max_metadata=sys.getsizeof(text) + len(text.encode()) - 100)
+    state.enter("a", an_entry(1))
+    assert "--max-metadata-bytes" in refused(state.register, "a", an_entry(2, metadata={"a": text})).detail
+    assert "--max-metadata-bytes" in refused(state.register, "a", an_entry(2, metadata={text: "a"})).detail
 
 
 def test_metadata_of_services_count_too(state):
