@@ -110,7 +110,7 @@ class RegistryFlags:
         10.0,
         "How long the registry waits for etcd at startup. After that, it starts from its local copy of the "
         "durable records, if it has one, and rejects durable writes with status 503 until etcd is "
-        "available.",
+        "available. A registry without a copy waits up to three times as long while records keep arriving.",
         unit="s",
         minimum=0.0,
         maximum=3600.0,
@@ -477,8 +477,8 @@ class RegistryFlags:
     max_configs: int = setting(20_000, "Maximum number of configurations.", minimum=0, maximum=1_000_000)
     max_config_bytes: int = setting(
         512 * 1024 * 1024,
-        "Maximum total size of all configurations, including their history. The registry keeps this data in "
-        "memory.",
+        "Maximum total size of all configurations, including their history. Each version counts as at least "
+        "1 KiB. The registry keeps this data in memory.",
         unit="bytes",
         minimum=0,
         maximum=2**40,
