@@ -15,6 +15,12 @@ pytestmark = pytest.mark.parametrize(
     ids=lambda shape: f"{shape.kind}-{shape.size}",
 )
 
+BUFFERS_MIB = 48
+"""Memory for pages and queues, which does not grow with the content. The chart allows for the same amount.
+
+At the default limit of 512 MiB it is covered by the ratio, but these tests use less content to save time.
+"""
+
 ETCD_FLAGS = ("--snapshot-count=100", "--snapshot-catchup-entries=100")
 
 
@@ -25,7 +31,7 @@ def make_registry(directory, etcd, *flags):
 async def test_filling_catching_up_and_restarting(start_etcd, tmp_path, shape):
     etcd = await start_etcd(flags=ETCD_FLAGS)
     async with make_registry(tmp_path / "a", etcd) as writer, make_registry(tmp_path / "b", etcd) as lagging:
-        limit = writer.peak_mib() + MAX_MEMORY_RATIO * shape.mib
+        limit = writer.peak_mib() + MAX_MEMORY_RATIO * shape.mib + BUFFERS_MIB
         lagging.stop()
         await writer.fill(shape)
         assert writer.peak_mib() < limit
@@ -46,7 +52,7 @@ async def test_filling_catching_up_and_restarting(start_etcd, tmp_path, shape):
 async def test_reloading_from_an_etcd_with_entirely_different_content(start_etcd, tmp_path, shape):
     etcd = await start_etcd(flags=ETCD_FLAGS)
     async with make_registry(tmp_path / "a", etcd) as registry:
-        limit = registry.peak_mib() + MAX_MEMORY_RATIO * shape.mib
+        limit = registry.peak_mib() + MAX_MEMORY_RATIO * shape.mib + BUFFERS_MIB
         await registry.fill(shape)
         registry.stop()
         await etcd.members[0].kill()
