@@ -8,6 +8,7 @@ import contextlib
 import hashlib
 import io
 import itertools
+import random
 import secrets
 from collections import Counter
 
@@ -168,6 +169,41 @@ async def test_clients_are_quiet_while_nothing_changes(start_registry, start_pro
     listens = after["ConfigBatchListenRequest"] - before["ConfigBatchListenRequest"]
     listens += proxy.config_polls - polls
     assert listens <= sum(LISTENS_PER_MINUTE.values()) * seconds / 60 + len(LISTENS_PER_MINUTE)
+
+
+async def test_every_client_ends_with_the_last_of_back_to_back_publishes(start_registry):
+    registry, client_pool = await start_registry()
+    clients = await asyncio.gather(*(client_pool.fresh(kind) for kind in KINDS))
+    # Each configuration runs its own rounds, so that the waits for repeated notifications overlap.
+    data_ids = [f"app-{number}.yaml" for number in range(5)]
+
+    async def run_rounds(data_id):
+        gaps = random.Random(data_id)
+        config = {"dataId": data_id, "group": "DEFAULT_GROUP", "tenant": ""}
+        for client in clients:
+            await client.listen_config(data_id)
+        async with connected(registry.http_port + OFFSET) as raw:
+            for number in range(100 // len(data_ids)):
+                await raw.ask("ConfigPublishRequest", **config, content=f"first: {number}")
+                # The second publish must sometimes arrive while a client is fetching the first.
+                await asyncio.sleep(gaps.uniform(0, 0.015))
+                await raw.ask("ConfigPublishRequest", **config, content=f"last: {number}")
+                await asyncio.gather(*(each.sees_text(data_id, f"last: {number}") for each in clients))
+
+    async def find_stale_clients():
+        lists = [(await registry.ask("GET", f"/configs/{data_id}/clients"))[1] for data_id in data_ids]
+        return [client for listed in lists for client in listed["clients"] if not client["current"]]
+
+    await asyncio.gather(*(run_rounds(data_id) for data_id in data_ids))
+    await until(find_stale_clients, lambda stale: not stale)
+
+    # A needless push would make the Python client send a listen request every 5 seconds from then on.
+    await asyncio.sleep(2)
+    before = await count_config_requests(registry)
+    await asyncio.sleep(6)
+    after = await count_config_requests(registry)
+    for request in ("ConfigQueryRequest", "ConfigBatchListenRequest"):
+        assert after[request] == before[request]
 
 
 async def test_copies_survive_a_killed_registry_and_changes_made_meanwhile_arrive(start_registry):

@@ -15,6 +15,7 @@ from rollbook_registry.api.nacos.grpc import config_listener
 from rollbook_registry.api.nacos.grpc.payload import Payload, encode_payload
 from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_check import PasswordHasher
+from rollbook_registry.configs.catalog import ANY_CLIENT
 from rollbook_registry.configs.write_request import Author, ConfigDetails
 from rollbook_registry.records.roles import Grant, RoleChange, RoleRecord
 from rollbook_registry.records.stores.interface import KeyChange
@@ -265,6 +266,45 @@ async def test_client_that_has_stopped_to_listen_keeps_its_connection(registry, 
     assert await client.hear_change() == pushed(dataId="other")
     assert await client.listen() == [{"group": "G", "dataId": "demo.yaml", "tenant": ""}]
     assert subscriptions.count == 2
+
+
+async def test_a_push_that_the_client_acknowledges_but_loses_is_repeated(registry, connect):
+    client = await connect()
+    await client.listen()
+    await client.publish("a")
+    await client.hear_change()
+    assert await client.listen()
+    await client.query()
+    await client.publish("b")
+    await client.hear_change()
+    # A read by the application does not reach the client's listeners, so it is not a confirmation.
+    await client.query()
+    await client.hear_change()
+    assert await client.listen(compute_md5(b"a"))
+    await client.query()
+    ((_, state),) = registry.server.configs.subscriptions.find_clients(KEY)
+    assert state.confirmed == state.notified == compute_md5(b"b")
+
+
+@pytest.mark.parametrize("ending", ["fetch", "listen", "stop"])
+async def test_repeated_pushes_back_off_and_end_when_the_client_catches_up(registry, connect, ending):
+    await (await connect()).publish("a")
+    now, pushed_at = 0.0, []
+    listener = config_listener.GrpcConfigListener(
+        registry.server.configs, ANY_CLIENT, send=lambda _: pushed_at.append(now), clock=lambda: now
+    )
+    md5 = compute_md5(b"a")
+    assert listener.listen(KEY, "", "")
+    for now in range(1, 200):
+        if now == 100 and ending == "fetch":
+            listener.note_fetch(KEY, md5)
+        elif now == 100 and ending == "listen":
+            listener.listen(KEY, md5, "")
+        elif now == 100:
+            listener.stop_listening(KEY)
+        listener.repeat_pushes(now)
+        listener.acknowledge_push(f"config/{md5}/{KEY}")
+    assert pushed_at == [1, 2, 4, 8, 16, 32, 62, 92]
 
 
 async def test_many_changes_at_once_are_pushed_in_portions(connect):

@@ -56,6 +56,8 @@ class ConfigRequestHandlers:
         if request.tag and request.tag.strip():
             client = config_parameters.make_config_client(client.ip, requested_tag=request.tag)
         config = await self._center.read_config(key, client, identity=identity)
+        if client == connection.peer.config_client:
+            connection.config_listener.note_fetch(key, config.record.md5 if config is not None else "")
         await connection.stream.wait_until_writable()
         if config is None:
             return messages.ConfigQueryResponse(

@@ -2,7 +2,12 @@
 
 A push identifies the configuration but does not include its content. The client acknowledges the push and
 sends a new listen request with its current MD5 hash. If the response reports a difference, the client fetches
-the content. Because the hash comparison is authoritative, the protocol tolerates lost and duplicate pushes.
+the content.
+
+An acknowledgment does not prove that the client will act. The Python and Go clients mark a configuration as
+synchronized when a request completes, which discards any push that arrived in the meantime. Pushes are
+therefore repeated until the client has the current content. They must stop at that point, because a push to
+an up-to-date Python client makes it poll every 5 seconds until the next change.
 """
 
 from __future__ import annotations
@@ -36,6 +41,10 @@ MAX_PUSHES: Final = 64
 Further pushes are queued, since an import can change thousands of configurations at a time.
 """
 
+MIN_REPEAT_DELAY: Final = 0.5
+MAX_REPEAT_DELAY: Final = 30.0
+"""Seconds between pushes to a client that stays out of date. The delay doubles after each push."""
+
 _PUSH_ID_PREFIX: Final = "config/"
 
 
@@ -44,10 +53,25 @@ class _Push(NamedTuple):
     sent_at: float
 
 
+class _Repeat(NamedTuple):
+    due_at: float
+    delay: float
+
+
 class GrpcConfigListener(ConfigListener):
     """Notifies a client of changes, with at most one push in flight per configuration."""
 
-    __slots__ = ("_center", "_clock", "_default_names", "_pushes", "_send", "_waiting", "is_closed")
+    __slots__ = (
+        "_center",
+        "_clock",
+        "_default_names",
+        "_fetching",
+        "_pushes",
+        "_repeats",
+        "_send",
+        "_waiting",
+        "is_closed",
+    )
 
     def __init__(
         self,
@@ -63,6 +87,9 @@ class GrpcConfigListener(ConfigListener):
         self._clock = clock
         self._pushes: dict[ConfigKey, _Push] = {}
         self._waiting: dict[ConfigKey, None] = {}
+        self._repeats: dict[ConfigKey, _Repeat] = {}
+        self._fetching: set[ConfigKey] = set()
+        """The configurations that a listen response reported as changed, which the client fetches next."""
         # Clients look up a pushed configuration under the namespace name that they subscribed with, which is
         # either "" or "public" for the default namespace. Python clients share connections, so a single
         # connection can use both names.
@@ -81,7 +108,25 @@ class GrpcConfigListener(ConfigListener):
         if key.namespace == DEFAULT_NAMESPACE:
             self._default_names[tenant.strip()] = None
         self._end_push(key)
-        return md5 != current
+        if md5 == current:
+            self._fetching.discard(key)
+            self._repeats.pop(key, None)
+            return False
+        self._fetching.add(key)
+        self._schedule_repeat(key, MIN_REPEAT_DELAY)
+        return True
+
+    def note_fetch(self, key: ConfigKey, md5: str) -> None:
+        """Record that the client has fetched the content with this hash.
+
+        The Python client sends no listen request after a fetch, so the fetch is its only confirmation. Other
+        reads are ignored, because a read by the application does not update the client's listeners.
+        """
+        if key in self._fetching:
+            self._fetching.remove(key)
+            self._repeats.pop(key, None)
+            self._center.subscriptions.subscribe(self, key, md5)
+            self._end_push(key)
 
     def _find_current_md5(self, key: ConfigKey, known: str) -> str:
         try:
@@ -92,6 +137,8 @@ class GrpcConfigListener(ConfigListener):
 
     def stop_listening(self, key: ConfigKey) -> None:
         self._center.subscriptions.unsubscribe(self, key)
+        self._fetching.discard(key)
+        self._repeats.pop(key, None)
         self._end_push(key)
 
     def close(self) -> None:
@@ -100,14 +147,23 @@ class GrpcConfigListener(ConfigListener):
         self._center.subscriptions.remove_listener(self)
         self._pushes.clear()
         self._waiting.clear()
+        self._fetching.clear()
+        self._repeats.clear()
 
     # --- pushes ----------------------------------------------------------------------------------------
 
     def notify_config(self, key: ConfigKey, config: StoredConfig | None) -> None:
+        self._schedule_repeat(key, MIN_REPEAT_DELAY)
+        self._queue_push(key, config.record.md5 if config is not None else "")
+
+    def _schedule_repeat(self, key: ConfigKey, delay: float) -> None:
+        self._repeats[key] = _Repeat(self._clock() + delay, delay)
+
+    def _queue_push(self, key: ConfigKey, md5: str) -> None:
         if key in self._pushes:
             return  # the next push is sent when the pending one is acknowledged
         if len(self._pushes) < MAX_PUSHES:
-            self._push_change(key, config.record.md5 if config is not None else "")
+            self._push_change(key, md5)
         else:
             self._waiting[key] = None
 
@@ -147,3 +203,15 @@ class GrpcConfigListener(ConfigListener):
         if self._pushes:
             for key in [key for key, push in self._pushes.items() if now - push.sent_at >= PUSH_TIMEOUT]:
                 self.stop_listening(key)
+
+    def repeat_pushes(self, now: float) -> None:
+        """Notify the client again of each change that it has not picked up in time."""
+        if not self._repeats:
+            return
+        for key, repeat in [item for item in self._repeats.items() if item[1].due_at <= now]:
+            state = self.configs[key]
+            if state.confirmed == state.notified:
+                del self._repeats[key]
+            else:
+                self._schedule_repeat(key, min(2 * repeat.delay, MAX_REPEAT_DELAY))
+                self._queue_push(key, state.notified)

@@ -367,6 +367,7 @@ class NacosGrpcServer:
             if connection is None:
                 continue
             connection.config_listener.expire_pushes(now)
+            connection.config_listener.repeat_pushes(now)
             if connection.last_active_at > silent_since:
                 continue
             sent_at = previous.get(transport)
