@@ -52,6 +52,9 @@ class ConfigFiles:
         waiting_for: a human-readable explanation of why the files are not complete yet.
         write_count: the number of times that the files have been replaced.
         write_error: the reason why the latest change could not be written.
+        kept: the paths of the files that are retained although their configuration was deleted or denied.
+        listeners: callbacks that run after each write, and when ``waiting_for``, ``write_error`` or ``kept``
+            changes.
     """
 
     def __init__(
@@ -69,6 +72,8 @@ class ConfigFiles:
         self.waiting_for = "the sidecar is starting"
         self.write_count = 0
         self.write_error = ""
+        self.kept: list[str] = []
+        self.listeners: list[Callable[[], None]] = []
         self._files = files
         self._sources = {file.path: str(file.config) for file in files}
         self._configs = {file.config for file in files}
@@ -81,7 +86,6 @@ class ConfigFiles:
         self._written: dict[str, bytes] | None = None
         self._is_damaged = False
         """Whether the files on disk differ from the last write."""
-        self._kept: list[str] = []
         self._logged_reasons: set[str] = set()
         self._changed = asyncio.Event()
         cache.listeners.append(self._note_change)
@@ -106,10 +110,14 @@ class ConfigFiles:
         while True:
             self._changed.clear()
             age = clock() - start
+            before = self._get_status()
             is_done = await self._update_files(
                 accepts_restored=age >= self._restore_delay and bool(self._get_connection_error()),
                 gives_reason=age >= WAITING_INTERVAL,
             )
+            if self._get_status() != before:
+                for listener in self.listeners:
+                    listener()
             try:
                 async with asyncio.timeout(self._check_interval if is_done else WAITING_INTERVAL):
                     await self._changed.wait()
@@ -118,6 +126,9 @@ class ConfigFiles:
                     await self._check_files()
             else:
                 await asyncio.sleep(COLLECTION_TIME)
+
+    def _get_status(self) -> tuple[object, ...]:
+        return self.write_count, self.waiting_for, self.write_error, self.kept
 
     async def _update_files(self, *, accepts_restored: bool, gives_reason: bool) -> bool:
         """Write any changes, and return whether the files are now up to date."""
@@ -178,9 +189,9 @@ class ConfigFiles:
         self.write_error = reason
 
     def _log_kept_files(self, kept: list[str]) -> None:
-        if kept and kept != self._kept:
+        if kept and kept != self.kept:
             log.warning("config_files_kept", files=kept, reason="configuration deleted or access denied")
-        self._kept = kept
+        self.kept = kept
 
     async def _set_waiting(self, reason: str) -> None:
         """Publish the reason for waiting to the log, the startup probe and the pod's Events."""

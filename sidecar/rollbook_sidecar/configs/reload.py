@@ -49,6 +49,7 @@ class ApplicationReloader:
         state: ``none`` before the first change, ``due`` while a notification is pending, and ``done`` after
             it has been delivered.
         last_error: the reason why the last attempt failed, or an empty string if it succeeded.
+        listeners: callbacks that run when the state, the error or one of the counts changes.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class ApplicationReloader:
         self.last_error = ""
         self.success_count = 0
         self.failure_count = 0
+        self.listeners: list[Callable[[], None]] = []
         self._reload_application = reload_application
         self._note_done = note_done
         self._requested = asyncio.Event()
@@ -65,6 +67,11 @@ class ApplicationReloader:
     def request_reload(self) -> None:
         self.state = "due"
         self._requested.set()
+        self._notify_listeners()
+
+    def _notify_listeners(self) -> None:
+        for listener in self.listeners:
+            listener()
 
     async def run(self) -> None:
         while True:
@@ -77,7 +84,9 @@ class ApplicationReloader:
                     if not self._requested.is_set():
                         self.state = "done"
                         self._note_done()
+                    self._notify_listeners()
                     continue
+                self._notify_listeners()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(delay):
                         await self._requested.wait()
