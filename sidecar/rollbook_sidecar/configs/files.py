@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from rollbook_sidecar.cache_file import describe_os_error
+from rollbook_sidecar.configs.directory import DATA_LINK
 from rollbook_sidecar.configs.file_plan import KnownConfig, plan_files
 
 if TYPE_CHECKING:
@@ -88,6 +89,8 @@ class ConfigFiles:
         """Whether the files on disk differ from the last write."""
         self._logged_reasons: set[str] = set()
         self._changed = asyncio.Event()
+        self._may_be_in_use = any(self._find_config(config).is_restored for config in self._configs)
+        """Whether an application may have read earlier files, even if they have been deleted since."""
         cache.listeners.append(self._note_change)
         cache.pin(cache.make_ref(config) for config in self._configs)
 
@@ -101,6 +104,7 @@ class ConfigFiles:
 
     async def run(self) -> None:
         self._written = await asyncio.to_thread(self._directory.read_files, self._sources)
+        self._may_be_in_use |= (self._directory.path / DATA_LINK).is_symlink()
         # The previous sidecar process may have been killed during a write, or may have used other settings.
         self._is_damaged = self._written is not None and not await self._has_written_files()
         if self._reloader is not None and await asyncio.to_thread(self._directory.is_reload_due):
@@ -145,9 +149,13 @@ class ConfigFiles:
                 await self._set_waiting(f"waiting for configurations: {'; '.join(plan.missing)}")
             return False
         if plan.contents != self._written or self._is_damaged:
+            if self._reloader is not None:
+                self._reloader.expect_change()
             try:
                 await asyncio.to_thread(self._write_files, plan.contents)
             except OSError as error:
+                # The new content may already be visible, which matters if the change is reverted.
+                self._is_damaged = not await self._has_written_files()
                 self._note_write_error(describe_os_error(error))
                 await self._set_waiting(f"cannot write the configuration files: {self.write_error}")
                 return False
@@ -168,7 +176,7 @@ class ConfigFiles:
 
     def _write_files(self, contents: dict[str, bytes]) -> None:
         # Mark the reload as due before writing, so that a crash in between cannot cause a missed reload.
-        if self._reloader is not None and self._written is not None:
+        if self._reloader is not None and self._may_be_in_use:
             self._directory.note_reload_due()
         self._directory.replace_files(contents, self._sources)
 
@@ -180,8 +188,9 @@ class ConfigFiles:
         removed = [path for path in old or () if path not in contents]
         log.info("config_files_written", changed=changed, removed=removed)
         # The first write needs no reload, because the application has not started yet.
-        if self._reloader is not None and old is not None:
+        if self._reloader is not None and self._may_be_in_use:
             self._reloader.request_reload()
+        self._may_be_in_use = True
 
     def _note_write_error(self, reason: str) -> None:
         if reason != self.write_error:

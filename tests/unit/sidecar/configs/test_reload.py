@@ -5,16 +5,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import signal
 import socket
 import struct
-import sys
 
 import pytest
 
+from ports import free_port
 from rollbook._shared.configs.files import parse_reload_target
 from rollbook_sidecar.configs import reload
-from rollbook_sidecar.configs.processes import find_main_processes
-from rollbook_sidecar.configs.reload import ApplicationReloader, ReloadError, make_reload_function
+from rollbook_sidecar.configs.processes import ProcessTable
+from rollbook_sidecar.configs.reload import (
+    ApplicationReloader,
+    Change,
+    NotReadyError,
+    ReloadError,
+    make_reload_function,
+)
+from rollbook_sidecar.configs.signal_plan import Process
 
 
 def target(text):
@@ -22,7 +30,7 @@ def target(text):
 
 
 @contextlib.asynccontextmanager
-async def application(answer, host="127.0.0.1"):
+async def application(answer, port=0):
     """An HTTP server with one answer; yields its port and the requests that it gets."""
     requests = []
 
@@ -31,14 +39,14 @@ async def application(answer, host="127.0.0.1"):
         writer.write(answer)
         writer.close()
 
-    async with await asyncio.start_server(handle, host, 0) as server:
+    async with await asyncio.start_server(handle, "127.0.0.1", port) as server:
         yield server.sockets[0].getsockname()[1], requests
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1"])
 async def test_application_gets_a_post(host, tmp_path):
     async with application(b"HTTP/1.1 204 No Content\r\n\r\n") as (port, requests):
-        await make_reload_function(target(f"http://{host}:{port}/actuator/refresh?x=1"), tmp_path)()
+        await make_reload_function(target(f"http://{host}:{port}/actuator/refresh?x=1"), tmp_path)(Change())
     head = requests[0].decode().splitlines()
     assert head[0] == "POST /actuator/refresh?x=1 HTTP/1.1"
     assert f"Host: {host}:{port}" in head
@@ -52,7 +60,7 @@ async def test_application_gets_a_post(host, tmp_path):
 async def test_other_answers_are_failures(answer, reason, tmp_path):
     async with application(answer) as (port, _):
         with pytest.raises(ReloadError, match=reason):
-            await make_reload_function(target(f"http://localhost:{port}/"), tmp_path)()
+            await make_reload_function(target(f"http://localhost:{port}/"), tmp_path)(Change())
 
 
 async def test_a_connection_that_breaks_after_the_answer_is_no_failure(tmp_path):
@@ -66,7 +74,7 @@ async def test_a_connection_that_breaks_after_the_answer_is_no_failure(tmp_path)
 
     async with await asyncio.start_server(handle, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
-        await make_reload_function(target(f"http://localhost:{port}/"), tmp_path)()
+        await make_reload_function(target(f"http://localhost:{port}/"), tmp_path)(Change())
 
 
 async def test_it_is_repeated_until_it_succeeds(monkeypatch):
@@ -74,10 +82,11 @@ async def test_it_is_repeated_until_it_succeeds(monkeypatch):
     results = [ReloadError("status 500"), ConnectionRefusedError("refused"), None, None]
     done = asyncio.Queue()
 
-    async def reload_application():
+    async def reload_application(change):
         result = results.pop(0)
         if result is not None:
             raise result
+        change.notified.add("application")
 
     reloader = ApplicationReloader(reload_application, lambda: done.put_nowait(len(results)))
     running = asyncio.create_task(reloader.run())
@@ -93,9 +102,10 @@ async def test_it_is_repeated_until_it_succeeds(monkeypatch):
 async def test_change_during_a_reload_needs_another():
     started, go_on, done = asyncio.Queue(), asyncio.Queue(), asyncio.Event()
 
-    async def reload_application():
+    async def reload_application(change):
         started.put_nowait(None)
         await go_on.get()
+        change.notified.add("application")
 
     reloader = ApplicationReloader(reload_application, done.set)
     running = asyncio.create_task(reloader.run())
@@ -112,26 +122,49 @@ async def test_change_during_a_reload_needs_another():
     running.cancel()
 
 
-async def test_process_of_a_pid_file_gets_the_signal(tmp_path):
-    program = (
-        "import signal; signal.signal(signal.SIGUSR1, lambda *_: exit(7)); print(1, flush=True); "
-        "signal.pause()"
-    )
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", program, stdout=asyncio.subprocess.PIPE
-    )
-    await process.stdout.readline()
-    pid_file = tmp_path / "app.pid"
-    tell = make_reload_function(target(f"signal:usr1:{pid_file}"), tmp_path)
-    with pytest.raises(FileNotFoundError):
-        await tell()
-    for wrong in ("", "x", "1", "0", "-1"):
-        pid_file.write_text(wrong)
-        with pytest.raises(ReloadError):
-            await tell()
-    pid_file.write_text(f"{process.pid}\n")
-    await tell()
-    assert await process.wait() == 7
+async def test_a_closed_port_is_pending_at_first_and_then_a_failure(tmp_path, monkeypatch):
+    now = 0.0
+    monkeypatch.setattr(reload, "get_uptime", lambda: Change().time + now)
+    monkeypatch.setattr(reload, "POLL_INTERVAL", 0.001)
+    monkeypatch.setattr(reload, "MIN_RETRY_DELAY", 0.001)
+    port = free_port()
+    send = make_reload_function(target(f"http://127.0.0.1:{port}/"), tmp_path)
+    attempts, reports = asyncio.Queue(), asyncio.Queue()
+
+    async def reload_application(change):
+        attempts.put_nowait(None)
+        await send(change)
+
+    reloader = ApplicationReloader(reload_application, lambda: None)
+    reloader.listeners.append(lambda: reports.put_nowait((reloader.state, reloader.last_error)))
+    running = asyncio.create_task(reloader.run())
+    async with asyncio.timeout(30):
+        reloader.request_reload()
+        for _ in range(3):
+            await attempts.get()
+        assert (reports.get_nowait(), reports.empty(), reloader.failure_count) == (("due", ""), True, 0)
+        now = reload.LISTEN_TIMEOUT
+        assert f"nothing is listening on 127.0.0.1:{port}" in (await reports.get())[1]
+        async with application(b"HTTP/1.1 204 No Content\r\n\r\n", port=port) as (_, requests):
+            while await reports.get() != ("done", ""):
+                pass
+    assert (len(requests), reloader.success_count) == (1, 1)
+    running.cancel()
+
+
+@pytest.mark.parametrize("content", [None, "", "4194305"], ids=["missing", "empty", "exited"])
+async def test_a_pid_file_without_a_running_process_is_waited_for(content, tmp_path):
+    if content is not None:
+        (tmp_path / "pid").write_text(content)
+    with pytest.raises(NotReadyError, match="start the application"):
+        await make_reload_function(target(f"signal:HUP:{tmp_path}/pid"), tmp_path)(Change())
+
+
+@pytest.mark.parametrize("content", [b"x", b"1", b"0", b"-1", b"\xff"])
+async def test_an_invalid_pid_file_is_a_failure(content, tmp_path):
+    (tmp_path / "pid").write_bytes(content)
+    with pytest.raises(ReloadError, match=r"process ID|greater than 1"):
+        await make_reload_function(target(f"signal:HUP:{tmp_path}/pid"), tmp_path)(Change())
 
 
 def make_process(proc, pid, *, parent=0, start=0, container=0, device="0:9", name="app"):
@@ -140,6 +173,8 @@ def make_process(proc, pid, *, parent=0, start=0, container=0, device="0:9", nam
     directory.mkdir()
     fields = ["S", parent, *[0] * 17, start, 0]
     (directory / "stat").write_text(f"{pid} ({name}) {' '.join(map(str, fields))}\n")
+    (directory / "cmdline").write_text(name)
+    (directory / "status").write_text("SigBlk:\t0\nSigCgt:\t1\n")
     (directory / "mountinfo").write_text(
         f"{container}1 28 0:21 / /proc rw - proc proc rw\n"
         f"{container}2 28 {device} / /config ro - tmpfs tmpfs rw\n"
@@ -158,18 +193,42 @@ def test_signal_goes_to_the_main_process_of_each_container_with_the_files(tmp_pa
     make_process(proc, 21, start=60, parent=20, container=3, **volume)
     make_process(proc, 9, start=900, container=3, **volume)  # kubectl exec, after the numbers began again
     make_process(proc, 30, container=4)
-    (proc / "self").mkdir()
+    (proc / "self").symlink_to("7")
     (proc / "40").mkdir()  # it has just ended
-    assert find_main_processes(configs, processes=proc, own_pid=7) == [20]
+    (main,) = ProcessTable(proc).find_main_processes(configs)
+    assert (main.pid, [child.pid for child in main.children]) == (20, [21])
 
 
 async def test_nothing_is_signalled_outside_a_pod(tmp_path):
     with pytest.raises(ReloadError, match="is not a pod volume"):
-        await make_reload_function(target("signal:HUP"), tmp_path)()
+        await make_reload_function(target("signal:HUP"), tmp_path)(Change())
 
 
 async def test_without_visible_processes_the_reason_says_what_is_missing(tmp_path, monkeypatch):
     monkeypatch.setattr("pathlib.Path.is_mount", lambda _: True)
-    monkeypatch.setattr(reload, "find_main_processes", lambda _: [])
+    monkeypatch.setattr(ProcessTable, "find_main_processes", lambda *_: [])
     with pytest.raises(ReloadError, match="shareProcessNamespace"):
-        await make_reload_function(target("signal:HUP"), tmp_path)()
+        await make_reload_function(target("signal:HUP"), tmp_path)(Change())
+
+
+async def test_a_container_that_cannot_be_signaled_does_not_affect_the_others(tmp_path, monkeypatch):
+    handled = frozenset({signal.SIGHUP})
+    containers = [
+        Process(pid=10, name="root-owned", start=-100, handled=handled),
+        Process(pid=11, name="unprepared", start=-100, handled=frozenset()),
+        Process(pid=12, name="app", start=-100, handled=handled),
+    ]
+    signaled = []
+
+    def kill(pid, _):
+        if pid == 10:
+            raise PermissionError
+        signaled.append(pid)
+
+    monkeypatch.setattr(reload, "_find_applications", lambda *_: containers)
+    monkeypatch.setattr(os, "kill", kill)
+    change = Change()
+    for _ in range(3):
+        with pytest.raises(ReloadError, match="different user"):
+            await make_reload_function(target("signal:HUP"), tmp_path)(change)
+    assert signaled == [12]

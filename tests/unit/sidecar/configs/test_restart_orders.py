@@ -1,0 +1,255 @@
+"""The application ends up with the current content, whatever restarts around a change.
+
+The files, the reloader and the choice of processes are real. The registry and the application are models,
+and time is simulated, so that every order of events can be tried.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import os
+import shutil
+import signal
+
+import pytest
+
+from rollbook._shared.configs.files import ReloadTarget, parse_config_files
+from rollbook.configs import ConfigRef, ConfigVersion
+from rollbook_sidecar.configs import files as files_module
+from rollbook_sidecar.configs import reload
+from rollbook_sidecar.configs.cache import CachedConfig
+from rollbook_sidecar.configs.directory import ConfigDirectory
+from rollbook_sidecar.configs.files import ConfigFiles
+from rollbook_sidecar.configs.reload import ApplicationReloader, Change, NotReadyError, make_reload_function
+from rollbook_sidecar.configs.signal_plan import Process
+
+FILES = parse_config_files("app.yaml,extra.yaml?", "--configs", "public")
+INITIAL = {"app.yaml": "initial"}
+
+
+class Directory(ConfigDirectory):
+    """Calls ``after_write`` once, at the moment when new files have become visible."""
+
+    after_write = None
+
+    def replace_files(self, contents, sources):
+        super().replace_files(contents, sources)
+        hook, self.after_write = self.after_write, None
+        if hook:
+            hook()
+
+
+class World:
+    """Plays the registry, the sidecar's cache and the application. Each public method is an event."""
+
+    make_ref = ConfigRef
+
+    def __init__(self, path):
+        self.directory = Directory(path, 0o644)
+        self.clock = itertools.count()
+        self.published, self.is_registry_up = dict(INITIAL), True
+        self.cached, self.listeners, self.tasks = {}, [], []
+        self.process = self.loaded = self.reloader = None
+
+    def pin(self, refs):
+        pass
+
+    def get(self, ref):
+        return self.cached.get(ref.key)
+
+    def read_files(self):
+        return {path.name: path.read_text() for path in self.directory.path.glob("*.yaml")}
+
+    def find_applications(self, *_):
+        if self.process is None:
+            raise NotReadyError("the application is not running")
+        return [self.process]
+
+    def receive_signal(self, _, number):
+        assert number in self.process.handled, "the application was killed"
+        self.loaded = self.read_files()
+
+    async def settle(self):
+        for file in FILES if self.is_registry_up and self.tasks else ():
+            cached = self.cached[file.config] = CachedConfig(ConfigRef(file.config))
+            cached.set_version(ConfigVersion(text=self.published.get(file.path), md5="", version=1))
+            self.listeners[0](cached.ref)
+        for _ in range(20):
+            await asyncio.sleep(0)
+        for task in self.tasks:
+            if task.done() and not task.cancelled():
+                task.result()
+
+    def change(self):
+        self.published["app.yaml"] = str(next(self.clock))
+
+    def revert(self):
+        self.published = dict(INITIAL)
+
+    def toggle_optional_file(self):
+        if self.published.pop("extra.yaml", None) is None:
+            self.published["extra.yaml"] = "extra"
+
+    def toggle_registry(self):
+        self.is_registry_up = not self.is_registry_up
+
+    def lose_registry_data(self):
+        self.published = {}
+
+    def toggle_sidecar(self):
+        if self.tasks:
+            while self.tasks:
+                self.tasks.pop().cancel()
+            return
+        self.listeners = []
+        self.cached = {key: CachedConfig(old.ref, old.version) for key, old in self.cached.items()}
+        send = make_reload_function(ReloadTarget(signal="HUP"), self.directory.path)
+        self.reloader = ApplicationReloader(send, self.directory.note_reload_done)
+        files = ConfigFiles(
+            FILES,
+            self.directory,
+            self,
+            reloader=self.reloader,
+            check_interval=1000,
+            restore_delay=0,
+            get_connection_error=lambda: "" if self.is_registry_up else "no registry",
+        )
+        self.tasks = [asyncio.create_task(files.run()), asyncio.create_task(self.reloader.run())]
+
+    def kill_sidecar_after_next_write(self):
+        def kill():
+            self.toggle_sidecar()
+            raise asyncio.CancelledError
+
+        self.directory.after_write = kill
+
+    def restart_application(self):
+        start = next(self.clock)
+        self.process = Process(pid=start, name="app", start=start, handled=frozenset())
+        self.loaded = self.read_files()
+
+    def install_handler(self):
+        if self.process is not None:
+            self.process = self.process._replace(handled=frozenset({signal.SIGHUP}))
+
+    async def begin(self, *, is_running):
+        self.toggle_sidecar()
+        await self.settle()
+        if is_running:
+            self.restart_application()
+            self.install_handler()
+
+    async def recover_and_check(self):
+        self.directory.after_write, self.is_registry_up = None, True
+        if not self.tasks:
+            self.toggle_sidecar()
+        if self.process is None:
+            self.restart_application()
+        self.install_handler()
+        await self.settle()
+        # A required file is kept if the registry no longer has its configuration.
+        assert self.loaded == self.read_files() == {"app.yaml": self.loaded["app.yaml"]} | self.published
+        assert self.reloader.state != "due"
+
+
+@pytest.fixture
+def open_world(tmp_path, monkeypatch):
+    async def run_inline(function, *arguments):
+        await asyncio.sleep(0)
+        return function(*arguments)
+
+    monkeypatch.setattr(asyncio, "to_thread", run_inline)
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+    monkeypatch.setattr(files_module, "COLLECTION_TIME", 0)
+    monkeypatch.setattr(reload, "POLL_INTERVAL", 0)
+    monkeypatch.setattr(reload, "MIN_RETRY_DELAY", 0)
+
+    @contextlib.asynccontextmanager
+    async def open_world(*, is_running=True):
+        world = World(tmp_path / "configs")
+        with monkeypatch.context() as patch:
+            patch.setattr(reload, "Change", lambda: Change(time=next(world.clock)))
+            patch.setattr(reload, "get_uptime", lambda: next(world.clock))
+            patch.setattr(reload, "_find_applications", world.find_applications)
+            patch.setattr(os, "kill", world.receive_signal)
+            await world.begin(is_running=is_running)
+            try:
+                yield world
+                await world.recover_and_check()
+            finally:
+                for task in world.tasks:
+                    task.cancel()
+                await asyncio.gather(*world.tasks, return_exceptions=True)
+        shutil.rmtree(world.directory.path)
+
+    return open_world
+
+
+EVENTS = (
+    *(World.change, World.revert, World.toggle_optional_file),
+    *(World.toggle_registry, World.lose_registry_data),
+    *(World.toggle_sidecar, World.kill_sidecar_after_next_write),
+    *(World.restart_application, World.install_handler),
+)
+
+
+@pytest.mark.parametrize("is_running", [True, False], ids=["running", "not started"])
+@pytest.mark.parametrize("first", EVENTS, ids=lambda event: event.__name__)
+@pytest.mark.parametrize("length", [2, pytest.param(4, marks=pytest.mark.thorough)])
+async def test_every_order_of_events(open_world, length, first, is_running):
+    for rest in itertools.product(EVENTS, repeat=length - 1):
+        try:
+            async with open_world(is_running=is_running) as world:
+                for event in (first, *rest):
+                    event(world)
+                    await world.settle()
+        except AssertionError as error:
+            error.add_note(f"after {[event.__name__ for event in (first, *rest)]}")
+            raise
+
+
+async def test_a_reload_that_finishes_during_the_next_write_keeps_its_marker(open_world, monkeypatch):
+    async with open_world() as world:
+        world.restart_application()
+        world.change()
+        await world.settle()
+        run_inline = asyncio.to_thread
+
+        async def finish_reload_and_die(function, *arguments):
+            if function.__name__ != "_write_files":
+                return await run_inline(function, *arguments)
+            monkeypatch.setattr(asyncio, "to_thread", run_inline)
+            world.directory.note_reload_due()
+            world.install_handler()
+            await world.settle()
+            world.directory.replace_files(*arguments, {file.path: str(file.config) for file in FILES})
+            world.toggle_sidecar()
+            raise asyncio.CancelledError
+
+        monkeypatch.setattr(asyncio, "to_thread", finish_reload_and_die)
+        world.change()
+        await world.settle()
+        await world.settle()
+        assert not world.tasks
+
+
+async def test_a_change_that_is_reverted_after_an_incomplete_write(open_world):
+    def fail():
+        raise OSError(28, "No space left on device")
+
+    async with open_world() as world:
+        world.directory.after_write = fail
+        world.change()
+        await world.settle()
+        world.restart_application()
+        world.revert()
+
+
+async def test_files_that_are_deleted_while_the_sidecar_is_down(open_world):
+    async with open_world() as world:
+        world.toggle_sidecar()
+        await world.settle()
+        shutil.rmtree(world.directory.path)
+        world.change()
