@@ -37,7 +37,8 @@ class ProcessTable:
         self._path = path
         self._children: dict[int, list[int]] = defaultdict(list)
         for entry in path.iterdir():
-            if entry.name.isdecimal():
+            # The script that starts the application may also have started the sidecar.
+            if entry.name.isdecimal() and int(entry.name) != os.getpid():
                 with contextlib.suppress(OSError, IndexError):
                     self._children[int(_read_stat(entry)[_PARENT_FIELD])].append(int(entry.name))
 
