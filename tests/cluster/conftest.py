@@ -54,6 +54,7 @@ ORDER = {
     "test_manual.py": 2,
     "test_upgrade.py": 2,
     "test_configs.py": 2,
+    "test_config_reload.py": 2,
     "test_rollback.py": 2,
     "test_uninstall.py": 4,
 }

@@ -27,8 +27,8 @@ SIDECAR = """
 import sys
 from pathlib import Path
 from rollbook._shared.configs.files import ReloadTarget
-from rollbook_sidecar.configs.reload import send_signal
-send_signal(ReloadTarget(signal="HUP"), Path(sys.argv[1]))
+from rollbook_sidecar.configs.reload import Change, send_signal
+send_signal(ReloadTarget(signal="HUP"), Path(sys.argv[1]), Change())
 """
 
 
@@ -101,8 +101,9 @@ async def pod(tmp_path):
             made.end()
 
 
-async def test_only_the_main_process_of_the_application_gets_the_signal(pod):
-    application = await pod.start_container(sys.executable, "-c", APPLICATION)
+@pytest.mark.parametrize("wrapper", [(), ("sh", "-c", '"$@"; exit', "sh")], ids=["direct", "wrapped"])
+async def test_only_the_main_process_of_the_application_gets_the_signal(pod, wrapper):
+    application = await pod.start_container(*wrapper, sys.executable, "-c", APPLICATION)
     other = await pod.start_container("sh", "-c", "echo ready; sleep 1000", before=f"umount {pod.volume}")
     shell = await pod.execute(application, "sh", "-c", "echo ready; sleep 1000")
     sidecar = await pod.start_container(
