@@ -44,6 +44,10 @@ class OperatorMetrics:
             "Unix time at which the last full pod reconciliation finished",
         )
         self.pods = gauge("rollbook_operator_pods", "Number of pods that use Rollbook")
+        self.pods_without_configs = gauge(
+            "rollbook_operator_pods_without_configs",
+            "Number of pending or running pods that lack configuration files that they requested",
+        )
         self.entries = gauge("rollbook_operator_entries", "Number of entries registered by the operator")
         self.queue_length = gauge("rollbook_operator_queue", "Number of pods waiting to be evaluated")
         self.resources = gauge(

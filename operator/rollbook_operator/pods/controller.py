@@ -26,6 +26,7 @@ from rollbook.model import check_local_entry
 from rollbook_operator import desired_state, pod_annotations, retry
 from rollbook_operator.desired_state import PodState, diff_entries
 from rollbook_operator.event_recorder import BAD_ANNOTATION, BAD_REGISTRATION, REGISTRATION_REFUSED
+from rollbook_operator.pods.missing_configs import explain_missing_configs
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
@@ -146,6 +147,7 @@ class TrackedPod:
     entries: dict[EntryRef, Entry] = dataclasses.field(default_factory=dict)
     selected: SelectedPod | None = None
     refusal: str = ""
+    lacks_configs: bool = False
 
 
 @dataclasses.dataclass
@@ -200,6 +202,7 @@ class PodController:
         self._sent_at: dict[EntryRef, float] = {}
         self._refused: set[EntryRef] = set()
         self._entries_to_resend: set[EntryRef] = set()
+        metrics.pods_without_configs.set_function(lambda: sum(p.lacks_configs for p in self.pods.values()))
 
     # --- input -----------------------------------------------------------------------------------------
 
@@ -368,12 +371,11 @@ class PodController:
         self._update_selected(known, selection and selection.describe_result(desired))
         self._update_entries(changes, known, desired, reconciling=observed.reconciling, queued_at=queued_at)
         self._open_gate_if_confirmed(uid)
-        for annotation, reason in (
-            (pod_annotations.NO_SIDECAR, "NoSidecar"),
-            (pod_annotations.NO_CONFIGS, "NoConfigurations"),
-        ):
-            if note := (metadata.get("annotations") or {}).get(annotation):
-                self._warn(uid, known, reason, note)
+        if note := (metadata.get("annotations") or {}).get(pod_annotations.NO_SIDECAR):
+            self._warn(uid, known, "NoSidecar", note)
+        if note := explain_missing_configs(observed.pod, desired.problems):
+            self._warn(uid, known, "NoConfigurations", note)
+        known.lacks_configs = bool(note)
         if not desired.uses_rollbook:
             del self.pods[uid]
 

@@ -1,8 +1,8 @@
 """The Kubernetes checks of ``rollbook doctor --cluster``.
 
-They cover Rollbook's workloads, the webhook and its certificate, the operator's RBAC permissions, and the
-sidecar images. Objects are found by label in all Kubernetes namespaces, so the checks do not need to know the
-name of the Helm release.
+They cover Rollbook's workloads, the webhook and its certificate, the operator's RBAC permissions, the
+sidecar images, and pods that lack their configuration files. Objects are found by label in all Kubernetes
+namespaces, so the checks do not need to know the name of the Helm release.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import click
 
+from rollbook._shared.kubernetes.config_mounts import SIDECAR_CONTAINER, find_missing_configs
 from rollbook._shared.program.wording import format_count
 
 if TYPE_CHECKING:
@@ -43,7 +44,6 @@ OPERATOR_RIGHTS: Final = (
 CERTIFICATE_WARNING_DAYS: Final = 14
 
 MANAGED_SELECTOR: Final = "rollbook.io/managed=true"
-SIDECAR_CONTAINER: Final = "rollbook-sidecar"
 SIDECAR_IMAGE_OPTION: Final = "--sidecar-image="
 
 MAX_NAMED_PODS: Final = 3
@@ -80,6 +80,7 @@ async def check_cluster(kube: KubeApi, versions: dict[str, str]) -> AsyncIterato
                 yield await _check_operator_permissions(kube, workload)
         if image := find_sidecar_image(workloads):
             yield check_sidecar_images(image, await _list_items(kube, "/api/v1/pods", MANAGED_SELECTOR))
+        yield await _check_config_files(kube)
     except KubeError as error:
         yield (
             "error",
@@ -139,7 +140,10 @@ def check_webhook(configuration: dict[str, Any], workloads: list[dict[str, Any]]
             "error",
             f"webhook {name}",
             "no webhook pods are ready, so sidecars are not being injected",
-            "The operator still registers pods without a sidecar. Recreate them after the webhook recovers.",
+            (
+                "The operator still registers pods without a sidecar. Recreate them after the webhook "
+                "recovers. Pods that request configurations are rejected (see webhook.configsFailurePolicy)."
+            ),
         )
     return "ok", f"webhook {name}", "the CA bundle is set and at least one pod is ready", ""
 
@@ -207,6 +211,26 @@ def check_sidecar_images(image: str, pods: list[dict[str, Any]]) -> ClusterFindi
     names = ", ".join(others[:MAX_NAMED_PODS]) + (", ..." if len(others) > MAX_NAMED_PODS else "")
     advice = f"Use `kubectl rollout restart` to update the sidecars to {image}. Outdated pods: {names}"
     return "warning", "sidecars", counts, advice
+
+
+async def _check_config_files(kube: KubeApi) -> ClusterFinding:
+    """Check all pods, because those that bypassed the webhook have no label to select them by."""
+    missing = [
+        f"{pod['metadata']['namespace']}/{pod['metadata']['name']} ({gap})"
+        async for page in kube.list_pages("/api/v1/pods")
+        for pod in page["items"]
+        if (gap := find_missing_configs(pod))
+    ]
+    if not missing:
+        return "ok", "configuration files", "no pod is missing files that it requested", ""
+    names = ", ".join(missing[:MAX_NAMED_PODS]) + (", ..." if len(missing) > MAX_NAMED_PODS else "")
+    advice = "Fix the cause, which the NoConfigurations Event on each pod describes, and recreate the pods."
+    return (
+        "warning",
+        "configuration files",
+        f"missing in {format_count(len(missing), 'pod')}: {names}",
+        advice,
+    )
 
 
 async def _check_operator_permissions(kube: KubeApi, operator: dict[str, Any]) -> ClusterFinding:

@@ -144,8 +144,9 @@ async def cluster(tmp_path):
         return web.json_response({"status": {"allowed": allowed}})
 
     async def list_pods(request):
-        assert request.query["labelSelector"] == "rollbook.io/managed=true"
-        return web.json_response({"metadata": {}, "items": objects["pods"]})
+        assert request.query.get("labelSelector") in {"rollbook.io/managed=true", None}
+        unmanaged = [] if "labelSelector" in request.query else objects.get("unmanaged pods", [])
+        return web.json_response({"metadata": {}, "items": objects["pods"] + unmanaged})
 
     app = web.Application()
     app.router.add_get("/api/v1/pods", list_pods)
@@ -210,6 +211,18 @@ async def test_expiring_webhook_certificates_and_old_sidecars_are_found(cluster,
     assert (certificate["level"], certificate["detail"]) == ("warning", "expires in 9 days")
     assert found["sidecars"]["detail"] == "1 pod running rollbook:2, 1 pod running rollbook:1"
     assert found["sidecars"]["advice"].endswith("shop/b")
+
+
+async def test_pods_without_their_configuration_files_are_named(cluster):
+    objects, arguments = cluster
+    objects["deployments"] = [workload("operator")]
+    command = "--at", f"127.0.0.1:{free_port()}", *arguments
+    assert (await doctor(*command))[1]["configuration files"]["level"] == "ok"
+    metadata = {"namespace": "shop", "name": "a", "annotations": {"rollbook.io/configs": "app.yaml"}}
+    objects["unmanaged pods"] = [{"metadata": metadata, "spec": {"containers": [{"name": "app"}]}}]
+    finding = (await doctor(*command))[1]["configuration files"]
+    assert finding["level"] == "warning"
+    assert finding["detail"] == "missing in 1 pod: shop/a (no sidecar delivers the files)"
 
 
 async def test_versions_of_a_sidecar_and_its_registry_are_compared(registry):
