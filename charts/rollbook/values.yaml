@@ -401,8 +401,10 @@ webhook:
       issuer: ""
       # -- Kind of the cert-manager issuer: `Issuer` or `ClusterIssuer`.
       kind: Issuer
-  # -- Number of seconds that the API server waits for the webhook. If the call times out, the pod starts without a sidecar.
+  # -- Number of seconds that the API server waits for the webhook. If the call times out, the pod starts without a sidecar, unless `webhook.configsFailurePolicy` rejects it.
   timeoutSeconds: 3
+  # -- How to handle a new pod that requests configurations (`rollbook.io/configs`) while the webhook is unavailable. `Fail` rejects the pod, and its controller retries until the webhook is back. `Ignore` lets it start without its files. Other pods are never rejected.
+  configsFailurePolicy: Fail
   # -- Number of seconds that a terminating webhook pod keeps serving while Kubernetes stops routing requests to it.
   drainSeconds: 5
   # -- Resource requests and limits for each webhook replica.

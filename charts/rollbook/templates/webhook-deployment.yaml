@@ -10,7 +10,7 @@ metadata:
 spec:
   replicas: {{ .Values.webhook.replicas }}
   # Keep the webhook available throughout a rollout, because pods created while it is down start without a
-  # sidecar.
+  # sidecar or are rejected.
   strategy:
     rollingUpdate:
       maxUnavailable: 0

@@ -9,6 +9,45 @@ metadata:
     {{- include "rollbook.labels" $about | nindent 4 }}
 webhooks:
   - name: inject.rollbook.io
+    {{- include "rollbook.webhookEntry" . }}
+    # A webhook outage must not block registration. The operator registers pods that start without a sidecar.
+    failurePolicy: Ignore
+    # Call the webhook only for pods that request a sidecar.
+    matchConditions:
+      - name: annotated
+        expression: >-
+          has(object.metadata.annotations) &&
+          ('rollbook.io/configs' in object.metadata.annotations ||
+          ['rollbook.io/register', 'rollbook.io/inject'].exists(key,
+          key in object.metadata.annotations && object.metadata.annotations[key] == 'true'))
+  {{- if ne (.Values.webhook.configsFailurePolicy | default "Fail") "Ignore" }}
+  # Entries are evaluated in order, so this one matches only if the call above did not inject a sidecar. It
+  # calls the webhook again, and the pod is rejected if that fails. The rejection quotes the entry's name.
+  - name: configs-require-webhook.rollbook.io
+    {{- include "rollbook.webhookEntry" . }}
+    failurePolicy: Fail
+    matchConditions:
+      - name: requests-configs
+        expression: >-
+          object.metadata.?annotations[?'rollbook.io/configs'].orValue('').matches('[^,[:space:]]')
+      - name: has-no-sidecar
+        expression: >-
+          !(object.spec.?initContainers.orValue([]) + object.spec.?containers.orValue([]))
+          .exists(container, container.name == 'rollbook-sidecar')
+      # These pods never receive a sidecar, and the webhook itself may depend on them, as on a network plugin.
+      - name: accepts-sidecar
+        expression: >-
+          object.metadata.?annotations[?'rollbook.io/inject'].orValue('').trim() != 'false' &&
+          !object.metadata.?annotations[?'kubernetes.io/config.mirror'].hasValue() &&
+          !object.spec.?hostNetwork.orValue(false)
+      - name: not-part-of-rollbook
+        expression: >-
+          object.metadata.?labels[?'app.kubernetes.io/part-of'].orValue('') != 'rollbook'
+  {{- end }}
+{{- end }}
+
+{{- /* The fields that both entries share. */}}
+{{- define "rollbook.webhookEntry" }}
     admissionReviewVersions: ["v1"]
     clientConfig:
       service:
@@ -22,8 +61,6 @@ webhooks:
         operations: ["CREATE"]
         resources: ["pods"]
         scope: Namespaced
-    # A webhook outage must not block pod creation. The operator registers pods that start without a sidecar.
-    failurePolicy: Ignore
     timeoutSeconds: {{ .Values.webhook.timeoutSeconds }}
     # Run again if a later webhook modifies the pod, because it may have added containers.
     reinvocationPolicy: IfNeeded
@@ -51,12 +88,4 @@ webhooks:
     objectSelector:
       {{- toYaml . | nindent 6 }}
     {{- end }}
-    # Call the webhook only for pods that request a sidecar.
-    matchConditions:
-      - name: annotated
-        expression: >-
-          has(object.metadata.annotations) &&
-          ('rollbook.io/configs' in object.metadata.annotations ||
-          ['rollbook.io/register', 'rollbook.io/inject'].exists(key,
-          key in object.metadata.annotations && object.metadata.annotations[key] == 'true'))
 {{- end }}
