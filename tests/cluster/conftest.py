@@ -55,6 +55,7 @@ ORDER = {
     "test_upgrade.py": 2,
     "test_configs.py": 2,
     "test_config_reload.py": 2,
+    "test_config_admission.py": 2,
     "test_rollback.py": 2,
     "test_uninstall.py": 4,
 }

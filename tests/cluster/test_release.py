@@ -260,7 +260,7 @@ async def test_upgrades_keep_the_certificate_and_uninstalling_leaves_nothing(
     secret = f"/api/v1/namespaces/{release.name}/secrets/{release.name}-webhook-tls"
 
     async def kept():
-        (hook,) = (await kube.get(configuration))["webhooks"]
+        hook, *_ = (await kube.get(configuration))["webhooks"]
         return hook["clientConfig"]["caBundle"], (await kube.get(secret))["data"]
 
     release.upgrade(WITHOUT_RESOURCES)

@@ -111,6 +111,10 @@ CASES = {
         {'rollbook_operator_rejected_total{%s,code="forbidden"}': "0+1x90"},
         {'rollbook_operator_rejected_total{%s,code="forbidden"}': "7x90"},
     ),
+    "RollbookPodsWithoutConfigs": (
+        {"rollbook_operator_pods_without_configs{%s}": "1x90"},
+        {"rollbook_operator_pods_without_configs{%s}": "1 0x90"},
+    ),
     "RollbookWebhookDown": ({"up{%s}": "0x90"}, {"up{%s}": "0 1x90"}),
     "RollbookInjectionFails": (
         {'rollbook_webhook_reviews_total{%s,reason="failed"}': "0+1x90"},

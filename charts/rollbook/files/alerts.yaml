@@ -152,6 +152,14 @@ groups:
         annotations:
           summary: The registry is rejecting registrations from the operator
           description: Registrations were rejected with the code {{ $labels.code }}. Check the pods' Events and the operator's logs for details.
+      - alert: RollbookPodsWithoutConfigs
+        expr: rollbook_operator_pods_without_configs{job="rollbook-operator"} > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Pods are running without the configuration files they requested
+          description: Configuration files are missing in {{ $value }} pod(s). Run `rollbook doctor --cluster` or check the NoConfigurations Events to find the pods, then fix the cause and recreate them.
   - name: rollbook-webhook
     rules:
       - alert: RollbookWebhookDown
@@ -161,7 +169,7 @@ groups:
           severity: warning
         annotations:
           summary: The webhook is down
-          description: New pods are starting without a sidecar, although the operator still registers them. Recreate those pods after the webhook recovers.
+          description: New pods are starting without a sidecar, although the operator still registers them. Recreate those pods after the webhook recovers. Pods that request configurations are rejected, unless webhook.configsFailurePolicy is Ignore.
       - alert: RollbookInjectionFails
         expr: increase(rollbook_webhook_reviews_total{job="rollbook-webhook",reason="failed"}[10m]) > 0
         labels:
