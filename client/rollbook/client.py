@@ -661,6 +661,11 @@ class Client:
             self._connection, self._get_http_urls(), key, expected_md5=expected_md5
         )
 
+    def _report_config_status(self, configs: list[protocol.ConfigDelivery], *, owner: str) -> None:
+        """Report the state of the sidecar's files. This is not part of the SDK's public API."""
+        self.session.set_config_status(configs, owner)
+        self._connection.request_send()
+
     def _refresh_config(self, config: ConfigRef) -> None:
         self.session.refresh_config(config)
         self._send_and_dispatch()

@@ -269,6 +269,35 @@ class AckConfig(ConfigFrame, frozen=True, kw_only=True):
     md5: str
 
 
+class ConfigDelivery(
+    msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True, forbid_unknown_fields=True
+):
+    """How far the content with the hash ``md5`` has progressed toward the application."""
+
+    data_id: str
+    state: str
+    namespace: str = DEFAULT_NAMESPACE
+    group: str = DEFAULT_GROUP
+    tag: str = ""
+    md5: str = ""
+    reason: str = ""
+
+
+class ConfigStatus(Frame, frozen=True, kw_only=True):
+    """Reports the state of all configurations that a sidecar mounts as files, replacing the previous report.
+
+    There is no response on success. Until a report names the content that the client has acknowledged, that
+    content counts as not yet written.
+
+    Attributes:
+        owner: UID of the sidecar's pod. It is used only if the registry does not authenticate its clients.
+    """
+
+    id: int
+    configs: list[ConfigDelivery]
+    owner: str = ""
+
+
 class Attached(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):
     """The response to ``attach``.
 
@@ -467,6 +496,7 @@ ClientFrame = (
     | SubscribeConfig
     | UnsubscribeConfig
     | AckConfig
+    | ConfigStatus
 )
 
 RegistryFrame = (

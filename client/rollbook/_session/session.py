@@ -34,6 +34,9 @@ if TYPE_CHECKING:
 REGISTER_BATCH_SIZE: Final = 500
 """Maximum entries per ``register`` message, so that one message cannot stall the registry's event loop."""
 
+_STATUS_MESSAGE: Final = "configstatus"
+"""Identifies a rejection from a registry that is too old to accept the status of configuration files."""
+
 _CONFIG_MESSAGE: Final = "subscribeconfig"
 """Identifies a rejection from a registry that is too old to support configurations.
 
@@ -129,6 +132,8 @@ class SessionState:
         self._subscribe_ids: dict[ServiceKey, int] = {}
         self._config_ids: dict[ConfigRef, int] = {}
         self._configs_problem: Problem | None = None
+        self._config_status: tuple[list[protocol.ConfigDelivery], str] | None = None
+        self._accepts_status = True
         self._next_id = 0
         self._outgoing_frames: list[protocol.ClientFrame] = []
         self._outgoing_events: list[events.Event] = []
@@ -261,6 +266,18 @@ class SessionState:
         if view is not None and self._connected:
             self._request_config(view)
 
+    def set_config_status(self, configs: list[protocol.ConfigDelivery], owner: str) -> None:
+        """Report the state of the sidecar's files if it has changed, and again on each new connection."""
+        if (configs, owner) != self._config_status:
+            self._config_status = configs, owner
+            self._send_config_status()
+
+    def _send_config_status(self) -> None:
+        if self._config_status is not None and self._connected and self._accepts_status:
+            configs, owner = self._config_status
+            self._next_id += 1
+            self._queue_frame(protocol.ConfigStatus(id=self._next_id, configs=configs, owner=owner))
+
     def announce_terminating_pods(self, uids: Iterable[str]) -> None:
         """Report that pods are terminating. Only the operator calls this and the next three methods."""
         for uid in uids:
@@ -317,6 +334,10 @@ class SessionState:
         for pattern in self.patterns:
             self._request_pattern(pattern, offered)
         self._configs_problem = None
+        # The status must precede the subscriptions, which would otherwise count as delivered for a moment. It
+        # therefore cannot wait for the registry to advertise support.
+        self._accepts_status = True
+        self._send_config_status()
         for config in self.configs.values():
             self._request_config(config)
 
@@ -651,7 +672,7 @@ class SessionState:
         if self._to_deregister or self._synced_due:
             self._send_pending_changes()
 
-    def _on_request_refused(self, frame: protocol.Refused) -> None:
+    def _on_request_refused(self, frame: protocol.Refused) -> None:  # noqa: C901  # one case per request type
         problem = problem_from_details(frame.problem)
         match self._pending_requests.pop(frame.id, _PendingDeregister(())):
             case _PendingRegister(refs):
@@ -672,6 +693,8 @@ class SessionState:
                 self._on_config_refused(config, problem)
             case _ if frame.id == 0 and problem.code == "bad_frame" and _CONFIG_MESSAGE in problem.detail:
                 self._on_configs_not_supported()
+            case _ if frame.id == 0 and problem.code == "bad_frame" and _STATUS_MESSAGE in problem.detail:
+                self._accepts_status = False
             case _ if frame.id == 0:
                 self._attaching = False
                 self.lease_problem = problem

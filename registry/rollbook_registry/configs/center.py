@@ -14,6 +14,7 @@ from rollbook._shared.program.heap import trim_heap
 from rollbook.errors import Problem
 from rollbook_registry.auth.config_access import READ, ConfigAccess
 from rollbook_registry.configs.catalog import ANY_CLIENT, ConfigCatalog, StoredConfig
+from rollbook_registry.configs.deliveries import Deliveries
 from rollbook_registry.configs.listening import describe_listeners, list_client_configs
 from rollbook_registry.configs.metrics import ConfigCollector, make_rollout_histogram
 from rollbook_registry.configs.readable_counts import ReadableCounts
@@ -74,6 +75,7 @@ class ConfigCenter:
             wall=wall,
             observe_rollout=make_rollout_histogram(metrics).observe if metrics is not None else _ignore_time,
         )
+        self.deliveries = Deliveries(clock)
         self.writer = ConfigWriter(
             self.catalog,
             record_service,

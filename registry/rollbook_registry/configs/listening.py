@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from rollbook._shared.configs.delivery import DELIVERED, OUTDATED, WRITE_PENDING
 from rollbook._shared.configs.models import ConfigKey  # msgspec needs this at run time
 from rollbook.errors import Problem
 from rollbook_registry.configs.records import FORMAL
@@ -26,6 +27,8 @@ class ConfigClientState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
         gray: The version that the client should have: ``formal``, or the name of a gray release.
         md5: The MD5 hash of the content that the client has confirmed, or empty if it has none.
         since: The Unix time of that confirmation.
+        state: How far the confirmed content has progressed toward the application.
+        reason: The client's explanation of that state.
     """
 
     name: str = ""
@@ -34,20 +37,27 @@ class ConfigClientState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     gray: str = FORMAL
     md5: str = ""
     since: float = 0.0
+    state: str = DELIVERED
+    reason: str = ""
+
+    def find_state(self, current_md5: str) -> str:
+        """Return the client's state, given the hash of the content that it should have."""
+        return self.state if self.md5 == current_md5 else OUTDATED
 
 
 class TextCount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The number of clients that are assigned to the version ``gray`` and have the content ``md5``."""
+    """The number of clients that are assigned to the version ``gray`` and have ``md5`` in ``state``."""
 
     gray: str = FORMAL
     md5: str = ""
     clients: int = 0
+    state: str = DELIVERED
 
 
 class ListeningReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The listeners on one replica.
 
-    ``counts`` covers all clients. ``clients`` lists a limited number of them, with outdated clients first.
+    ``counts`` covers all clients. ``clients`` lists a limited number of them, with up-to-date clients last.
     """
 
     counts: list[TextCount] = []
@@ -86,10 +96,12 @@ def describe_listeners(
 ) -> ListeningReport:
     """Count all listeners by version and content, and list at most ``limit`` of them individually."""
     found = [_describe_listener(catalog, listener, state, key) for listener, state in listeners]
-    counts = Counter((client.gray, client.md5) for _, client in found)
+    counts = Counter((client.gray, client.md5, client.state) for _, client in found)
     first = heapq.nsmallest(limit, found, key=lambda item: (item[0], item[1].name, item[1].ip))
     return ListeningReport(
-        counts=[TextCount(gray=gray, md5=md5, clients=n) for (gray, md5), n in counts.items()],
+        counts=[
+            TextCount(gray=gray, md5=md5, state=state, clients=n) for (gray, md5, state), n in counts.items()
+        ],
         clients=[client for _, client in first],
     )
 
@@ -102,6 +114,10 @@ def _describe_listener(
         config = catalog.find_config(key, listener.client)
     except Problem:
         config = None  # the content has not reached this replica yet
+    progress, reason = DELIVERED, ""
+    if (status := listener.find_file_status(key)) is not None:
+        # A sidecar acknowledges new content before it reports on it.
+        _, progress, reason = status if status.md5 == state.confirmed else ("", WRITE_PENDING, "")
     client = ConfigClientState(
         name=listener.describe_client(),
         ip=listener.client.ip,
@@ -109,5 +125,7 @@ def _describe_listener(
         gray=config.key.gray if config is not None else FORMAL,
         md5=state.confirmed,
         since=state.since,
+        state=progress,
+        reason=reason,
     )
-    return state.confirmed == (config.record.md5 if config is not None else ""), client
+    return client.find_state(config.record.md5 if config is not None else "") == DELIVERED, client

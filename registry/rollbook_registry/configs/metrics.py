@@ -11,6 +11,8 @@ from prometheus_client import Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
+from rollbook._shared.configs.delivery import UNDELIVERED_STATES
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
@@ -50,6 +52,13 @@ class ConfigCollector(Collector):
         )
         _add_counts(listeners, subscriptions.counts, PROTOCOLS)
         yield listeners
+        problems = GaugeMetricFamily(
+            "rollbook_config_delivery_problems",
+            "Number of connected sidecars with a failed or late file update or reload, by most urgent state",
+            labels=("state",),
+        )
+        _add_counts(problems, self._center.deliveries.count_problems(), UNDELIVERED_STATES)
+        yield problems
         pushes = CounterMetricFamily(
             "rollbook_config_pushes",
             "Number of configuration change notifications sent to listeners",

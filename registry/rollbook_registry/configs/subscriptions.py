@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from rollbook._shared.configs.models import ConfigKey
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.configs.catalog import ConfigCatalog, StoredConfig
+    from rollbook_registry.configs.deliveries import FileStatus
 
 LISTENERS_PER_ITERATION: Final = 256
 """Batch size for notifications. Keeps each event loop iteration to a few milliseconds."""
@@ -62,6 +63,10 @@ class ConfigListener:
     def describe_client(self) -> str:
         """Return the name to display in lists of listeners."""
         return self.name
+
+    def find_file_status(self, key: ConfigKey) -> FileStatus | None:  # noqa: ARG002  # used by sessions
+        """Return the status of the file that the client writes this configuration to, if there is one."""
+        return None
 
     def notify_config(self, key: ConfigKey, config: StoredConfig | None) -> None:
         """Notify the client of its current version, or of a deletion if ``config`` is ``None``.

@@ -11,6 +11,7 @@ import dataclasses
 from typing import TYPE_CHECKING
 
 from rollbook._shared.configs.models import ConfigKey
+from rollbook._shared.configs.responses import PodDeliveries
 from rollbook._shared.model.identifiers import ServiceKey
 from rollbook_registry.configs.listening import ListeningReport
 from rollbook_registry.replication.client_reports import ClientReport
@@ -19,6 +20,8 @@ from rollbook_registry.replication.messages import (
     ClientRequest,
     ConfigClientsAnswer,
     ConfigClientsRequest,
+    DeliveriesAnswer,
+    DeliveriesRequest,
     SubscribersAnswer,
     SubscribersRequest,
 )
@@ -30,9 +33,9 @@ if TYPE_CHECKING:
     from rollbook_registry.replication.membership import Membership, ReplicaPeer
     from rollbook_registry.replication.outbox import Outbox
 
-Question = ConfigClientsRequest | SubscribersRequest | ClientRequest
-Answer = ConfigClientsAnswer | SubscribersAnswer | ClientAnswer
-Report = ListeningReport | SubscriberReport | ClientReport
+Question = ConfigClientsRequest | SubscribersRequest | ClientRequest | DeliveriesRequest
+Answer = ConfigClientsAnswer | SubscribersAnswer | ClientAnswer | DeliveriesAnswer
+Report = ListeningReport | SubscriberReport | ClientReport | PodDeliveries
 
 
 @dataclasses.dataclass(eq=False)
@@ -67,6 +70,7 @@ class ClientQueries:
             SubscriberReport()
         )
         self.describe_client: Callable[[str, int], ClientReport] = lambda *_: ClientReport()
+        self.describe_deliveries: Callable[[], PodDeliveries] = PodDeliveries
 
     def start_query(
         self,
@@ -103,6 +107,8 @@ class ClientQueries:
                 answer = SubscribersAnswer(n=n, report=self.describe_subscribers(service, limit))
             case ClientRequest(n=n, limit=limit):
                 answer = ClientAnswer(n=n, report=self.describe_client(request.ip, limit))
+            case DeliveriesRequest(n=n):
+                answer = DeliveriesAnswer(n=n, report=self.describe_deliveries())
         self._outbox.send_to(peer.ordinal, answer)
 
     def handle_answer(self, peer: ReplicaPeer, answer: Answer) -> None:

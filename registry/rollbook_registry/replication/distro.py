@@ -27,6 +27,8 @@ from rollbook_registry.replication.messages import (
     ConfigClientsAnswer,
     ConfigClientsRequest,
     ContentDigest,
+    DeliveriesAnswer,
+    DeliveriesRequest,
     ForwardedHeartbeats,
     Hello,
     LeaseChanges,
@@ -189,9 +191,9 @@ class DistroProtocol:
                 self.barriers.handle_barrier_request(peer, message, now)
             case BarrierReached(n=n):
                 self.barriers.handle_barrier_reached(peer, n)
-            case ConfigClientsRequest() | SubscribersRequest() | ClientRequest():
+            case ConfigClientsRequest() | SubscribersRequest() | ClientRequest() | DeliveriesRequest():
                 self.client_queries.handle_request(peer, message)
-            case ConfigClientsAnswer() | SubscribersAnswer() | ClientAnswer():
+            case ConfigClientsAnswer() | SubscribersAnswer() | ClientAnswer() | DeliveriesAnswer():
                 self.client_queries.handle_answer(peer, message)
             case Leaving(boot=boot):
                 if boot == peer.boot:

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from rollbook._shared.configs.responses import PodDeliveries
 from rollbook._shared.model.identifiers import LeaseId, ServiceKey
 from rollbook._shared.model.unknown_fields import TolerantDecoder
 from rollbook.errors import Problem, problem_from_validation
@@ -236,6 +237,17 @@ class ConfigClientsAnswer(PeerMessage, frozen=True, kw_only=True, tag="configrep
     report: ListeningReport
 
 
+class DeliveriesRequest(PeerMessage, frozen=True, kw_only=True, tag="deliveries"):
+    """Asks whether the pods that mount configurations have received them."""
+
+    n: int
+
+
+class DeliveriesAnswer(PeerMessage, frozen=True, kw_only=True, tag="deliveryreport"):
+    n: int
+    report: PodDeliveries
+
+
 class SubscribersRequest(PeerMessage, frozen=True, kw_only=True, tag="subscribers"):
     """Asks which clients subscribe to a service. The response lists at most ``limit`` subscribers."""
 
@@ -279,6 +291,8 @@ AnyPeerMessage = (
     | BarrierReached
     | ConfigClientsRequest
     | ConfigClientsAnswer
+    | DeliveriesRequest
+    | DeliveriesAnswer
     | SubscribersRequest
     | SubscribersAnswer
     | ClientRequest

@@ -17,6 +17,7 @@ import structlog
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
+from rollbook._shared.configs.responses import PodDeliveries
 from rollbook._shared.model.cluster_view import ClusterView, MemberView, StreamView
 from rollbook_registry.configs.listening import ListeningReport
 from rollbook_registry.log_throttle import LogThrottle
@@ -29,6 +30,7 @@ from rollbook_registry.replication.messages import (
     MESSAGE_TYPES,
     ClientRequest,
     ConfigClientsRequest,
+    DeliveriesRequest,
     Refusal,
     ReplicaRank,
     SubscribersRequest,
@@ -350,6 +352,11 @@ class Replication:
         reports = await self._ask_replicas(lambda n: ClientRequest(n=n, ip=ip, limit=limit), timeout)
         return {o: report if isinstance(report, ClientReport) else None for o, report in reports.items()}
 
+    async def ask_deliveries(self, *, timeout: float) -> dict[int, PodDeliveries | None]:
+        """Ask the other replicas about their pods' files. ``None`` means that a replica timed out."""
+        reports = await self._ask_replicas(lambda n: DeliveriesRequest(n=n), timeout)
+        return {o: report if isinstance(report, PodDeliveries) else None for o, report in reports.items()}
+
     async def _ask_replicas(
         self, make_request: Callable[[int], Question], timeout: float
     ) -> dict[int, Report | None]:
@@ -374,12 +381,14 @@ class Replication:
         describe_listeners: Callable[[ConfigKey, int], ListeningReport],
         describe_subscribers: Callable[[ServiceKey, int], SubscriberReport],
         describe_client: Callable[[str, int], ClientReport],
+        describe_deliveries: Callable[[], PodDeliveries],
     ) -> None:
         """Set the functions that produce this replica's reports when a peer asks about its clients."""
         queries = self._protocol.client_queries
         queries.describe_listeners = describe_listeners
         queries.describe_subscribers = describe_subscribers
         queries.describe_client = describe_client
+        queries.describe_deliveries = describe_deliveries
 
     # --- connection events -------------------------------------------------------------------------------
 

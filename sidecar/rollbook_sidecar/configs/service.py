@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import time
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +14,7 @@ from rollbook_sidecar.configs.directory import ConfigDirectory
 from rollbook_sidecar.configs.files import ConfigFiles
 from rollbook_sidecar.configs.lookups import ConfigLookupApi
 from rollbook_sidecar.configs.reload import ApplicationReloader, make_reload_function
+from rollbook_sidecar.configs.status import StatusReporter
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -63,6 +65,13 @@ class ConfigService:
                 check_interval=settings.reread_interval,
                 restore_delay=settings.first_lookup_timeout,
                 get_connection_error=self._describe_connection_error,
+            )
+            StatusReporter(
+                settings.config_files,
+                cache=self.cache,
+                files=self.files,
+                reloader=self._reloader,
+                report=functools.partial(client._report_config_status, owner=settings.owner),  # noqa: SLF001  # internal to Rollbook
             )
         self._track_metrics(metrics)
 

@@ -58,6 +58,11 @@ class ListeningClient(msgspec.Struct, kw_only=True):
 
     `md5` identifies the content that the client has confirmed, and `since` is the time of that confirmation.
     `gray` names the gray release that applies to the client, or is `formal` for the regular version.
+
+    `current` says whether the client has received the current content, and `state` says whether that content
+    has also reached the application. `state` is `delivered` or `outdated`, or for a sidecar that mounts the
+    configuration as a file, `write_pending`, `write_failed`, `reload_pending`, `reload_failed`, or
+    `file_kept`. `reason` is the sidecar's explanation, if it gave one.
     """
 
     name: str
@@ -68,25 +73,29 @@ class ListeningClient(msgspec.Struct, kw_only=True):
     md5: str
     since: float
     current: bool
+    state: str = ""
+    reason: str = ""
 
 
 class VersionClients(msgspec.Struct, kw_only=True):
     """Client counts for one gray release, or for the regular version (`formal`).
 
-    `total` counts the clients that this version applies to, and `current` counts how many of them are up to
-    date.
+    `total` counts the clients that this version applies to, `current` counts how many of them have
+    received it, and `delivered` counts how many of those are in the state `delivered`.
     """
 
     gray: str
     total: int
     current: int
+    delivered: int | None = None
 
 
 class ConfigClients(msgspec.Struct, kw_only=True):
-    """The clients that are watching a configuration, with outdated clients listed first.
+    """The clients that are watching a configuration, with the up-to-date clients listed last.
 
-    `total` counts all clients, and `current` counts the clients that are up to date. `silent_replicas` lists
-    the replicas that did not respond, whose clients are missing from the result.
+    `total` counts all clients, `current` counts the clients that have received the current content, and
+    `delivered` counts the clients in the state `delivered`. `silent_replicas` lists the replicas that did not
+    respond, whose clients are missing from the result.
     """
 
     version: int
@@ -96,3 +105,26 @@ class ConfigClients(msgspec.Struct, kw_only=True):
     versions: list[VersionClients]
     silent_replicas: list[int]
     clients: list[ListeningClient]
+    delivered: int | None = None
+
+
+class DeliveryProblem(msgspec.Struct, frozen=True, kw_only=True):
+    """The most urgent reason why a pod's application does not have a configuration. `pod` is a UID."""
+
+    pod: str
+    config: str
+    state: str
+    reason: str
+
+
+class PodDeliveries(msgspec.Struct, frozen=True, kw_only=True):
+    """The connected pods that mount configurations as files, identified by UID.
+
+    `problems` lists up to 1,000 pods per replica that have a failed or late delivery. `pending` lists the
+    remaining pods that are not up to date. `silent_replicas` lists the replicas that did not respond.
+    """
+
+    delivered: list[str] = []
+    pending: list[str] = []
+    problems: list[DeliveryProblem] = []
+    silent_replicas: list[int] = []

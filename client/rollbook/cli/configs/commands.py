@@ -16,6 +16,7 @@ from urllib.parse import quote
 import click
 import msgspec
 
+from rollbook._shared.configs import delivery
 from rollbook._shared.configs.models import (
     CONFIG_TYPES,
     ENCRYPTED_DATA_KEY_HEADER,
@@ -472,33 +473,47 @@ async def roll_back_config(api: ApiClient, data_id: str, version: int | None) ->
 async def list_config_clients(api: ApiClient, data_id: str, output: str) -> None:
     """Show which clients are up to date.
 
-    Lists the clients that are watching a configuration, with outdated clients first. Exits with 1 if any
-    client is out of date.
+    Lists the clients that are watching a configuration, with the up-to-date clients last. A sidecar that
+    mounts the configuration is up to date once it has written the file and reloaded the application. Exits
+    with 1 if any client is not up to date.
     """
     found = await api.fetch_json(f"{config_url_path(data_id)}/clients", ConfigClients)
-    rows = [("CLIENT", "ADDRESS", "PROTOCOL", "CONTENT", "SINCE (UTC)")]
+    # Older registries report only whether a client has received the content.
+    delivered = found.current if found.delivered is None else found.delivered
+    for client in found.clients:
+        client.state = client.state or (delivery.DELIVERED if client.current else delivery.OUTDATED)
+    has_reasons = any(c.reason for c in found.clients)
+    rows = [("CLIENT", "ADDRESS", "PROTOCOL", "CONTENT", "SINCE (UTC)", "REASON" if has_reasons else "")]
     rows += [
-        (c.name, c.ip, c.protocol, "up to date" if c.current else "out of date", format_time(c.since))
-        if c.md5
-        else (c.name, c.ip, c.protocol, "up to date" if c.current else "not received", "")
+        (
+            c.name,
+            c.ip,
+            c.protocol,
+            delivery.describe_state(c.state, c.md5),
+            format_time(c.since) if c.md5 else "",
+            c.reason,
+        )
         for c in found.clients
     ]
-    verb = "is" if 1 in {found.current, found.total} else "are"
+    verb = "is" if 1 in {delivered, found.total} else "are"
     verdict = (
-        f"{found.current:,} of {format_count(found.total, 'client')} {verb} up to date."
+        f"{delivered:,} of {format_count(found.total, 'client')} {verb} up to date."
         if found.total
         else f"No clients are watching {data_id}."
     )
     result = select_fields(found, "total", "current", "silent_replicas") | {
+        "delivered": delivered,
         "clients": [
-            select_fields(c, "name", "ip", "protocol", "md5", "since", "current") for c in found.clients
-        ]
+            select_fields(c, "name", "ip", "protocol", "md5", "since", "current", "state", "reason")
+            for c in found.clients
+        ],
     }
-    print_result(output, result, lambda: f"{format_table(rows)}\n\n{verdict}" if found.clients else verdict)
+    table = format_table(rows, width=0 if has_reasons else None)  # never cut off a reason
+    print_result(output, result, lambda: f"{table}\n\n{verdict}" if found.clients else verdict)
     if found.silent_replicas:
         replicas = ", ".join(map(str, found.silent_replicas))
         click.echo(
             f"Warning: the list is incomplete because these replicas did not respond: {replicas}", err=True
         )
-    if found.current < found.total:
+    if delivered < found.total:
         raise click.exceptions.Exit(exit_codes.DIFFERENCES_FOUND)

@@ -11,10 +11,15 @@ import re
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from rollbook._session import protocol
+from rollbook._shared.configs.delivery import REPORTED_STATES, clean_reason
+from rollbook._shared.configs.files import MAX_CONFIG_FILES
 from rollbook._shared.configs.models import ConfigKey, check_config_tag, make_config_key
+from rollbook._shared.model.identifiers import check_id
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.auth.config_access import READ
+from rollbook_registry.auth.identity import Role
 from rollbook_registry.configs.catalog import ConfigClient
+from rollbook_registry.configs.deliveries import FileStatus
 from rollbook_registry.configs.records import FORMAL
 from rollbook_registry.configs.subscriptions import ConfigListener
 
@@ -137,6 +142,21 @@ class SessionConfigs:
         if subscriptions is not None:
             self._services.center.subscriptions.confirm_text(subscriptions, key, frame.md5)
 
+    def handle_status(self, frame: protocol.ConfigStatus) -> None:
+        if len(frame.configs) > MAX_CONFIG_FILES:
+            raise bad_value("configs", len(frame.configs), f"at most {MAX_CONFIG_FILES} configurations")
+        files = {}
+        for n, config in enumerate(frame.configs):
+            _check_md5(config.md5)
+            if config.state not in REPORTED_STATES:
+                raise bad_value(f"configs[{n}].state", config.state, f"one of {', '.join(REPORTED_STATES)}")
+            files[_check_frame(config)] = FileStatus(config.md5, config.state, clean_reason(config.reason))
+        # The operator records Events on this pod, so the client's own claim counts only with --auth none.
+        pod = self._identity.pod_uid
+        if self._identity.role is Role.UNRESTRICTED and frame.owner:
+            pod = check_id(frame.owner, "owner")
+        self._services.center.deliveries.set_status(self._transport, pod, files)
+
     def send_delayed(self) -> None:
         """Send the changes that were held back while the client was not reading."""
         for subscriptions in self._by_tag.values():
@@ -146,6 +166,7 @@ class SessionConfigs:
         for subscriptions in self._by_tag.values():
             subscriptions.end_all_subscriptions()
         self._by_tag = {}
+        self._services.center.deliveries.remove_session(self._transport)
 
 
 class TaggedConfigs(ConfigListener):
@@ -179,6 +200,9 @@ class TaggedConfigs(ConfigListener):
     def describe_client(self) -> str:
         # Without authentication, all clients have the same name, so prefer a registered instance's ID.
         return self._transport.describe_client()[0] or self.name
+
+    def find_file_status(self, key: ConfigKey) -> FileStatus | None:
+        return self._services.center.deliveries.find_status(self._transport, key, self.client.tag)
 
     def request_config(self, key: ConfigKey, id_: int, md5: str) -> None:
         request = ConfigRequest(self, key, id_, md5)
@@ -337,7 +361,7 @@ def _make_ended_frame(key: ConfigKey, tag: str, problem: Problem) -> protocol.Co
     )
 
 
-def _check_frame(frame: protocol.ConfigFrame) -> tuple[ConfigKey, str]:
+def _check_frame(frame: protocol.ConfigFrame | protocol.ConfigDelivery) -> tuple[ConfigKey, str]:
     key = make_config_key(frame.data_id, namespace=frame.namespace, group=frame.group)
     return key, check_config_tag(frame.tag) if frame.tag else ""
 

@@ -302,7 +302,12 @@ class RegistrySession:
                 self._registry.subscriptions.unsubscribe_pattern(self._transport, _frame_pattern(frame))
             case protocol.Unsubscribe():
                 self._registry.subscriptions.unsubscribe_service(self._transport, _frame_service_key(frame))
-            case protocol.SubscribeConfig() | protocol.UnsubscribeConfig() | protocol.AckConfig():
+            case (
+                protocol.SubscribeConfig()
+                | protocol.UnsubscribeConfig()
+                | protocol.AckConfig()
+                | protocol.ConfigStatus()
+            ):
                 self._handle_config_frame(frame)
             case protocol.Attach():
                 self._handle_attach(frame)
@@ -343,9 +348,7 @@ class RegistrySession:
             key = _frame_service_key(frame)
         self._registry.subscriptions.acknowledge_revision(self._transport, key, frame.revision)
 
-    def _handle_config_frame(
-        self, frame: protocol.SubscribeConfig | protocol.UnsubscribeConfig | protocol.AckConfig
-    ) -> None:
+    def _handle_config_frame(self, frame: protocol.ConfigFrame | protocol.ConfigStatus) -> None:
         if self._configs is None:
             if self._config_services is None:
                 raise Problem("not_supported", "this registry does not support configurations")
@@ -353,6 +356,8 @@ class RegistrySession:
         match frame:
             case protocol.SubscribeConfig():
                 self._configs.handle_subscribe(frame)
+            case protocol.ConfigStatus():
+                self._configs.handle_status(frame)
             case protocol.UnsubscribeConfig():
                 self._configs.handle_unsubscribe(frame)
             case protocol.AckConfig():

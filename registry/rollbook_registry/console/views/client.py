@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from rollbook._shared.configs.delivery import DELIVERED
 from rollbook_registry.configs.records import VersionKey
 
 if TYPE_CHECKING:
@@ -22,7 +23,11 @@ if TYPE_CHECKING:
 class ClientConfigRow(NamedTuple):
     config: ConfigKey
     client: ConfigClientState
-    is_current: bool
+    state: str
+
+    @property
+    def is_current(self) -> bool:
+        return self.state == DELIVERED
 
 
 class ClientInstance(NamedTuple):
@@ -64,7 +69,7 @@ def build_client_view(
     for listened in (one for report in answered for one in report.configs if can_read(one.config)):
         record = configs.find_record(VersionKey(listened.config, listened.client.gray))
         md5 = record.md5 if record is not None else ""
-        rows.append(ClientConfigRow(listened.config, listened.client, listened.client.md5 == md5))
+        rows.append(ClientConfigRow(listened.config, listened.client, listened.client.find_state(md5)))
     subscriptions = [subscription for report in answered for subscription in report.services]
     names = {row.client.name for row in rows} | {s.progress.name for s in subscriptions}
     groups = map(catalog.groups.get, catalog.groups.groups_at_address(ip))

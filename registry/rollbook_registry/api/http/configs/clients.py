@@ -1,6 +1,6 @@
-"""The route that reports which version of a configuration each client has.
+"""The routes that report which version of a configuration each client has, and whether it was delivered.
 
-A replica tracks only its own clients, so the handler queries all replicas and merges their reports.
+A replica tracks only its own clients, so the handlers query all replicas and merge their reports.
 """
 
 from __future__ import annotations
@@ -8,16 +8,18 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
-from rollbook._shared.configs.responses import ConfigClients, ListeningClient, VersionClients
+from rollbook._shared.configs.delivery import DELIVERED
+from rollbook._shared.configs.responses import ConfigClients, ListeningClient, PodDeliveries, VersionClients
 from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.configs.requests import (
     KEY_PARAMETERS,
     authorize_config_request,
     build_config_key,
 )
-from rollbook_registry.api.http.requests import make_json_response
+from rollbook_registry.api.http.requests import authenticate_request, make_json_response
 from rollbook_registry.api.http.routes import ResponseSpec, Route
 from rollbook_registry.auth.config_access import READ
+from rollbook_registry.auth.permissions import check_is_administrator
 from rollbook_registry.configs.records import FORMAL, VersionKey
 from rollbook_registry.replication.client_reports import collect_reports
 
@@ -44,7 +46,7 @@ CLIENTS_LISTED: Final = parameters.make_integer_parameter(
 
 
 class ConfigClientsApi:
-    """Serves the client list. The handler's docstring is published in ``/openapi.json``."""
+    """Serves the client lists. The handlers' docstrings are published in ``/openapi.json``."""
 
     def __init__(self, center: ConfigCenter, replication: Replication | None) -> None:
         self._center = center
@@ -63,8 +65,37 @@ class ConfigClientsApi:
                 ),
                 extra_error_codes=("store_unavailable", "not_supported"),
                 requires_read_access=True,
-            )
+            ),
+            Route(
+                "GET",
+                "/config-deliveries",
+                operation_id="config_deliveries",
+                handler=self.get_deliveries,
+                responses=(ResponseSpec(200, "The pods across all replicas.", type=PodDeliveries),),
+                requires_read_access=True,
+            ),
         ]
+
+    async def get_deliveries(self, request: web.Request, _: ParameterValues) -> web.Response:
+        """List the pods that mount configurations, and whether their applications have received them.
+
+        Only the operator and administrators can use this route.
+        """
+        check_is_administrator(await authenticate_request(request), "list configuration deliveries")
+        reports = await collect_reports(
+            self._replication,
+            lambda others: others.ask_deliveries(timeout=REPLICA_TIMEOUT),
+            self._center.deliveries.describe_pods,
+        )
+        merged = PodDeliveries()
+        for ordinal, report in reports.items():
+            if report is None:
+                merged.silent_replicas.append(ordinal)
+            else:
+                merged.delivered.extend(report.delivered)
+                merged.pending.extend(report.pending)
+                merged.problems.extend(report.problems)
+        return make_json_response(merged)
 
     async def get_clients(self, request: web.Request, values: ParameterValues) -> web.Response:
         """List the clients that are watching a configuration, and the version that each has."""
@@ -89,11 +120,13 @@ class ConfigClientsApi:
             current[FORMAL] = formal.md5
         answered = {ordinal: report for ordinal, report in reports.items() if report is not None}
         counts = [count for report in answered.values() for count in report.counts]
-        totals, up_to_date = Counter[str](), Counter[str]()
+        totals, received, delivered = Counter[str](), Counter[str](), Counter[str]()
         for count in counts:
             totals[count.gray] += count.clients
             if count.md5 == current.get(count.gray, ""):
-                up_to_date[count.gray] += count.clients
+                received[count.gray] += count.clients
+                if count.state == DELIVERED:
+                    delivered[count.gray] += count.clients
         clients = [
             ListeningClient(
                 name=client.name,
@@ -104,18 +137,23 @@ class ConfigClientsApi:
                 md5=client.md5,
                 since=client.since,
                 current=client.md5 == current.get(client.gray, ""),
+                state=client.find_state(current.get(client.gray, "")),
+                reason=client.reason if client.md5 == current.get(client.gray, "") else "",
             )
             for ordinal, report in answered.items()
             for client in report.clients
         ]
-        clients.sort(key=lambda client: (client.current, client.name, client.ip))
+        clients.sort(key=lambda client: (client.state == DELIVERED, client.current, client.name, client.ip))
         return ConfigClients(
             version=formal.version if formal is not None else 0,
             md5=current.get(FORMAL, ""),
             total=totals.total(),
-            current=up_to_date.total(),
+            current=received.total(),
+            delivered=delivered.total(),
             versions=[
-                VersionClients(gray=gray, total=totals[gray], current=up_to_date[gray])
+                VersionClients(
+                    gray=gray, total=totals[gray], current=received[gray], delivered=delivered[gray]
+                )
                 for gray in sorted(totals.keys() | current.keys())
             ],
             silent_replicas=sorted(reports.keys() - answered.keys()),

@@ -1,0 +1,35 @@
+"""The states that a configuration passes through between the registry and the application."""
+
+from __future__ import annotations
+
+from typing import Final
+
+OUTDATED: Final = "outdated"
+"""The client has not confirmed the current content. The registry derives this state from the MD5 hash."""
+
+WRITE_FAILED: Final = "write_failed"
+RELOAD_FAILED: Final = "reload_failed"
+RELOAD_PENDING: Final = "reload_pending"
+WRITE_PENDING: Final = "write_pending"
+FILE_KEPT: Final = "file_kept"
+DELIVERED: Final = "delivered"
+
+UNDELIVERED_STATES: Final = (WRITE_FAILED, RELOAD_FAILED, RELOAD_PENDING, WRITE_PENDING, FILE_KEPT)
+REPORTED_STATES: Final = (*UNDELIVERED_STATES, DELIVERED)
+"""The states that a sidecar can report, with the most urgent first."""
+
+MAX_REASON_LENGTH: Final = 300
+
+
+def clean_reason(reason: str) -> str:
+    """Shorten a reason and replace its control characters, because it is shown in terminals and Events."""
+    if len(reason) > MAX_REASON_LENGTH:
+        reason = reason[: MAX_REASON_LENGTH - 1] + "…"
+    return reason if reason.isprintable() else "".join(c if c.isprintable() else " " for c in reason)
+
+
+def describe_state(state: str, md5: str) -> str:
+    """Return the label that the console and the CLI show for a client that has confirmed ``md5``."""
+    if state == OUTDATED:
+        return "out of date" if md5 else "not received"
+    return "up to date" if state == DELIVERED else state.replace("_", " ")

@@ -1,0 +1,271 @@
+"""The delivery status of mounted configurations, from real sidecars to the client list and the metrics."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+import structlog.testing
+from click.testing import CliRunner
+
+from configkit import KEY
+from deliverykit import running_application, running_sidecar, wait_for_states
+from replicakit import replicas
+from rollbook._session import protocol
+from rollbook._session.session import SessionState
+from rollbook._shared.configs.delivery import MAX_REASON_LENGTH
+from rollbook._shared.configs.models import compute_md5
+from rollbook.cli.commands import main
+from rollbook.configs import ConfigRef
+from rollbook.errors import Problem
+from rollbook_registry.api.http.configs import clients
+from rollbook_registry.api.sessions.configs import ConfigServices, SessionConfigs
+from rollbook_registry.auth.identity import ClientIdentity, Role
+from rollbook_registry.configs import deliveries
+from rollbook_registry.configs.deliveries import LATE_AFTER, Deliveries, FileStatus
+from rollbook_sidecar.configs.directory import ConfigDirectory
+from serverkit import until
+
+
+@pytest.fixture
+async def application():
+    with structlog.testing.capture_logs():
+        async with running_application() as application:
+            yield application
+
+
+@pytest.fixture
+async def registry(tmp_path):
+    async with replicas(tmp_path, 1) as cluster:
+        (registry,) = await cluster.ready()
+        registry.cluster = cluster
+        await publish(registry, "a: 1")
+        await publish(registry, "b: 1", "other.yaml")
+        yield registry
+
+
+@pytest.fixture
+def start_sidecar(registry, application, tmp_path):
+    configs = ("app.yaml", "other.yaml")
+    return lambda: running_sidecar(registry.address, tmp_path / "files", application, configs)
+
+
+async def publish(registry, content, data_id="app.yaml"):
+    assert (await registry.request("PUT", f"/configs/{data_id}", data=content.encode()))[0] < 300
+
+
+async def run_clients_command(registry, *flags):
+    arguments = ("--at", registry.url, "config", "clients", "app.yaml", *flags)
+    result = await asyncio.to_thread(CliRunner().invoke, main, arguments)
+    return result.exit_code, result.stdout
+
+
+def make_status(state="reload_failed", *, count=1, owner="", **fields):
+    config = protocol.ConfigDelivery(**{"data_id": "app.yaml", "state": state, **fields})
+    return protocol.ConfigStatus(id=7, configs=[config] * count, owner=owner)
+
+
+async def test_a_reload_is_pending_then_fails_then_succeeds(registry, application, start_sidecar):
+    async with start_sidecar():
+        await wait_for_states(registry, "delivered")
+        application.responds.clear()
+        application.status = 500
+        await publish(registry, "a: 2")
+        found = await wait_for_states(registry, "reload_pending")
+        assert (found["current"], found["delivered"], found["versions"][0]["delivered"]) == (1, 0, 0)
+
+        application.responds.set()
+        reason = f"POST {application.url} returned status 500"
+        assert (await wait_for_states(registry, "reload_failed"))["clients"][0]["reason"] == reason
+        await wait_for_states(registry, "delivered", data_id="other.yaml")
+        assert 'rollbook_config_delivery_problems{state="reload_failed"} 1' in await registry.text("/metrics")
+        code, output = await run_clients_command(registry)
+        assert code == 1
+        assert all(part in output for part in ("reload failed", reason, "0 of 1 client is up to date."))
+        printed = json.loads((await run_clients_command(registry, "-o", "json"))[1])
+        assert (printed["delivered"], printed["clients"][0]["state"]) == (0, "reload_failed")
+        assert reason in await registry.text("/console/clients/127.0.0.1")
+
+        application.status = 204
+        await publish(registry, "a: 3")
+        await wait_for_states(registry, "delivered")
+        assert (await run_clients_command(registry))[0] == 0
+        assert 'rollbook_config_delivery_problems{state="reload_failed"} 0' in await registry.text("/metrics")
+
+
+async def test_a_file_that_cannot_be_written_is_reported(registry, start_sidecar, monkeypatch):
+    def fail(*_):
+        raise OSError(28, "No space left on device")
+
+    async with start_sidecar():
+        await wait_for_states(registry, "delivered")
+        with monkeypatch.context() as patch:
+            patch.setattr(ConfigDirectory, "replace_files", fail)
+            await publish(registry, "a: 2")
+            found = await wait_for_states(registry, "write_failed")
+            assert found["clients"][0]["reason"] == "No space left on device"
+            await wait_for_states(registry, "delivered", data_id="other.yaml")
+        await wait_for_states(registry, "delivered")
+
+
+async def test_a_file_that_outlives_its_configuration_is_reported(registry, start_sidecar):
+    async with start_sidecar():
+        await wait_for_states(registry, "delivered")
+        await registry.request("DELETE", "/configs/app.yaml")
+        await wait_for_states(registry, "file_kept")
+        await publish(registry, "a: 1")
+        await wait_for_states(registry, "delivered")
+
+
+async def test_a_pod_that_loses_access_is_reported(registry, start_sidecar, monkeypatch):
+    def deny(*_):
+        raise Problem("forbidden", "the role was removed")
+
+    center = registry.server.configs
+    async with start_sidecar():
+        await wait_for_states(registry, "delivered")
+        monkeypatch.setattr(center.access, "check_access", deny)
+        center.subscriptions.listeners_of(KEY)[0].notify_forbidden(KEY)
+        await until(center.deliveries.count_problems)
+        (problem,) = center.deliveries.describe_pods().problems
+        assert (problem.state, "the role was removed" in problem.reason) == ("write_failed", True)
+
+
+async def test_a_client_never_appears_delivered_before_its_reload(
+    registry, application, start_sidecar, monkeypatch
+):
+    seen = set()
+
+    def observe(name):
+        handle = getattr(SessionConfigs, name)
+
+        def handle_and_observe(configs, frame):
+            handle(configs, frame)
+            listed = configs._services.center.describe_clients(KEY, 10).clients
+            seen.update(client.find_state(compute_md5(b"a: 2")) for client in listed)
+
+        monkeypatch.setattr(SessionConfigs, name, handle_and_observe)
+
+    for name in ("handle_subscribe", "handle_ack", "handle_status"):
+        observe(name)
+    async with start_sidecar():
+        await wait_for_states(registry, "delivered")
+        application.status = 500
+        await publish(registry, "a: 2")
+        await wait_for_states(registry, "reload_failed")
+        await registry.stop()
+        (registry,) = await registry.cluster.ready(http_port=registry.server.http_port)
+        await wait_for_states(registry, "reload_failed")
+    await wait_for_states(registry)
+    assert (await registry.request("GET", "/config-deliveries"))[1]["problems"] == []
+    async with start_sidecar():
+        await wait_for_states(registry, "reload_failed")
+    assert {"write_pending", "reload_pending", "reload_failed"} <= seen
+    assert "delivered" not in seen
+
+
+async def test_an_unchanged_status_is_not_sent_again(registry, application, start_sidecar, monkeypatch):
+    monkeypatch.setattr("rollbook_sidecar.configs.reload.MIN_RETRY_DELAY", 0.01)
+    async with start_sidecar() as sidecar:
+        await wait_for_states(registry, "delivered")
+        application.status = 500
+        await publish(registry, "a: 2")
+        await wait_for_states(registry, "reload_failed")
+        sent = []
+        monkeypatch.setattr(SessionConfigs, "handle_status", lambda _, frame: sent.append(frame))
+        reloader = sidecar.configs._reloader
+        failures = reloader.failure_count
+        await until(lambda: reloader.failure_count >= failures + 3)
+        assert sent == []
+
+
+async def test_another_replica_reports_the_status(tmp_path):
+    async with replicas(tmp_path, 2) as cluster:
+        first, second = await cluster.ready()
+        speaker = await first.speaker()
+        await speaker.say(make_status(reason="status 500", owner="pod-1"))
+        await speaker.say(protocol.SubscribeConfig(id=1, data_id="app.yaml"))
+        found = await wait_for_states(second, "reload_failed")
+        assert (found["current"], found["delivered"], found["clients"][0]["reason"]) == (1, 0, "status 500")
+        report = (await second.request("GET", "/config-deliveries"))[1]
+        assert [(p["pod"], p["reason"]) for p in report["problems"]] == [("pod-1", "status 500")]
+        await first.stop()
+        assert (await second.request("GET", "/config-deliveries"))[1]["silent_replicas"] == [0]
+
+
+async def test_a_reason_is_shortened_and_made_printable(registry):
+    speaker = await registry.speaker()
+    await speaker.say(make_status(md5=compute_md5(b"a: 1"), reason="\x1b[2J\n" + "x" * 100_000))
+    await speaker.say(protocol.SubscribeConfig(id=1, data_id="app.yaml", md5=compute_md5(b"a: 1")))
+    reason = (await wait_for_states(registry, "reload_failed"))["clients"][0]["reason"]
+    assert (len(reason), reason.isprintable()) == (MAX_REASON_LENGTH, True)
+
+
+@pytest.mark.parametrize(
+    ("frame", "field"),
+    [
+        (make_status("fine"), "configs[0].state"),
+        (make_status(count=65), "configs"),
+        (make_status(md5="x"), "md5"),
+        (make_status(owner="x" * 1000), "owner"),
+    ],
+)
+async def test_an_invalid_status_is_rejected(registry, frame, field):
+    refused = await (await registry.speaker()).ask(frame, protocol.Refused)
+    assert (refused.id, refused.problem.field) == (7, field)
+    assert not registry.server.configs.deliveries.count_problems()
+
+
+@pytest.mark.parametrize(
+    ("identity", "pods"),
+    [
+        (ClientIdentity(Role.POD, "shop/default (own)", "own"), ["own"]),
+        (ClientIdentity(Role.ACCOUNT, "shop/default"), []),
+        (ClientIdentity(Role.USER, "alice"), []),
+    ],
+)
+async def test_a_client_can_neither_report_for_other_pods_nor_list_them(
+    registry, monkeypatch, identity, pods
+):
+    center = registry.server.configs
+    SessionConfigs(ConfigServices(center, None, None), identity, object()).handle_status(
+        make_status(owner="other")
+    )
+    assert [problem.pod for problem in center.deliveries.describe_pods().problems] == pods
+
+    async def authenticate(_):
+        return identity
+
+    monkeypatch.setattr(clients, "authenticate_request", authenticate)
+    assert (await registry.problem("GET", "/config-deliveries"))["code"] == "forbidden"
+
+
+def test_a_pending_reload_becomes_a_problem_only_when_it_is_late(monkeypatch):
+    monkeypatch.setattr(deliveries, "MAX_LISTED_PROBLEMS", 2)
+    now = 0.0
+    tracked = Deliveries(lambda: now)
+    for now in (0.0, LATE_AFTER - 1):  # noqa: B007  # the clock reads it
+        for pod in "abc":
+            tracked.set_status(pod, pod, {(KEY, ""): FileStatus("", "reload_pending", "")})
+    assert (tracked.describe_pods().pending, tracked.count_problems()) == (["a", "b", "c"], {})
+    now = LATE_AFTER
+    report = tracked.describe_pods()
+    assert ([problem.pod for problem in report.problems], report.pending) == (["a", "b"], ["c"])
+    assert tracked.count_problems() == {"reload_pending": 3}
+
+
+def test_an_older_registry_is_offered_the_status_once_per_connection():
+    session = SessionState("lease")
+    session.follow_config(ConfigRef(KEY, ""))
+    session.set_config_status(make_status().configs, "")
+    for connection in range(2):
+        session.on_connected(0.0)
+        sent = [type(frame) for frame in session.take_outgoing_frames()]
+        assert sent == [protocol.ConfigStatus, protocol.SubscribeConfig]
+        with pytest.raises(Problem) as rejection:
+            protocol.FrameCodec(protocol.JSON_SUBPROTOCOL).decode_client_frame('{"type": "configstatus2"}')
+        session.on_frame_received(protocol.Refused(problem=rejection.value.details()), 0.0)
+        session.set_config_status(make_status(reason=str(connection)).configs, "")
+        assert (session.take_outgoing_frames(), session.take_session_events()) == ([], [])
+        session.on_disconnected()
