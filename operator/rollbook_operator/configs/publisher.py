@@ -58,6 +58,9 @@ copy of the configuration in between.
 
 MIN_REMOVALS: Final = 5
 
+FAILURES_BEFORE_REPORT: Final = 3
+"""Consecutive failed reconciliations after which the ConfigMaps that are waiting receive an Event."""
+
 MAX_CONCURRENT_MAPS: Final = 4
 """Maximum number of ConfigMaps whose content one pass holds in memory. At most two passes run at a time."""
 
@@ -120,6 +123,8 @@ class ConfigPublisher:
         self._is_stale = True
         self._needs_full_pass = True
         self._changed_maps: set[ResourceName] = set()
+        self._waiting_maps: set[ResourceName] = set()
+        """The ConfigMaps whose latest change may not have reached the registry yet."""
         self._in_progress: dict[asyncio.Event, set[ConfigKey]] = {}
         """The keys of each ConfigMap that is being published, with an event that is set when it is done."""
         self._attempts: dict[ResourceName, _Attempt] = {}
@@ -143,6 +148,7 @@ class ConfigPublisher:
         self._owners.set_map(name, found)
         if found is not None:
             self._changed_maps.add(name)
+            self._waiting_maps.add(name)
         elif before is not None:
             self._ended_sources.add(before.source)
         if any(each is not None and each.transfer_to for each in (before, found)):
@@ -154,6 +160,8 @@ class ConfigPublisher:
         """Replace the known ConfigMaps with the result of a full list."""
         if found != self._owners.maps or not self._is_complete:
             for name in self._owners.maps.keys() | found.keys():
+                if self._is_complete and found.get(name) != self._owners.maps.get(name):
+                    self._waiting_maps.add(name)
                 self._owners.set_map(name, found.get(name))
             self._is_complete = self._needs_full_pass = True
             self._map_changes += 1
@@ -182,11 +190,13 @@ class ConfigPublisher:
                 self._is_stale = True
                 failures += 1
                 log.warning("configs_not_published", code=problem.code, detail=problem.detail)
+                self._report_outage(failures, f"the registry is unavailable ({problem.code})")
             except retry.API_ERRORS as error:
                 self._is_stale = True
                 failures += 1
                 log.warning("config_map_not_read", attempt=failures, error=str(error) or repr(error))
                 self._metrics.retries.labels("list").inc()
+                self._report_outage(failures, "the operator cannot read from the Kubernetes API server")
             await asyncio.sleep(ROUND_PAUSE)
 
     async def _wait_for_change(self, failures: int, compared_at: float) -> None:
@@ -221,9 +231,8 @@ class ConfigPublisher:
             main_pass.cancel()
             await asyncio.gather(main_pass, return_exceptions=True)
         self._attempts = {name: each for name, each in self._attempts.items() if name in owners.maps}
-        self._reported = {name: each for name, each in self._reported.items() if name in owners.maps}
         self._metrics.configs.labels("true").set(len(owners.published))
-        self._metrics.configs.labels("false").set(sum(each.count for _, each in self._reported.values()))
+        self._count_problems()
         if self._is_complete:
             await run_concurrently(self._surplus_deletions())
 
@@ -263,6 +272,8 @@ class ConfigPublisher:
             for event in earlier:
                 await event.wait()
             await self._publish_differences(summary)
+            if self._owners.maps.get(name) == summary:
+                self._waiting_maps.discard(name)
         finally:
             del self._in_progress[done]
             done.set()
@@ -276,6 +287,7 @@ class ConfigPublisher:
             self._attempts.pop(summary.name, None)
             attempt = _Attempt(summary)
             if allowed and digest != summary.digest:
+                self._waiting_maps.add(summary.name)
                 current = await self._fetch_map(summary.name)
                 if current is None or current.summary.uid != summary.uid:
                     return  # the watch is about to report the deletion
@@ -396,6 +408,18 @@ class ConfigPublisher:
                 names += f", and {len(keys) - MAX_NAMED_CONFIGS} more"
             note = f"published {names} to {keys[0].namespace}/{keys[0].group}"
             self._record_event(summary, PUBLISHED, note, is_warning=False)
+
+    def _report_outage(self, failures: int, cause: str) -> None:
+        if failures >= FAILURES_BEFORE_REPORT:
+            problems = ProblemList([f"the latest change has not been published yet, because {cause}"], 1)
+            for name in self._waiting_maps & self._owners.maps.keys():
+                self._report_problems(self._owners.maps[name], [problems])
+            self._count_problems()
+
+    def _count_problems(self) -> None:
+        self._waiting_maps &= self._owners.maps.keys()
+        self._reported = {name: each for name, each in self._reported.items() if name in self._owners.maps}
+        self._metrics.configs.labels("false").set(sum(each.count for _, each in self._reported.values()))
 
     def _report_problems(self, summary: MapSummary, found: Sequence[ProblemList]) -> None:
         """Record an Event for each problem that has not been reported yet."""

@@ -430,10 +430,29 @@ async def test_outages_are_waited_for_and_refusals_are_not(registry, publishing,
         await eventually(lambda: "c" in registry.texts())
         del registry.refuse["a"]
         await eventually(lambda: "a" in registry.texts() and made.warnings())
-        assert [note for _, note in made.warnings()] == ["there are too many"]
+        assert [note for name, note in made.warnings() if name == "orders"] == ["there are too many"]
         registry.configs.clear()
         made.publisher.handle_session_event(events.Connected("ws://another-registry"))
         await eventually(lambda: registry.texts() == {"a": "1", "c": "1"})
+
+
+async def test_a_change_that_waits_for_the_registry_is_reported_until_it_is_published(
+    registry, publishing, eventually
+):
+    async with publishing() as made:
+
+        def count_unpublished():
+            return made.metrics.collector.get_sample_value("rollbook_operator_configs", {"ready": "false"})
+
+        made.replace(config_map(a="1"), config_map("other", b="1"))
+        await eventually(lambda: count_unpublished() == 0 and len(registry.texts()) == 2)
+        registry.refuse["a"] = Problem("store_unavailable", "no quorum")
+        made.change(config_map(a="2"))
+        await eventually(lambda: count_unpublished() == 1)
+        del registry.refuse["a"]
+        await eventually(lambda: count_unpublished() == 0 and registry.texts()["a"] == "2")
+        ((name, note),) = made.warnings()
+        assert (name, "store_unavailable" in note) == ("orders", True)
 
 
 # --- ownership -------------------------------------------------------------------------------------------
