@@ -84,6 +84,31 @@ CASES = {
         {"rollbook_certificate_expiry_timestamp_seconds{%s}": "1200000x90"},
         {"rollbook_certificate_expiry_timestamp_seconds{%s}": "1300000x90"},
     ),
+    "RollbookConfigFilesLate": (
+        {'rollbook_config_delivery_problems{%s,state="write_failed"}': "1x20"},
+        {
+            'rollbook_config_delivery_problems{%s,state="write_pending"}': "0x8 1 1 0x10",
+            'rollbook_config_delivery_problems{%s,state="reload_failed"}': "1x20",
+            'rollbook_config_delivery_problems{%s,state="file_kept"}': "1x20",
+        },
+    ),
+    "RollbookConfigReloadFailing": (
+        {
+            'rollbook_config_delivery_problems{%s,state="reload_pending"}': "1x8 0x12",
+            'rollbook_config_delivery_problems{%s,state="reload_failed"}': "0x8 1x12",
+        },
+        {
+            'rollbook_config_delivery_problems{%s,state="reload_failed"}': "1x8 0x12",
+            'rollbook_config_delivery_problems{%s,state="write_failed"}': "1x20",
+        },
+    ),
+    "RollbookConfigMapsNotPublished": (
+        {'rollbook_operator_configs{%s,ready="false"}': "2x90"},
+        {
+            'rollbook_operator_configs{%s,ready="false"}': "0x77 1x12",
+            'rollbook_operator_configs{%s,ready="true"}': "5x90",
+        },
+    ),
     "RollbookOperatorDown": ({"up{%s}": "0x90"}, {"up{%s}": "0 0 1x90"}),
     "RollbookOperatorCutOff": (
         {"rollbook_operator_registry_connected{%s}": "0x90"},
@@ -135,6 +160,9 @@ OF_ALL = ("Down", "OperatorDown", "OperatorCutOff", "ReconcileOverdue", "Webhook
 AGGREGATED = {
     "RollbookReplicaMissing": ["state"],
     "RollbookOperatorSlow": ["instance", "le"],
+    "RollbookConfigFilesLate": ["instance", "state"],
+    "RollbookConfigReloadFailing": ["instance", "state"],
+    "RollbookConfigMapsNotPublished": ["instance", "ready"],
     **{f"Rollbook{name}": ["instance"] for name in OF_ALL},
 }
 """Labels of the series that the alert lacks."""

@@ -111,6 +111,23 @@ groups:
         annotations:
           summary: The registry's certificate expires in less than 14 days
           description: Renew the certificate. {{ $labels.instance }} reloads it automatically when the Secret is updated.
+      # Sidecars report to the registry, so the next two alerts work even if the sidecars are not scraped.
+      - alert: RollbookConfigFilesLate
+        expr: sum by (job, namespace) (rollbook_config_delivery_problems{job="rollbook",state=~"write_failed|write_pending"}) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: Configuration files are not being updated
+          description: "{{ $value }} sidecars have not written the current configurations to their files. Run `kubectl get events -A --field-selector reason=ConfigNotWritten` to see the pods and the reasons."
+      - alert: RollbookConfigReloadFailing
+        expr: sum by (job, namespace) (rollbook_config_delivery_problems{job="rollbook",state=~"reload_failed|reload_pending"}) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: Applications are not reloading their configurations
+          description: "{{ $value }} applications have new configuration files but have not reloaded them. The pods' ConfigReloadFailed and ConfigReloadPending Events give the reasons, as does `rollbook config clients`."
   - name: rollbook-operator
     rules:
       - alert: RollbookOperatorDown
@@ -160,6 +177,14 @@ groups:
         annotations:
           summary: Pods are running without the configuration files they requested
           description: Configuration files are missing in {{ $value }} pod(s). Run `rollbook doctor --cluster` or check the NoConfigurations Events to find the pods, then fix the cause and recreate them.
+      - alert: RollbookConfigMapsNotPublished
+        expr: max by (job, namespace) (rollbook_operator_configs{job="rollbook-operator",ready="false"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: ConfigMaps cannot be published
+          description: Applications are not receiving the latest content of some ConfigMaps. Run `kubectl get events -A --field-selector reason=ConfigNotPublished` to see the reasons, or look for resource_event in the operator's logs.
   - name: rollbook-webhook
     rules:
       - alert: RollbookWebhookDown
