@@ -21,6 +21,7 @@ from rollbook._shared.net.tls import make_tls_context_factory
 from rollbook._shared.program.text_files import read_token_file
 from rollbook.client import Client
 from rollbook_operator import settings
+from rollbook_operator.configs.delivery_events import DeliveryEvents
 from rollbook_operator.configs.publisher import ConfigPublisher
 from rollbook_operator.configs.watch import ConfigMapWatch, fetch_config_map
 from rollbook_operator.event_recorder import EventRecorder
@@ -244,6 +245,9 @@ class OperatorApp:
             "silent sidecars": lambda: report_silent_sidecars(
                 registry_client, pod_controller.pods, event_recorder, interval=interval
             ),
+            "configuration deliveries": lambda: DeliveryEvents(
+                pod_controller.pods, event_recorder
+            ).poll_registry(registry_client),
             "lease": lambda: elector.renew_leadership(lambda: pod_controller.entry_count),
             "stop": self._stop.wait,
         }

@@ -442,6 +442,7 @@ class RegistryServer:
             describe_listeners=self.configs.describe_clients,
             describe_subscribers=self.registry.subscriptions.describe_subscribers,
             describe_client=self._describe_client,
+            describe_deliveries=self.configs.deliveries.describe_pods,
         )
 
     def _describe_client(self, ip: str, limit: int) -> ClientReport:

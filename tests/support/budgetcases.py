@@ -144,6 +144,7 @@ def form(names, label, make_fields, expected=HANDLED, **options):
 http(["GET /{healthz,readyz,cluster,drift,disagreements,metrics,namespaces,users,permissions}"], quick=True)
 http(["GET /{persistent-instances,definitions,overrides,settings,roles}", "GET /roles/{role}"])
 http("GET /openapi.json")
+http("GET /config-deliveries")
 http("GET /services", query={"size": 500, "page": 50})
 http(["GET /services/{service}{,/events}", "GET /services/{service}/instances/{key}/explain"])
 http("GET /services/{service}", "longest selector", {"selector": ",".join(f"!k{n}" for n in range(32))})
@@ -641,6 +642,12 @@ session(
     "missing instances",
     lambda: [protocol.Beat(term=1, entries=entries(10_000)), protocol.Ping()],
     "Pong",
+)
+session(
+    "ConfigStatus",
+    "too many configurations",
+    lambda: [protocol.ConfigStatus(id=1, configs=[protocol.ConfigDelivery(data_id="a", state="x")] * 40_000)],
+    "at most 64 configurations",
 )
 session("Ping", "deep nesting", lambda: [b"\x82\xa1n" + b"\x91" * 90_000], "bad_frame", quick=True)
 session(

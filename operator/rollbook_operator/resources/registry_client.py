@@ -14,7 +14,7 @@ import msgspec
 
 from rollbook._session.registry_address import make_http_url
 from rollbook._shared.configs.models import SOURCE_HEADER, ConfigKey, make_precondition
-from rollbook._shared.configs.responses import ConfigHistory
+from rollbook._shared.configs.responses import ConfigHistory, PodDeliveries
 from rollbook._shared.model.identifiers import ServiceKey
 from rollbook._shared.model.record_models import (
     EPOCH_HEADER,
@@ -114,6 +114,9 @@ class RegistryClient(HttpClient):
         """Return the seconds without sidecar heartbeats for each affected ready pod, keyed by pod UID."""
         found = await self.get("/disagreements", DriftReport)
         return {pod.owner: pod.seconds for pod in found.disagreements if pod.kind == "silent"}
+
+    async def read_deliveries(self) -> PodDeliveries:
+        return await self.get("/config-deliveries", PodDeliveries)
 
     async def save_persistent_instance(self, definition: PersistentInstance) -> None:
         await self.write_instance(definition, _make_namespace_header(definition.entry.metadata))

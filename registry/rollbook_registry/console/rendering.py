@@ -19,6 +19,7 @@ import jinja2
 from aiohttp import web
 from markupsafe import Markup, escape
 
+from rollbook._shared.configs.delivery import describe_state
 from rollbook._shared.model.identifiers import format_url_host, parse_instance_key
 from rollbook._shared.model.store_failures import get_store_advice
 from rollbook._shared.program.wording import format_count
@@ -105,6 +106,7 @@ class Renderer:
             config_content=_CONTENT_MARK,
             config_examples=make_config_examples,
             config_url=make_config_url,
+            describe_delivery=describe_state,
             instance_url=make_instance_url,
             node_url=make_node_url,
             service_examples=make_service_examples,

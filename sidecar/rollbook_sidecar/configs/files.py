@@ -94,6 +94,11 @@ class ConfigFiles:
         cache.listeners.append(self._note_change)
         cache.pin(cache.make_ref(config) for config in self._configs)
 
+    @property
+    def written(self) -> dict[str, bytes]:
+        """The content of each file as of the last write, keyed by path."""
+        return self._written or {}
+
     def __len__(self) -> int:
         """Return the number of files that have been written."""
         return len(self._written or ())

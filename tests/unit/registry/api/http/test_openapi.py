@@ -100,7 +100,7 @@ async def test_components_are_used(description):
 async def test_only_writes_and_configurations_need_authentication(description):
     for path, method, operation in operations(description):
         needed = method != "get" or path.startswith(
-            ("/session", "/configs", "/roles", "/users", "/permissions")
+            ("/session", "/config", "/roles", "/users", "/permissions")
         )
         assert ("security" in operation) is needed, (method, path)
         assert ("401" in operation["responses"]) is needed
