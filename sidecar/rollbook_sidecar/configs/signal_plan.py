@@ -3,7 +3,8 @@
 The default action of every reload signal terminates the process, so only a process that handles the signal
 receives it. The search starts at the main process and stops at the first handler on each branch, which
 reaches a master but not its workers. Shells and init programs are skipped even if they handle the signal,
-because they would exit or forward it to a program that may not be ready.
+because they would exit or forward it to a program that may not be ready. The exception is a script with a
+trap that is evidently meant for reloads, which may render a template or restart its child.
 
 The kernel reveals that a handler exists, but not what it does. An application that exits from its handler
 cannot be protected.
@@ -89,8 +90,14 @@ def plan_signal(main: Process, number: int, *, changed_at: float, now: float) ->
         if number in process.handled
         and (now - process.start >= SETTLING_TIME or not _may_have_default_handler(process, number))
     )
+    # A script that also traps SIGTERM may use the same trap to exit, as in "trap cleanup HUP TERM".
+    script = next(
+        (p for p in found if _has_trap(p, number) and not _may_have_default_handler(p, number)), None
+    )
     if any(now - process.start < STARTUP_TIME for process in outdated if process not in targets):
-        return SignalPlan(targets, is_starting=True)
+        return SignalPlan(() if script else targets, is_starting=True)
+    if script is not None and is_outdated(script):
+        return SignalPlan((script,))
     if any(number in process.handled for process in programs):
         return SignalPlan(targets)
     if programs and not outdated:

@@ -33,7 +33,6 @@ WRAPPERS = {
     "shell": f"true; {APP}; exit",
     "exit trap": f"trap 'echo exited' EXIT; {APP}; exit",
     "cleanup trap": f"trap 'exit 1' HUP TERM; {APP} <&0 & wait",
-    "forwarding trap": f"trap 'kill -HUP $!' HUP; {APP} <&0 & while :; do wait; done",
     "nested": f"exec timeout --foreground 100 sh -c '{APP} | cat'",
     "launcher": f"""exec "$PYTHON" -ISc 'import os, sys; os.system(sys.argv[1])' '{APP}'""",
 }
@@ -126,6 +125,26 @@ async def test_each_way_of_handling_the_signal_is_recognized(application, progra
 
 async def test_a_script_that_traps_the_signal_is_an_application(application):
     await application.start(f"trap 'echo reloaded' HUP; {LOOP}")
+    await application.reloads_once(Change())
+
+
+async def test_a_trap_that_forwards_the_signal_waits_for_the_handler(application):
+    script = f"trap 'echo rendered; kill -HUP $!' HUP; {APP} <&0 & while :; do wait; done"
+    await application.start(script, "say('ready'); input(); handle()" + IDLE)
+    change = Change()
+    with pytest.raises(NotReadyError, match="is starting"):
+        application.signal(change)
+    assert not change.notified
+    application.process.stdin.write(b"\n")
+    await application.says("ready")
+    application.signal(change)
+    await application.says("rendered")
+    await application.says("reloaded")
+
+
+async def test_a_reload_trap_runs_even_if_the_program_beneath_it_has_no_handler(application, end_startup):
+    await application.start(f"trap 'echo reloaded' HUP; {APP} & while :; do wait; done", IDLE)
+    end_startup()
     await application.reloads_once(Change())
 
 
