@@ -214,7 +214,8 @@ class ConfigCenter:
 
     def describe_clients(self, key: ConfigKey, limit: int) -> ListeningReport:
         """Report on this replica's listeners for a configuration, listing at most ``limit`` individually."""
-        return describe_listeners(self.catalog, self.subscriptions.find_clients(key), key, limit=limit)
+        clients = [*self.subscriptions.find_clients(key), *self.deliveries.find_rejected_clients(key)]
+        return describe_listeners(self.catalog, clients, key, limit=limit)
 
     def list_client_configs(self, ip: str, limit: int) -> list[ListenedConfig]:
         """Return up to ``limit`` configurations that clients at ``ip`` watch through this replica."""

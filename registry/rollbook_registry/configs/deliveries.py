@@ -11,11 +11,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook._shared.configs import delivery
 from rollbook._shared.configs.responses import DeliveryProblem, PodDeliveries
+from rollbook_registry.configs.subscriptions import ListenerState
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from rollbook._shared.configs.models import ConfigKey
+    from rollbook_registry.configs.subscriptions import ConfigListener
 
 LATE_AFTER: Final = 30.0
 """Seconds after which a pending write or reload counts as a problem."""
@@ -37,6 +39,7 @@ class _SessionStatus(NamedTuple):
     files: Mapping[tuple[ConfigKey, str], FileStatus]
     worst: DeliveryProblem
     late_at: float
+    get_listener: Callable[[str], ConfigListener] | None
 
 
 class Deliveries:
@@ -45,9 +48,17 @@ class Deliveries:
         self._sessions: dict[object, _SessionStatus] = {}
 
     def set_status(
-        self, session: object, pod: str, files: Mapping[tuple[ConfigKey, str], FileStatus]
+        self,
+        session: object,
+        pod: str,
+        files: Mapping[tuple[ConfigKey, str], FileStatus],
+        get_listener: Callable[[str], ConfigListener] | None = None,
     ) -> None:
-        """Replace a session's status. ``files`` is keyed by configuration and tag."""
+        """Replace a session's status.
+
+        ``files`` is keyed by configuration and tag, and ``get_listener`` returns the session's listener for a
+        tag.
+        """
         before = self._sessions.pop(session, None)
         if not files:
             return
@@ -60,7 +71,7 @@ class Deliveries:
             is_pending = state in {delivery.WRITE_PENDING, delivery.RELOAD_PENDING}
             late_at = self._clock() + (LATE_AFTER if is_pending else 0.0)
         worst = DeliveryProblem(pod=pod, config=str(key), state=state, reason=reason)
-        self._sessions[session] = _SessionStatus(files, worst, late_at)
+        self._sessions[session] = _SessionStatus(files, worst, late_at, get_listener)
 
     def remove_session(self, session: object) -> None:
         self._sessions.pop(session, None)
@@ -69,12 +80,21 @@ class Deliveries:
         status = self._sessions.get(session)
         return status.files.get((key, tag)) if status is not None else None
 
+    def find_rejected_clients(self, key: ConfigKey) -> Iterator[tuple[ConfigListener, ListenerState]]:
+        """Yield the sidecars that mount a configuration but have no subscription, because it was rejected."""
+        for files, worst, _, get_listener in self._sessions.values():
+            if worst.state != delivery.WRITE_FAILED or get_listener is None:
+                continue
+            for (mounted, tag), status in files.items():
+                if mounted == key and key not in (listener := get_listener(tag)).configs:
+                    yield listener, ListenerState(status.md5, status.md5, 0.0)
+
     def count_problems(self) -> Counter[str]:
         """Count the sessions with a problem by their most urgent state, including those without a pod."""
         now = self._clock()
         return Counter(
             worst.state
-            for _, worst, late_at in self._sessions.values()
+            for _, worst, late_at, _ in self._sessions.values()
             if worst.state != delivery.DELIVERED and now >= late_at
         )
 
@@ -82,7 +102,7 @@ class Deliveries:
         now, report = self._clock(), PodDeliveries()
         # One session per pod, so that a pod cannot crowd out the others by opening many sessions.
         latest = {status.worst.pod: status for status in self._sessions.values() if status.worst.pod}
-        for pod, (_, worst, late_at) in latest.items():
+        for pod, (_, worst, late_at, _) in latest.items():
             if worst.state == delivery.DELIVERED:
                 report.delivered.append(pod)
             elif now >= late_at and len(report.problems) < MAX_LISTED_PROBLEMS:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from rollbook._shared.configs.delivery import DELIVERED, OUTDATED, WRITE_PENDING
+from rollbook._shared.configs.delivery import DELIVERED, OUTDATED, WRITE_FAILED, WRITE_PENDING
 from rollbook._shared.configs.models import ConfigKey  # msgspec needs this at run time
 from rollbook.errors import Problem
 from rollbook_registry.configs.records import FORMAL
@@ -42,7 +42,7 @@ class ConfigClientState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
 
     def find_state(self, current_md5: str) -> str:
         """Return the client's state, given the hash of the content that it should have."""
-        return self.state if self.md5 == current_md5 else OUTDATED
+        return self.state if self.md5 == current_md5 or self.state == WRITE_FAILED else OUTDATED
 
 
 class TextCount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -108,10 +108,13 @@ class SessionConfigs:
             self._count += 1
         if subscriptions is None:
             self._remove_empty_tags()
-            subscriptions = self._by_tag[tag] = TaggedConfigs(
-                self._services, self._identity, self._transport, tag, on_ended=self._count_ended
-            )
+            subscriptions = self._by_tag[tag] = self._get_listener(tag)
         subscriptions.request_config(key, frame.id, frame.md5)
+
+    def _get_listener(self, tag: str) -> TaggedConfigs:
+        return self._by_tag.get(tag) or TaggedConfigs(
+            self._services, self._identity, self._transport, tag, on_ended=self._count_ended
+        )
 
     def _count_ended(self, subscriptions: TaggedConfigs) -> None:
         self._count -= 1
@@ -155,7 +158,7 @@ class SessionConfigs:
         pod = self._identity.pod_uid
         if self._identity.role is Role.UNRESTRICTED and frame.owner:
             pod = check_id(frame.owner, "owner")
-        self._services.center.deliveries.set_status(self._transport, pod, files)
+        self._services.center.deliveries.set_status(self._transport, pod, files, self._get_listener)
 
     def send_delayed(self) -> None:
         """Send the changes that were held back while the client was not reading."""

@@ -24,6 +24,7 @@ from rollbook_registry.api.sessions.configs import ConfigServices, SessionConfig
 from rollbook_registry.auth.identity import ClientIdentity, Role
 from rollbook_registry.configs import deliveries
 from rollbook_registry.configs.deliveries import LATE_AFTER, Deliveries, FileStatus
+from rollbook_registry.configs.write_request import Author
 from rollbook_sidecar.configs.directory import ConfigDirectory
 from serverkit import until
 
@@ -130,6 +131,9 @@ async def test_a_pod_that_loses_access_is_reported(registry, start_sidecar, monk
         await until(center.deliveries.count_problems)
         (problem,) = center.deliveries.describe_pods().problems
         assert (problem.state, "the role was removed" in problem.reason) == ("write_failed", True)
+        await center.writer.publish(KEY, b"a: 2", author=Author("test"))
+        (client,) = center.describe_clients(KEY, 10).clients
+        assert (client.find_state(compute_md5(b"a: 2")), client.reason) == ("write_failed", problem.reason)
 
 
 async def test_a_client_never_appears_delivered_before_its_reload(
