@@ -1,36 +1,48 @@
 """Replaces a set of files atomically, so that readers see either all the old files or all the new ones.
 
-This is the same symlink technique that Kubernetes uses for ConfigMap volumes. Each update is written to a new
-subdirectory, called a generation, and then activated by renaming a symlink. The layout is::
+Each update is written to a new subdirectory, called a generation, and then activated by renaming a symlink.
+The names and the order of operations are those of a ConfigMap volume, because file watchers depend on them.
+For example, a watch on a file fires only when the old generation is removed. The layout is::
 
     app.yaml -> ..data/app.yaml
-    ..data -> ..18f2c9a1b3      symlink to the current generation
-    ..18f2c9a1b3/app.yaml       current generation
-    ..18f2c98e77/app.yaml       previous generation, kept for reads in progress
-    ..waiting                   why the application cannot start yet; empty once it can
-    ..reload                    exists until the application is notified of the last change
+    ..data -> ..2026_01_31_09_30_00.123456789
+    ..2026_01_31_09_30_00.123456789/app.yaml
+
+The sidecar's own state is kept in a separate directory if there is one, and otherwise next to the files::
+
+    ..2026_01_31_09_30_00.123456789/..sources
+    ..waiting       why the application cannot start yet; empty once it can
+    ..reload        exists until the application is notified of the last change
+
+A subdirectory is normally a single symlink. If it is a real directory, because it contains a mount point or
+someone has replaced the symlink, its entries are linked individually and everything else in it is left alone.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
+import re
 import shutil
+import stat
 import time
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-    from pathlib import Path
+    from collections.abc import Collection, Iterable, Mapping
 
 DATA_LINK: Final = "..data"
 SOURCES_FILE: Final = "..sources"
-"""A JSON file in each generation that maps file paths to the configurations they came from."""
+"""A JSON file for each generation that maps file paths to the configurations they came from."""
 WAITING_FILE: Final = "..waiting"
 RELOAD_FILE: Final = "..reload"
+
+_GENERATION_NAME: Final = re.compile(r"\.\.([0-9a-f]{16}|[0-9_]{19}\.[0-9]+)")
+"""Also matches the hexadecimal names in directories that were written by earlier releases."""
 
 
 class ForeignFileError(OSError):
@@ -43,99 +55,165 @@ class ConfigDirectory:
     Args:
         path: the directory, which is created if it does not exist.
         mode: the permissions of the files. Anyone who can read the files can also list the directories.
+        state_path: the directory for the sidecar's own state. Defaults to ``path``.
+        mount_points: relative paths of empty files to create, or of directories if they end with a slash.
+
+    Attributes:
+        conflict: which files the last update skipped because other files were in their way, if any.
     """
 
-    def __init__(self, path: Path, mode: int) -> None:
+    def __init__(
+        self, path: Path, mode: int, *, state_path: Path | None = None, mount_points: Collection[str] = ()
+    ) -> None:
         self.path = path
+        self.state_path = state_path or path
+        self.conflict = ""
         self._mode = mode
         self._directory_mode = mode | 0o300 | (mode & 0o444) >> 2
+        self._mount_points = mount_points
+        self._managed: Collection[str] = ()
+        """The paths of the last update, in case someone deletes their record on disk."""
 
     def read_files(self, sources: Mapping[str, str]) -> dict[str, bytes] | None:
         """Read the current files, skipping any that came from a different configuration than in ``sources``.
 
         Returns ``None`` if there is no readable generation.
         """
-        data = self.path / DATA_LINK
-        try:
-            written = msgspec.json.decode((data / SOURCES_FILE).read_bytes(), type=dict[str, str])
-            return {
-                path: (data / path).read_bytes()
-                for path, source in written.items()
-                if sources.get(path) == source
-            }
-        except (OSError, msgspec.DecodeError):
+        written = self._read_sources()
+        if written is None:
             return None
+        contents = {}
+        for path, source in written.items():
+            if sources.get(path) == source:
+                with contextlib.suppress(OSError):
+                    contents[path] = (self.path / DATA_LINK / path).read_bytes()
+        return contents
 
     def has_files(self, contents: Mapping[str, bytes], sources: Mapping[str, str]) -> bool:
         """Return whether the directory exposes exactly these files, with the correct permissions."""
+        written = self._read_sources()
         try:
-            links = set(self._list_links())
-            mode = (self.path / DATA_LINK / SOURCES_FILE).stat().st_mode & 0o777
+            paths = contents.keys() - self._find_blocked(contents, written or ())
+            return (
+                written == {path: sources[path] for path in paths}
+                and self._list_links(paths) == {self._locate_link(path) for path in paths}
+                and all(
+                    (self.path / path).stat().st_mode & 0o777 == self._mode
+                    and (self.path / path).read_bytes() == contents[path]
+                    for path in paths
+                )
+            )
         except OSError:
             return False
-        return (
-            mode == self._mode
-            and links == {path.partition("/")[0] for path in contents}
-            and self.read_files(sources) == contents
-        )
 
     def replace_files(self, contents: Mapping[str, bytes], sources: Mapping[str, str]) -> None:
-        """Replace all files atomically.
+        """Replace all files atomically, undoing any changes that others have made to them.
+
+        A file that the sidecar has never managed is not overwritten. It fails the first update, so that the
+        application does not start with it. Later updates skip it and set ``conflict``.
 
         Raises:
             OSError: the update failed and should be retried. Readers still see a consistent set of files.
         """
-        self._create_directory(self.path)
-        names = {path.partition("/")[0] for path in contents}
-        self._check_own(names)
-        present = self._find_present()
-        self._remove_generations(keep=present)
-        new = f"..{time.time_ns():x}"
-        try:
-            self._write_generation(self.path / new, contents, sources)
-            self._link(self.path / DATA_LINK, new)
-        except OSError:
-            shutil.rmtree(self.path / new, ignore_errors=True)
-            raise
-        for name in names:
-            if not (self.path / name).is_symlink():
-                self._link(self.path / name, f"{DATA_LINK}/{name}")
-        for name in self._list_links():
-            if name not in names:
-                (self.path / name).unlink()
+        self._prepare()
+        old = self._find_present()
+        old_files = _list_files(self.path / old) if old else set()
+        managed = self._read_sources()
+        owned = set(self._managed or old_files if managed is None else managed)
+        blocked = self._find_blocked(contents, owned)
+        conflict = "; ".join(f"{self.path / path} already exists; move or delete it" for path in blocked)
+        if blocked and not old and not owned:
+            raise ForeignFileError(conflict)
+        contents = {path: content for path, content in contents.items() if path not in blocked}
+        self._switch_generation(contents, sources)
+        self._managed, self.conflict = set(contents), conflict
+        self._update_links(contents, removed=owned - contents.keys())
+        # Files that others create in a linked subdirectory, such as an editor's backups, end up in the
+        # generation and would be deleted with it.
+        for path in old_files - owned - contents.keys():
+            with contextlib.suppress(OSError):
+                self._create_parents(self.path / DATA_LINK, path)
+                (self.path / old / path).rename(self.path / DATA_LINK / path)
+        self._remove_old_generations()
 
     def set_waiting(self, reason: str) -> None:
         """Record why the application cannot start yet. An empty reason means that it can start."""
-        self._create_directory(self.path)
-        temporary = self.path / f"{WAITING_FILE}.tmp"
+        self._prepare()
+        temporary = self.state_path / f"{WAITING_FILE}.tmp"
         temporary.write_text(reason)
         temporary.chmod(self._mode)
-        temporary.replace(self.path / WAITING_FILE)
+        temporary.replace(self.state_path / WAITING_FILE)
 
     def is_reload_due(self) -> bool:
-        return os.path.lexists(self.path / RELOAD_FILE)
+        return os.path.lexists(self.state_path / RELOAD_FILE)
 
     def note_reload_due(self) -> None:
-        self._create_directory(self.path)
-        (self.path / RELOAD_FILE).touch()
+        self._create_directory(self.state_path)
+        (self.state_path / RELOAD_FILE).touch()
 
     def note_reload_done(self) -> None:
         # Failing to delete the marker is harmless: it only causes an extra reload after a restart.
         with contextlib.suppress(OSError):
-            (self.path / RELOAD_FILE).unlink()
+            (self.state_path / RELOAD_FILE).unlink()
 
-    def _write_generation(
-        self, directory: Path, contents: Mapping[str, bytes], sources: Mapping[str, str]
-    ) -> None:
-        self._create_directory(directory)
-        for path, content in contents.items():
-            for parent in reversed(PurePath(path).parents[:-1]):
-                self._create_directory(directory / parent)
-            self._write_file(directory / path, content)
-        self._write_file(
-            directory / SOURCES_FILE, msgspec.json.encode({path: sources[path] for path in contents})
-        )
-        _flush(directory)
+    def _prepare(self) -> None:
+        """Create the directories and mount points, and clean up after an interrupted update."""
+        self._create_directory(self.path)
+        self._create_directory(self.state_path)
+        for point in self._mount_points:
+            self._create_parents(self.path, point)
+            if point.endswith("/"):
+                self._create_directory(self.path / point)
+            elif not os.path.lexists(self.path / point):
+                self._write_file(self.path / point, b"")
+        self._remove_old_generations()
+
+    def _switch_generation(self, contents: Mapping[str, bytes], sources: Mapping[str, str]) -> None:
+        # Check first, because every failed attempt would wake the programs that watch the directory.
+        total, used, _ = shutil.disk_usage(self.path)
+        if total and total - used < sum(map(len, contents.values())):
+            reason = "No space left on device; check whether the application keeps old versions open"
+            raise OSError(errno.ENOSPC, reason)
+        seconds, nanoseconds = divmod(time.time_ns(), 10**9)
+        new = time.strftime(f"..%Y_%m_%d_%H_%M_%S.{nanoseconds:09}", time.gmtime(seconds))
+        try:
+            self._create_directory(self.path / new)
+            for path, content in contents.items():
+                self._create_parents(self.path / new, path)
+                self._write_file(self.path / new / path, content)
+            self._create_directory(self.state_path / new)
+            record = msgspec.json.encode({path: sources[path] for path in contents})
+            self._write_file(self.state_path / new / SOURCES_FILE, record)
+            _flush(self.path / new)
+            if _is_real_directory(self.path / DATA_LINK):  # restored from a copy that followed symlinks
+                shutil.rmtree(self.path / DATA_LINK)
+            self._replace_link(DATA_LINK, new)
+        except OSError:
+            self._remove_old_generations()
+            raise
+        _flush(self.path)
+
+    def _update_links(self, paths: Collection[str], *, removed: Collection[str]) -> None:
+        wanted = {self._locate_link(path) for path in paths}
+        present = self._list_links([*paths, *removed])
+        for name in sorted(wanted):
+            if not os.path.lexists(self.path / name):
+                (self.path / name).symlink_to(_make_link_target(name))
+            elif name not in present or "/" in name:
+                # A watch on a real subdirectory does not see the switch, so its links are always renewed.
+                self._replace_link(name, _make_link_target(name))
+        edited = {path for path in removed if self._locate_link(path) == path}
+        for name in (present | edited) - wanted:
+            with contextlib.suppress(OSError):  # already gone, or now a directory or another user's file
+                (self.path / name).unlink()
+
+    def _replace_link(self, name: str, target: str) -> None:
+        temporary = self.path / f"{DATA_LINK}_tmp"
+        temporary.unlink(missing_ok=True)
+        temporary.symlink_to(target)
+        if _is_real_directory(self.path / name):
+            (self.path / name).rmdir()
+        temporary.replace(self.path / name)
 
     def _write_file(self, path: Path, content: bytes) -> None:
         with path.open("xb") as file:
@@ -145,41 +223,104 @@ class ConfigDirectory:
             # Sync before switching the symlink, or a power failure could leave it pointing to empty files.
             os.fsync(file.fileno())
 
+    def _create_parents(self, directory: Path, path: str) -> None:
+        for parent in reversed(PurePath(path).parents[:-1]):
+            self._create_directory(directory / parent)
+
     def _create_directory(self, path: Path) -> None:
-        with contextlib.suppress(FileExistsError):
-            path.mkdir(parents=path == self.path)
+        try:
+            path.mkdir(parents=path in {self.path, self.state_path})
+        except FileExistsError:
+            _regain_access(path)
+        else:
             # Override the umask, but preserve the setgid bit, which determines the group of new files.
             path.chmod(self._directory_mode | path.stat().st_mode & 0o2000)
 
-    def _link(self, link: Path, target: str) -> None:
-        temporary = self.path / f"{DATA_LINK}_tmp"
-        temporary.unlink(missing_ok=True)
-        temporary.symlink_to(target)
-        temporary.replace(link)
-        _flush(self.path)
+    def _locate_link(self, path: str) -> str:
+        """Return where a file's symlink belongs: at its first component that is not a real directory."""
+        for parent in reversed(PurePath(path).parents[:-1]):
+            if not _is_real_directory(self.path / parent):
+                return str(parent)
+            _regain_access(self.path / parent)
+        return path
 
-    def _check_own(self, names: Iterable[str]) -> None:
-        """Raise an error rather than overwrite a file that this class did not create."""
-        own = set(self._list_links())
-        for name in names:
-            if name not in own and os.path.lexists(self.path / name):
-                raise ForeignFileError(f"{self.path / name} already exists; move or delete it")
+    def _find_blocked(self, paths: Iterable[str], owned: Collection[str]) -> list[str]:
+        """Return the paths that cannot be written without destroying someone else's files."""
+        blocked = []
+        for path in paths:
+            name = self._locate_link(path)
+            link = self.path / name
+            if _is_real_directory(link):
+                is_blocked = not os.access(link, os.R_OK) or any(link.iterdir())
+            elif "/" in name and not os.access(link.parent, os.W_OK | os.X_OK):
+                is_blocked = True  # the subdirectory was replaced by another user
+            elif self._is_own_link(name):
+                is_blocked = name != path and path not in owned and os.path.lexists(self.path / path)
+            else:
+                is_blocked = os.path.lexists(link) and not any(f"{p}/".startswith(f"{name}/") for p in owned)
+            if is_blocked:
+                blocked.append(path)
+        return blocked
 
-    def _list_links(self) -> Iterator[str]:
-        for path in list(self.path.iterdir()):
-            if path.is_symlink() and str(path.readlink()) == f"{DATA_LINK}/{path.name}":
-                yield path.name
+    def _is_own_link(self, name: str) -> bool:
+        link = self.path / name
+        try:
+            return str(link.readlink()) == _make_link_target(name)
+        except OSError:
+            return False
+
+    def _list_links(self, paths: Iterable[str]) -> set[str]:
+        """Return the sidecar's symlinks at the top level, and those in subdirectories for the given files."""
+        names = {entry.name for entry in self.path.iterdir()} | {self._locate_link(path) for path in paths}
+        return set(filter(self._is_own_link, names))
 
     def _find_present(self) -> str:
         try:
-            return str((self.path / DATA_LINK).readlink())
+            name = str((self.path / DATA_LINK).readlink())
         except OSError:
             return ""
+        return name if _GENERATION_NAME.fullmatch(name) else ""
 
-    def _remove_generations(self, keep: str) -> None:
-        for path in list(self.path.iterdir()):
-            if path.name.startswith("..") and path.name != keep and path.is_dir() and not path.is_symlink():
+    def _read_sources(self) -> dict[str, str] | None:
+        try:
+            record = (self.state_path / self._find_present() / SOURCES_FILE).read_bytes()
+            return msgspec.json.decode(record, type=dict[str, str])
+        except (OSError, msgspec.DecodeError):
+            return None
+
+    def _remove_old_generations(self) -> None:
+        present = self._find_present()
+        for path in {*self.path.iterdir(), *self.state_path.iterdir()}:
+            if path.name != present and _GENERATION_NAME.fullmatch(path.name):
                 shutil.rmtree(path, ignore_errors=True)
+
+
+def _make_link_target(name: str) -> str:
+    return f"{'../' * name.count('/')}{DATA_LINK}/{name}"
+
+
+def _is_real_directory(path: Path) -> bool:
+    return os.path.lexists(path) and stat.S_ISDIR(path.lstat().st_mode)
+
+
+def _regain_access(directory: Path) -> None:
+    """Undo a ``chmod`` that has locked the sidecar out of a directory that it owns."""
+    with contextlib.suppress(OSError):
+        mode = directory.stat().st_mode
+        if stat.S_ISDIR(mode) and mode & stat.S_IRWXU != stat.S_IRWXU:
+            directory.chmod(mode | stat.S_IRWXU)
+
+
+def _list_files(directory: Path) -> set[str]:
+    """Return the relative paths of a generation's files, making its directories accessible on the way."""
+    files = set()
+    _regain_access(directory)
+    for parent, directories, names in os.walk(directory):
+        for name in directories:
+            if not Path(parent, name).is_symlink():
+                _regain_access(Path(parent, name))
+        files |= {str(Path(parent, name).relative_to(directory)) for name in names}
+    return files - {SOURCES_FILE}
 
 
 def _flush(directory: Path) -> None:
