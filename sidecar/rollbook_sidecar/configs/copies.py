@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import struct
 import threading
@@ -118,6 +119,11 @@ def decode_copy(data: bytes) -> tuple[ConfigRef, ConfigVersion]:
     )
 
 
+def _count_bytes(version: ConfigVersion | None) -> int:
+    text = (version.text if version is not None else None) or ""
+    return len(text) if text.isascii() else len(text.encode())
+
+
 class RestoredConfigs(NamedTuple):
     """Configurations loaded from disk. ``last_contact`` is the Unix time of the last registry contact."""
 
@@ -148,12 +154,18 @@ class ConfigCopies:
         self._changed: dict[ConfigRef, None] = {}
         self._saved: dict[ConfigRef, ConfigVersion] = {}
         """The versions on disk. Avoids rewriting every file when a reconnection confirms all of them."""
+        self._max_bytes: float = math.inf
         self._write_lock = threading.Lock()
         self._has_changes = asyncio.Event()
         self._last_error = ""
 
     def load(self, *, max_configs: int, max_bytes: int) -> RestoredConfigs:
-        """Load the saved configurations, newest first, up to the given limits."""
+        """Load the saved configurations, newest first, up to the given limits.
+
+        ``max_bytes`` also limits later saves. Mounted files can exceed it, but their copies would never be
+        loaded, and they would fill ``/dev/shm``, which the sidecar shares with the application.
+        """
+        self._max_bytes = max_bytes
         versions: dict[ConfigRef, ConfigVersion] = {}
         last_contact = 0.0
         with contextlib.suppress(OSError):
@@ -196,38 +208,49 @@ class ConfigCopies:
         changed, self._changed = self._changed, {}
         self._has_changes.clear()
         versions = {ref: self._find_version(ref) for ref in changed}
-        if await asyncio.to_thread(self._write_files, versions, self._get_last_contact()):
-            # The write failed. Retry on the next change or after the save interval.
-            self._changed = changed | self._changed
+        failed = await asyncio.to_thread(self._write_files, versions, self._get_last_contact())
+        # Retry on the next change or after the save interval.
+        self._changed = dict.fromkeys(failed) | self._changed
 
-    def _write_files(self, versions: Mapping[ConfigRef, ConfigVersion | None], last_contact: float) -> bool:
-        """Write or delete the files for the given configurations. Returns ``True`` if this failed."""
-        try:
-            # Canceling a save does not stop its thread, so an earlier write may still be in progress.
-            with self._write_lock:
-                for ref, version in versions.items():
-                    self._replace_copy(ref, version)
-                if last_contact:
+    def _write_files(
+        self, versions: Mapping[ConfigRef, ConfigVersion | None], last_contact: float
+    ) -> list[ConfigRef]:
+        """Write or delete the files for the given configurations, and return those that were not saved."""
+        failed, reason = [], ""
+        # Canceling a save does not stop its thread, so an earlier write may still be in progress.
+        with self._write_lock:
+            room = self._max_bytes - sum(
+                _count_bytes(version)
+                for ref, version in self._saved.items()
+                if versions and ref not in versions
+            )
+            # Start with deletions and small files, so that as many configurations as possible fit.
+            for ref, version in sorted(versions.items(), key=lambda item: _count_bytes(item[1])):
+                try:
+                    self._replace_copy(ref, version, room)
+                    room -= _count_bytes(version)
+                except OSError as error:
+                    failed.append(ref)
+                    reason = describe_os_error(error)
+                    # An outdated copy would be served after a restart, and it takes up space.
+                    with contextlib.suppress(OSError):
+                        self._replace_copy(ref, None, room)
+            if last_contact:
+                with contextlib.suppress(OSError):  # the directory does not exist until something is saved
                     os.utime(self._directory, (last_contact, last_contact))
-        except FileNotFoundError:
-            return False  # nothing has been saved yet, so the directory does not exist
-        except OSError as error:
-            reason = describe_os_error(error)
-            if reason != self._last_error:
-                log.warning(
-                    "configs_not_saved", directory=str(self._directory), reason=reason, then="retrying"
-                )
-            self._last_error = reason
-            return True
-        self._last_error = ""
-        return False
+        if reason and reason != self._last_error:
+            log.warning("configs_not_saved", directory=str(self._directory), reason=reason, then="retrying")
+        self._last_error = reason
+        return failed
 
-    def _replace_copy(self, ref: ConfigRef, version: ConfigVersion | None) -> None:
+    def _replace_copy(self, ref: ConfigRef, version: ConfigVersion | None, room: float) -> None:
         path = self._directory / self._get_file_name(ref)
         if version is None or not version.exists:
-            path.unlink(missing_ok=True)
             self._saved.pop(ref, None)
+            path.unlink(missing_ok=True)
             return
+        if _count_bytes(version) > room:
+            raise OSError(f"the configurations exceed --max-config-bytes ({self._max_bytes} bytes)")
         if self._saved.get(ref) == version and path.exists():
             return
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)

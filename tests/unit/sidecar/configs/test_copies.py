@@ -114,3 +114,28 @@ async def test_failed_save_is_repeated(copies, tmp_path):
     (tmp_path / "cache").unlink()
     await saved.save()
     assert APP in load(copies).versions
+
+
+async def test_copies_take_no_more_space_than_can_be_loaded(copies, versions):
+    saved = copies()
+    saved.load(max_configs=10, max_bytes=1000)
+
+    async def save_sizes(sizes):
+        for ref, size in sizes.items():
+            versions[ref] = ConfigVersion(text="x" * size, md5="x", version=size)
+            saved.note_change(ref)
+        await saved.save()
+        return {ref: len(version.text) for ref, version in load(copies).versions.items()}
+
+    assert await save_sizes({APP: 400, OTHER: 500}) == {APP: 400, OTHER: 500}
+    assert await save_sizes({APP: 600}) == {OTHER: 500}, "the outdated copy is deleted"
+    assert await save_sizes({OTHER: 100}) == {APP: 600, OTHER: 100}
+
+
+async def test_copy_that_cannot_be_written_does_not_hold_back_the_others(copies, versions, tmp_path):
+    await save(copies, OTHER)
+    (file,) = (tmp_path / "cache" / "configs-8849").iterdir()
+    file.with_suffix(".tmp").mkdir()
+    await save(copies, OTHER, APP)
+    file.with_suffix(".tmp").rmdir()
+    assert load(copies).versions == {APP: versions[APP]}
