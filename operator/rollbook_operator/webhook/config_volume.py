@@ -2,7 +2,8 @@
 
 The volume is a memory-backed ``emptyDir``, because configurations may contain passwords. The files are
 world-readable so that they work with any ``runAsUser`` and ``fsGroup``. This is safe because only containers
-that mount the volume can reach them.
+that mount the volume can reach them. The sidecar keeps its own state in a second volume, so that the
+application sees nothing that a ConfigMap volume would not contain.
 """
 
 from __future__ import annotations
@@ -10,9 +11,10 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook._shared.configs.files import parse_reload_target
+from rollbook._shared.configs.files import parse_config_files, parse_reload_target
 from rollbook_operator import pod_annotations
 from rollbook_operator.desired_state import SIDECAR_CONTAINER
+from rollbook_operator.webhook import nested_mounts
 from rollbook_operator.webhook.sidecar_resources import MEBI, parse_quantity
 
 if TYPE_CHECKING:
@@ -23,6 +25,11 @@ if TYPE_CHECKING:
 CONFIG_VOLUME: Final = "rollbook-configs"
 CONFIG_DIR: Final = "/etc/rollbook/configs"
 """Mount path of the volume in the sidecar container."""
+
+STATE_VOLUME: Final = "rollbook-state"
+STATE_DIR: Final = "/var/run/rollbook"
+
+MOUNT_POINTS_VARIABLE: Final = "ROLLBOOK_CONFIGS_MOUNT_POINTS"
 
 CONFIG_FILE_MODE: Final = "644"
 
@@ -41,16 +48,20 @@ FILES_WITHIN_MEMORY_LIMIT: Final = 12
 MEMORY_PER_FILE_MIB: Final = 10
 """Covers a file's old and new content in the sidecar and on the volume, and its copy in the cache."""
 
+DEFAULT_MEMORY_LIMIT_MIB: Final = 256
+
+MIN_SPARE_VERSIONS: Final = 8
+"""How many replaced files an application can always keep open, in addition to one version of every file."""
+
 _PROBE_TIMEOUT: Final = 10
 
 # This is an exec probe because the kubelet includes its output in the pod's Events, which tells users what
 # the sidecar is waiting for. The body of an HTTP probe's response would not be shown.
+# The second path is used by older sidecar images, which the chart allows users to pin.
 _PROBE_PROGRAM: Final = f"""\
-import sys
-try:
-    state = open("{CONFIG_DIR}/..waiting").read()
-except FileNotFoundError:
-    state = "the sidecar is starting"
+import os, sys
+paths = filter(os.path.exists, ["{STATE_DIR}/..waiting", "{CONFIG_DIR}/..waiting"])
+state = next((open(path).read() for path in paths), "the sidecar is starting")
 sys.exit(state or None)
 """
 
@@ -65,13 +76,23 @@ def make_config_probe() -> dict[str, Any]:
     }
 
 
-def make_config_volume(name: str, config: PodConfig) -> dict[str, Any]:
-    # Each configuration can be up to 1 MiB, and the old and new files briefly coexist during an update.
-    size = f"{2 * len(config.configs) + 1}Mi"
-    return {
-        "name": name,
-        "emptyDir": {"medium": "Memory", "sizeLimit": size},
-    }
+def make_config_volume(name: str, config: PodConfig, resources: Mapping[str, Any]) -> dict[str, Any]:
+    """Build the volume for the files, given the sidecar's final requests and limits.
+
+    Each file can be up to 1 MiB, and its old and new versions coexist during an update. A replaced version
+    also takes up space for as long as the application keeps it open. That space is charged to the sidecar, so
+    the volume gets only the memory that the sidecar can spare. A full volume causes a write error that the
+    sidecar reports and recovers from, whereas exceeding the memory limit would kill it.
+    """
+    count = len(config.configs)
+    limit = parse_quantity((resources.get("limits") or {}).get("memory"))
+    spare = int(limit / MEBI) - DEFAULT_MEMORY_LIMIT_MIB if limit else 0
+    spare += (FILES_WITHIN_MEMORY_LIMIT - count) * MEMORY_PER_FILE_MIB
+    return make_memory_volume(name, 2 * count + max(spare, count + MIN_SPARE_VERSIONS))
+
+
+def make_memory_volume(name: str, size_mib: int = 1) -> dict[str, Any]:
+    return {"name": name, "emptyDir": {"medium": "Memory", "sizeLimit": f"{size_mib}Mi"}}
 
 
 def add_memory_for_files(resources: Mapping[str, Any], config: PodConfig) -> Mapping[str, Any]:
@@ -123,15 +144,54 @@ def create_mount_patch(
 
     Container indexes refer to the pod as it is before the sidecar is inserted.
     """
-    for path, container in _list_chosen_containers(metadata, spec, config):
+    for path, container, nested in _list_mounting_containers(metadata, spec, config, volume):
         mounts = container.get("volumeMounts") or []
-        if any(mount.get("name") == volume or _is_same_path(mount, config) for mount in mounts):
-            continue
-        mount = {"name": volume, "mountPath": config.configs_path, "readOnly": True}
-        if mounts:
+        # The runtime can create a mount point that the sidecar has not prepared only in a writable volume.
+        read_only = all(mount.kind != "unknown" for mount in nested)
+        mount = {"name": volume, "mountPath": config.configs_path, "readOnly": read_only}
+        index = next((n for n, each in enumerate(mounts) if each.get("name") == volume), None)
+        if index is not None:
+            if mounts[index].get("readOnly") and not read_only:
+                yield {"op": "add", "path": f"{path}/volumeMounts/{index}/readOnly", "value": False}
+        elif mounts:
             yield {"op": "add", "path": f"{path}/volumeMounts/-", "value": mount}
         else:
             yield {"op": "add", "path": f"{path}/volumeMounts", "value": [mount]}
+
+
+def add_mount_points(
+    env: list[dict[str, Any]],
+    metadata: Mapping[str, Any],
+    spec: Mapping[str, Any],
+    config: PodConfig,
+    volume: str,
+) -> list[dict[str, Any]]:
+    """Return the sidecar's environment with the mount points that it must create for other volumes.
+
+    Raises:
+        MountConflictError: A mount collides with a configuration file or with another mount.
+    """
+    mounts = [
+        each for *_, nested in _list_mounting_containers(metadata, spec, config, volume) for each in nested
+    ]
+    files = parse_config_files(",".join(config.configs), pod_annotations.CONFIGS, config.namespace)
+    nested_mounts.check_conflicts(mounts, [file.path for file in files], config.configs_path)
+    variable = {"name": MOUNT_POINTS_VARIABLE, "value": nested_mounts.format_mount_points(mounts)}
+    if variable in env or not variable["value"]:
+        return env
+    return [*(each for each in env if each.get("name") != MOUNT_POINTS_VARIABLE), variable]
+
+
+def create_update_patch(
+    metadata: Mapping[str, Any], spec: Mapping[str, Any], config: PodConfig, volume: str
+) -> Iterator[dict[str, Any]]:
+    """Yield the operations for containers and mounts that other webhooks have added since the injection."""
+    yield from create_mount_patch(metadata, spec, config, volume)
+    for index, container in enumerate(spec.get("initContainers") or []):
+        if container.get("name") == SIDECAR_CONTAINER:
+            env = add_mount_points(container["env"], metadata, spec, config, volume)
+            if env != container["env"]:
+                yield {"op": "add", "path": f"/spec/initContainers/{index}/env", "value": env}
 
 
 def find_config_warnings(
@@ -182,8 +242,19 @@ def _list_chosen_containers(
                 yield f"/spec/{kind}/{index}", container
 
 
+def _list_mounting_containers(
+    metadata: Mapping[str, Any], spec: Mapping[str, Any], config: PodConfig, volume: str
+) -> Iterator[tuple[str, Mapping[str, Any], list[nested_mounts.NestedMount]]]:
+    """Yield the containers that get the volume at the configured path, along with their mounts below it."""
+    for path, container in _list_chosen_containers(metadata, spec, config):
+        mounts = container.get("volumeMounts") or []
+        matches = [(mount.get("name") == volume, _is_same_path(mount, config)) for mount in mounts]
+        if (True, True) in matches or not any(map(any, matches)):
+            yield path, container, nested_mounts.find_nested_mounts(spec, container, config.configs_path)
+
+
 def _is_same_path(mount: Mapping[str, Any], config: PodConfig) -> bool:
-    return str(mount.get("mountPath", "")).rstrip("/") == config.configs_path
+    return nested_mounts.get_mount_path(mount) == config.configs_path
 
 
 def _reloads_by_signal(config: PodConfig) -> bool:

@@ -9,6 +9,7 @@ import pytest
 
 from injectionkit import SETTINGS, apply, env_of, fresh, sidecar_of
 from rollbook_operator.webhook.injection import inject_sidecar
+from rollbook_operator.webhook.server import make_review_response, review_pod
 
 MOUNT = {"name": "rollbook-configs", "mountPath": "/etc/rollbook/configs", "readOnly": True}
 
@@ -37,7 +38,7 @@ def test_containers_have_a_volume_in_memory_that_only_the_sidecar_writes(pod):
     injected, warnings = inject(made)
     assert warnings == []
     (volume,) = (v for v in injected["spec"]["volumes"] if v["name"] == "rollbook-configs")
-    assert volume["emptyDir"] == {"medium": "Memory", "sizeLimit": "5Mi"}
+    assert volume["emptyDir"] == {"medium": "Memory", "sizeLimit": "104Mi"}
     sidecar, migrate = injected["spec"]["initContainers"]
     assert sidecar["volumeMounts"][1] == {"name": "rollbook-configs", "mountPath": "/etc/rollbook/configs"}
     assert migrate["volumeMounts"] == injected["spec"]["containers"][0]["volumeMounts"] == [MOUNT]
@@ -161,3 +162,106 @@ def test_the_default_memory_limit_grows_with_many_files(pod, files, limits, anno
     resources = sidecar_of(apply(made, inject_sidecar(made, settings, "s3cret").patch))["resources"]
     assert resources.get("limits", {}).get("memory") == expected
     assert resources["requests"]["memory"] == "64Mi"
+
+
+@pytest.mark.parametrize(
+    ("files", "limit", "size"),
+    [
+        (1, "256Mi", "112Mi"),
+        (1, "1Gi", "880Mi"),
+        (1, "64Mi", "11Mi"),
+        (12, "256Mi", "44Mi"),
+        (64, "776Mi", "200Mi"),
+    ],
+)
+def test_the_volume_gets_the_memory_that_the_sidecar_can_spare(pod, files, limit, size):
+    configs = ",".join(f"file-{n}" for n in range(files))
+    injected, _ = inject(with_configs(pod, configs=configs, sidecar_resources=f"limits.memory={limit}"))
+    (volume,) = (v for v in injected["spec"]["volumes"] if v["name"] == "rollbook-configs")
+    assert volume["emptyDir"]["sizeLimit"] == size
+
+
+SECRET = {"secret": {"secretName": "tls"}}
+ITEMS = {"name": "x", "items": [{"key": "a", "path": "dir/a"}]}
+
+
+def with_mounts(pod, *containers, volume=SECRET, **annotations):
+    """Create a pod with one container for each list of mounts. All but the last are init containers."""
+    made = [
+        {"name": f"c{n}", "volumeMounts": [{"name": "other", **mount} for mount in mounts]}
+        for n, mounts in enumerate(containers)
+    ]
+    spec = {"initContainers": made[:-1], "containers": made[-1:], "volumes": [{"name": "other", **volume}]}
+    return with_configs(pod, spec, configs="app.yaml,db.yaml=conf/db.yaml?", configs_path="/c", **annotations)
+
+
+@pytest.mark.parametrize(
+    ("volume", "mount", "points", "read_only"),
+    [
+        (SECRET, {"mountPath": "/c/tls/"}, "tls/", True),
+        (SECRET, {"mountPath": "c//conf/./a, $(b)"}, "conf/a%2C%20%24%28b%29/", True),
+        (SECRET, {"mountPath": "/c/app.yaml.d"}, "app.yaml.d/", True),
+        (SECRET, {"mountPath": "/cache"}, None, True),
+        (SECRET, {"mountPath": "/c/a/key", "subPath": "key"}, "a/key", True),
+        (SECRET, {"mountPath": "/c/a/key", "subPathExpr": "$(KEY)"}, "a/", False),
+        (
+            {"secret": {"secretName": "x", "optional": True}},
+            {"mountPath": "/c/a", "subPath": "a"},
+            None,
+            False,
+        ),
+        ({"configMap": ITEMS}, {"mountPath": "/c/a", "subPath": "dir"}, "a/", True),
+        (
+            {"projected": {"sources": [{"secret": ITEMS}]}},
+            {"mountPath": "/c/a", "subPath": "dir/a"},
+            "a",
+            True,
+        ),
+        ({"emptyDir": {}}, {"mountPath": "/c/a"}, "a/", True),
+        ({"emptyDir": {}}, {"mountPath": "/c/conf/a", "subPath": "a"}, "conf/", False),
+        ({"hostPath": {"path": "/a", "type": "Socket"}}, {"mountPath": "/c/a"}, "a", True),
+        ({"hostPath": {"path": "/a", "type": ""}}, {"mountPath": "/c/a"}, None, False),
+    ],
+)
+def test_the_sidecar_creates_mount_points_for_other_volumes(pod, volume, mount, points, read_only):
+    injected, warnings = inject(with_mounts(pod, [mount], [], volume=volume))
+    assert (env_of(injected).get("ROLLBOOK_CONFIGS_MOUNT_POINTS"), warnings) == (points, [])
+    assert injected["spec"]["initContainers"][1]["volumeMounts"][-1]["readOnly"] is read_only
+    assert injected["spec"]["containers"][0]["volumeMounts"][-1]["readOnly"]
+    assert inject_sidecar(injected, SETTINGS, "other").patch == []
+
+
+def test_mounts_that_are_not_directly_in_the_volume_need_no_mount_points(pod):
+    mounts = [{"mountPath": "/c/a/b", "subPathExpr": "$(B)"}, {"mountPath": "/c/a-b"}, {"mountPath": "/c/a"}]
+    injected, _ = inject(with_mounts(pod, [{"mountPath": "/c/app.yaml"}], mounts, configs_containers="c1"))
+    assert env_of(injected)["ROLLBOOK_CONFIGS_MOUNT_POINTS"] == "a-b/,a/"
+    assert injected["spec"]["containers"][0]["volumeMounts"][-1]["readOnly"]
+
+
+def test_mounts_that_another_webhook_adds_get_mount_points(pod):
+    injected, _ = inject(with_mounts(pod, [{"mountPath": "/c/a"}]))
+    mount = {"name": "other", "mountPath": "/c/b/c", "subPathExpr": "$(C)"}
+    injected["spec"]["containers"][0]["volumeMounts"].append(mount)
+    again, _ = inject(injected)
+    assert env_of(again) == env_of(injected) | {"ROLLBOOK_CONFIGS_MOUNT_POINTS": "a/,b/"}
+    assert not again["spec"]["containers"][0]["volumeMounts"][1]["readOnly"]
+
+
+@pytest.mark.parametrize(
+    ("path", "obstacle"),
+    [
+        ("/c/app.yaml", "the configuration file app.yaml"),
+        ("/c/app.yaml/x", "the configuration file app.yaml"),
+        ("/c/conf", "the configuration file conf/db.yaml"),
+        ("/c/..data", "the reserved names"),
+        ("/c/key", "the single file that container c0 mounts at /c/key"),
+        ("/c/key/x", "the single file that container c0 mounts at /c/key"),
+    ],
+)
+def test_a_pod_with_a_colliding_mount_is_rejected(pod, path, obstacle):
+    made = with_mounts(pod, [{"mountPath": "/c/key", "subPath": "key"}], [{"mountPath": path}])
+    request = {"operation": "CREATE", "kind": {"kind": "Pod"}, "object": made}
+    response = make_review_response("uid", review_pod(request, SETTINGS, "s3cret"))["response"]
+    assert not response["allowed"]
+    message = response["status"]["message"]
+    assert f"container c1 mounts volume other at {path}, which collides with {obstacle}" in message
