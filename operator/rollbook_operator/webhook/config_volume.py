@@ -27,7 +27,8 @@ CONFIG_DIR: Final = "/etc/rollbook/configs"
 """Mount path of the volume in the sidecar container."""
 
 STATE_VOLUME: Final = "rollbook-state"
-STATE_DIR: Final = "/var/run/rollbook"
+STATE_DIR: Final = f"{CONFIG_DIR}.state"
+"""Mount path of the second volume. The sidecar recognizes it by its name."""
 
 MOUNT_POINTS_VARIABLE: Final = "ROLLBOOK_CONFIGS_MOUNT_POINTS"
 

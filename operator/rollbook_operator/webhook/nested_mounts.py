@@ -42,14 +42,16 @@ def get_mount_path(mount: Mapping[str, Any]) -> str:
 def find_nested_mounts(spec: Mapping[str, Any], container: Mapping[str, Any], root: str) -> list[NestedMount]:
     """Return the container's mounts below ``root``, except for those that are inside another one."""
     mounts = {get_mount_path(mount): mount for mount in container.get("volumeMounts") or []}
+    volumes = {volume.get("name"): volume for volume in spec.get("volumes") or []}
     found: list[NestedMount] = []
     # Sorting by components puts each mount directly before the mounts inside it.
     for path in sorted((path for path in mounts if path.startswith(f"{root}/")), key=lambda p: p.split("/")):
         relative, name = path.removeprefix(f"{root}/"), mounts[path].get("name", "")
         if not found or not _contains(found[-1].path, relative):
-            volume = next((each for each in spec.get("volumes") or [] if each.get("name") == name), {})
             found.append(
-                NestedMount(relative, _find_kind(mounts[path], volume), name, container.get("name", ""))
+                NestedMount(
+                    relative, _find_kind(mounts[path], volumes.get(name, {})), name, container.get("name", "")
+                )
             )
     return found
 

@@ -8,7 +8,8 @@ For example, a watch on a file fires only when the old generation is removed. Th
     ..data -> ..2026_01_31_09_30_00.123456789
     ..2026_01_31_09_30_00.123456789/app.yaml
 
-The sidecar's own state is kept in a separate directory if there is one, and otherwise next to the files::
+The sidecar's own state is kept out of the application's sight in the sibling directory ``NAME.state`` if that
+exists, as it does in a pod. Otherwise, it is kept next to the files::
 
     ..2026_01_31_09_30_00.123456789/..sources
     ..waiting       why the application cannot start yet; empty once it can
@@ -55,18 +56,16 @@ class ConfigDirectory:
     Args:
         path: the directory, which is created if it does not exist.
         mode: the permissions of the files. Anyone who can read the files can also list the directories.
-        state_path: the directory for the sidecar's own state. Defaults to ``path``.
         mount_points: relative paths of empty files to create, or of directories if they end with a slash.
 
     Attributes:
         conflict: which files the last update skipped because other files were in their way, if any.
     """
 
-    def __init__(
-        self, path: Path, mode: int, *, state_path: Path | None = None, mount_points: Collection[str] = ()
-    ) -> None:
+    def __init__(self, path: Path, mode: int, *, mount_points: Collection[str] = ()) -> None:
         self.path = path
-        self.state_path = state_path or path
+        state_path = Path(f"{path.absolute()}.state")
+        self.state_path = state_path if _is_real_directory(state_path) else path
         self.conflict = ""
         self._mode = mode
         self._directory_mode = mode | 0o300 | (mode & 0o444) >> 2

@@ -136,12 +136,14 @@ def test_pod_on_the_hosts_network_says_why_it_has_no_files(pod):
         (None, 1, "the sidecar is starting\n"),
     ],
 )
-def test_probe_prints_what_the_pod_waits_for(pod, tmp_path, state, status, output):
+@pytest.mark.parametrize("directory", ["configs", "configs.state"])
+def test_probe_prints_what_the_pod_waits_for(pod, tmp_path, directory, state, status, output):
     """The kubelet shows it in an Event."""
     _, *flags, program = sidecar_of(inject(with_configs(pod))[0])["startupProbe"]["exec"]["command"]
     if state is not None:
-        (tmp_path / "..waiting").write_text(state)
-    program = program.replace("/etc/rollbook/configs", str(tmp_path))
+        (tmp_path / directory).mkdir()
+        (tmp_path / directory / "..waiting").write_text(state)
+    program = program.replace("/etc/rollbook", str(tmp_path))
     done = subprocess.run([sys.executable, *flags, program], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (status, output)
 

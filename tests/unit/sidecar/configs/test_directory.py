@@ -79,18 +79,20 @@ def test_files_of_others_are_not_overwritten(tmp_path):
 
 
 def test_walkers_find_only_the_current_files(tmp_path):
-    directory = ConfigDirectory(tmp_path / "configs", 0o640, state_path=tmp_path / "state")
+    (tmp_path / "configs.state").mkdir()
+    directory = ConfigDirectory(tmp_path / "configs", 0o640)
     directory.set_waiting("")
     directory.note_reload_due()
     for n in range(3):
         replace(directory, a=str(n))
     assert walk(directory.path) == dict.fromkeys(("a.yaml", "..data/a.yaml", "..GENERATION/a.yaml"), "2")
-    assert walk(tmp_path / "state").keys() == {"..waiting", "..reload", "..GENERATION/..sources"}
+    assert walk(directory.state_path).keys() == {"..waiting", "..reload", "..GENERATION/..sources"}
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="requires inotify")
 def test_watchers_get_the_events_of_a_config_map_volume(tmp_path):
-    directory = ConfigDirectory(tmp_path / "configs", 0o640, state_path=tmp_path / "state")
+    (tmp_path / "configs.state").mkdir()
+    directory = ConfigDirectory(tmp_path / "configs", 0o640)
     replace(directory, a="0")
     with (
         contextlib.closing(Watch(directory.path)) as parent,
