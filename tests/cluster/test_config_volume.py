@@ -41,11 +41,13 @@ class WatchingPod:
             {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "real"}, "data": data}
         )
 
-    def start(self, *, mounts=(), volumes=(), init_containers=()):
+    def start(self, *, mounts=(), volumes=(), init_containers=(), more_files=()):
         prefix = self.stage.namespace
+        files = ("app=app.yaml", "db=conf/db.yaml", *more_files)
         annotations = {
-            "rollbook.io/configs": f"{prefix}-app=app.yaml,{prefix}-db=conf/db.yaml",
+            "rollbook.io/configs": ",".join(f"{prefix}-{file}" for file in files),
             "rollbook.io/configs-path": "/rollbook",
+            # The watcher rejects the request, so the sidecar has to record that a reload is due.
             "rollbook.io/configs-reload": "http://localhost:8080/unsupported",
         }
         app = container(
@@ -81,6 +83,11 @@ class WatchingPod:
                 seconds=90,
             )
 
+    def count_sidecar_restarts(self):
+        return self.kubectl.json("get", "pod", "watcher")["status"]["initContainerStatuses"][0][
+            "restartCount"
+        ]
+
     def write_error(self):
         return self.stage.ask("watcher", "http://localhost:8849/healthz")[1]["config_files"]["write_error"]
 
@@ -109,7 +116,6 @@ def test_watchers_and_walkers_see_the_same_as_in_a_config_map_volume(pod):
         pod.kubectl("annotate", "--overwrite", "pod/watcher", f"example.com/refresh={content}")
         pod.wait_for(content, "/rollbook", "/configmap")
         report = pod.get()
-        print(report)
         for seen in report.values():
             # The order in which the entries of a directory are deleted is not defined.
             seen["events"]["conf"].sort()
@@ -170,5 +176,14 @@ def test_an_application_that_never_closes_its_file_gets_updates_until_the_volume
     pod.get("/release")
     pod.wait_for("latest", "/rollbook")
     wait_until(lambda: not pod.write_error(), what="the error is cleared", seconds=30)
-    (sidecar,) = pod.kubectl.json("get", "pod", "watcher")["status"]["initContainerStatuses"]
-    assert sidecar["restartCount"] == 0
+    assert pod.count_sidecar_restarts() == 0
+
+
+def test_the_largest_set_of_files_leaves_shared_memory_for_the_application(pod):
+    names = [f"file-{n}" for n in range(62)]
+    pod.publish("0" * (1 << 20), "app", "db", *names)
+    pod.start(more_files=names)
+    pod.publish("1" * (1 << 20), *names, "db", "app")
+    pod.wait_for("1", "/rollbook")
+    assert 30 <= int(pod.run("du -sm /dev/shm").split()[0]) <= 34
+    assert (pod.write_error(), pod.count_sidecar_restarts()) == ("", 0)
