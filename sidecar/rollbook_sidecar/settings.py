@@ -244,6 +244,11 @@ class SidecarSettings:
         "Directory for the configuration files, which is created if it does not exist. All files are "
         "replaced together atomically.",
     )
+    configs_mount_points: tuple[str, ...] = setting(
+        (),
+        "Comma-separated, percent-encoded paths to create in --configs-dir, so that other volumes can be "
+        "mounted there. A path that ends with a slash is a directory. The webhook sets this option.",
+    )
     configs_mode: str = setting(
         "640",
         "Permissions of the configuration files. If the directory has the setgid bit, the files inherit its "

@@ -57,6 +57,7 @@ ORDER = {
     "test_config_reload.py": 2,
     "test_config_admission.py": 2,
     "test_config_status.py": 2,
+    "test_config_volume.py": 2,
     "test_rollback.py": 2,
     "test_uninstall.py": 4,
 }

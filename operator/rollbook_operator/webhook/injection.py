@@ -96,13 +96,15 @@ class Injection:
     Attributes:
         patch: The JSON patch (RFC 6902) to apply.
         warnings: Messages shown to the client that is creating the pod.
-        reason: ``injected``, ``labelled``, ``present``, ``not_asked_for``, ``bad_annotation``, or the reason
-            of an :class:`InjectionObstacle`.
+        reason: ``injected``, ``labelled``, ``present``, ``not_asked_for``, ``bad_annotation``,
+            ``mount_conflict``, or the reason of an :class:`InjectionObstacle`.
+        denial: Why the pod is rejected, or an empty string if it is admitted.
     """
 
     patch: list[PatchOperation]
     warnings: list[str]
     reason: str
+    denial: str = ""
 
 
 class InjectionObstacle(NamedTuple):
@@ -135,6 +137,9 @@ def inject_sidecar(
         drain_secret: Random secret that authenticates the drain hooks. A pod that already has a sidecar keeps
             its existing secret.
         policies: LimitRanges and ResourceQuotas of the pod's Kubernetes namespace.
+
+    Raises:
+        MountConflictError: One of the pod's mounts collides with its configuration files.
     """
     metadata, spec = pod.get("metadata") or {}, pod.get("spec") or {}
     if not pod_annotations.has_rollbook_annotations(metadata.get("annotations") or {}):
@@ -424,7 +429,7 @@ def _create_sidecar_patch(
     else:
         drain_secret = _read_drain_secret(present)
         if config_volume_name := config_volume.find_config_volume(present):
-            patch += config_volume.create_mount_patch(metadata, spec, config, config_volume_name)
+            patch += config_volume.create_update_patch(metadata, spec, config, config_volume_name)
     if config.register:
         for index, container in enumerate(spec.get("containers") or []):
             lifecycle = container.get("lifecycle") or {}
@@ -468,11 +473,14 @@ def _create_container_patch(
     made["volumeMounts"] = [{"name": name, "mountPath": TOKEN_DIR, "readOnly": True}]
     if config.configs:
         volume_name = _find_free_volume_name(spec, config_volume.CONFIG_VOLUME)
-        volume = config_volume.make_config_volume(volume_name, config)
+        volume = config_volume.make_config_volume(volume_name, config, resources)
+        state = config_volume.make_memory_volume(_find_free_volume_name(spec, config_volume.STATE_VOLUME))
         made["volumeMounts"].append({"name": volume["name"], "mountPath": config_volume.CONFIG_DIR})
+        made["volumeMounts"].append({"name": state["name"], "mountPath": config_volume.STATE_DIR})
+        made["env"] = config_volume.add_mount_points(made["env"], metadata, spec, config, volume_name)
         user = config_volume.find_signalled_user(metadata, spec, config)
         made["securityContext"] |= {} if user is None else {"runAsUser": user}
-        volumes.append(volume)
+        volumes += [volume, state]
         # Add the mounts first, because inserting the sidecar shifts the indexes of the init containers.
         patch += config_volume.create_mount_patch(metadata, spec, config, volume["name"])
     patch += _append_to_list(spec, "initContainers", made, first=True)

@@ -22,6 +22,7 @@ from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem, bad_value
 from rollbook_operator.webhook import sidecar_resources
 from rollbook_operator.webhook.custom_dns import LOOKUP_TIMEOUT, add_host_aliases
 from rollbook_operator.webhook.injection import Injection, inject_sidecar
+from rollbook_operator.webhook.nested_mounts import MountConflictError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -150,6 +151,8 @@ def review_pod(
         return Injection(patch=[], warnings=[], reason="not_a_new_pod")
     try:
         return inject_sidecar(pod, settings, drain_secret, request.get("namespace", ""), policies)
+    except MountConflictError as error:
+        return Injection(patch=[], warnings=[], reason="mount_conflict", denial=str(error))
     except Exception:
         log.exception("injection_failed", namespace=request.get("namespace", ""))
         return Injection(
@@ -160,7 +163,9 @@ def review_pod(
 
 
 def make_review_response(uid: str, injection: Injection) -> dict[str, Any]:
-    response: dict[str, Any] = {"uid": uid, "allowed": True}
+    response: dict[str, Any] = {"uid": uid, "allowed": not injection.denial}
+    if injection.denial:
+        response["status"] = {"code": 400, "message": injection.denial}
     if injection.patch:
         response["patchType"] = "JSONPatch"
         response["patch"] = base64.b64encode(json.dumps(injection.patch).encode()).decode()

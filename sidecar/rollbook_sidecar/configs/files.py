@@ -166,9 +166,9 @@ class ConfigFiles:
                 return False
             self._note_written(plan.contents)
         self._log_kept_files(plan.kept)
-        self.write_error = ""
+        self._note_write_error(self._directory.conflict)
         await self._set_waiting("")
-        return not self.write_error
+        return self.complete.is_set()
 
     async def _check_files(self) -> None:
         """Schedule a rewrite if another process has modified the files."""
@@ -198,7 +198,7 @@ class ConfigFiles:
         self._may_be_in_use = True
 
     def _note_write_error(self, reason: str) -> None:
-        if reason != self.write_error:
+        if reason and reason != self.write_error:
             log.warning("config_files_not_written", reason=reason, then="retrying")
         self.write_error = reason
 

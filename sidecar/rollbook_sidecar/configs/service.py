@@ -6,6 +6,7 @@ import asyncio
 import functools
 import time
 from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote
 
 from rollbook._shared.configs.files import parse_reload_target
 from rollbook_sidecar.configs.cache import ConfigCache
@@ -49,7 +50,11 @@ class ConfigService:
         self._reloader: ApplicationReloader | None = None
         self.files: ConfigFiles | None = None
         if settings.config_files and settings.configs_dir is not None:
-            directory = ConfigDirectory(settings.configs_dir, int(settings.configs_mode, 8))
+            directory = ConfigDirectory(
+                settings.configs_dir,
+                int(settings.configs_mode, 8),
+                mount_points=[unquote(point) for point in settings.configs_mount_points],
+            )
             if settings.configs_reload:
                 target = parse_reload_target(
                     settings.configs_reload, "--configs-reload", allows_pid_file=True

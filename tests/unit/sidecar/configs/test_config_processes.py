@@ -171,18 +171,12 @@ async def test_files_that_others_change_are_written_again(world):
     # In one step, since the sidecar may still be writing there.
     world.configs.rename(world.directory / "removed")
     await world.file_is("app.yaml", "1")
-    # What a person has put there is not overwritten.
-    (world.configs / "app.yaml").unlink()
-    (world.configs / "app.yaml").write_text("mine")
-
-    async def reasons():
-        return [entry["reason"] for entry in sidecar.said("config_files_not_written")]
-
-    # An earlier one may be that the directory vanished while it wrote.
-    await until(
-        reasons, lambda seen: any("app.yaml already exists" in each for each in seen), "it is refused"
-    )
-    assert world.read("app.yaml") == "mine"
+    # Editors and `sed -i` replace the symlink with a regular file.
+    (world.directory / "saved").write_text("edited")
+    (world.directory / "saved").replace(world.configs / "app.yaml")
+    await world.file_is("app.yaml", "1")
+    await world.publish("app.yaml", "2")
+    await world.file_is("app.yaml", "2")
 
 
 async def test_application_waits_for_its_files_and_learns_why(world):

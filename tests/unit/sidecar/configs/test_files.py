@@ -88,3 +88,15 @@ async def test_application_does_not_start_with_what_a_killed_sidecar_has_left(tm
     file.unlink()  # it is created after the link to the texts
     async with running_files(ConfigDirectory(tmp_path / "configs", 0o600)):
         assert (file.read_text(), file.stat().st_mode & 0o777) == ("1", 0o600)
+
+
+async def test_file_in_the_way_is_reported_until_it_is_removed(tmp_path):
+    directory = ConfigDirectory(tmp_path, 0o640)
+    directory.replace_files({}, {})
+    file = tmp_path / "app.yaml"
+    file.write_text("mine")
+    async with running_files(directory) as files:
+        assert "app.yaml already exists" in files.write_error
+        file.unlink()
+        await until(lambda: not files.write_error)
+        assert file.read_text() == "1"
