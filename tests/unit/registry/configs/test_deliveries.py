@@ -132,8 +132,9 @@ async def test_a_pod_that_loses_access_is_reported(registry, start_sidecar, monk
         (problem,) = center.deliveries.describe_pods().problems
         assert (problem.state, "the role was removed" in problem.reason) == ("write_failed", True)
         await center.writer.publish(KEY, b"a: 2", author=Author("test"))
-        (client,) = center.describe_clients(KEY, 10).clients
-        assert (client.find_state(compute_md5(b"a: 2")), client.reason) == ("write_failed", problem.reason)
+        monkeypatch.undo()
+        (client,) = (await wait_for_states(registry, "write_failed"))["clients"]
+        assert (client["current"], client["reason"]) == (False, problem.reason)
 
 
 async def test_a_client_never_appears_delivered_before_its_reload(

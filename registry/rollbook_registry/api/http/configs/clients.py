@@ -137,8 +137,8 @@ class ConfigClientsApi:
                 md5=client.md5,
                 since=client.since,
                 current=client.md5 == current.get(client.gray, ""),
-                state=client.find_state(current.get(client.gray, "")),
-                reason=client.reason if client.md5 == current.get(client.gray, "") else "",
+                state=(state := client.find_state(current.get(client.gray, ""))),
+                reason=client.reason if state == client.state else "",
             )
             for ordinal, report in answered.items()
             for client in report.clients
