@@ -18,6 +18,7 @@ from prometheus_client.registry import Collector
 from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
 from rollbook._shared.model.store_failures import EtcdSpace
 from rollbook_registry.naming.events import EventReason
+from rollbook_registry.rejections import SETTINGS, RejectionLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -242,6 +243,14 @@ class RegistryMetrics:
         self.refusals = counter(
             "rollbook_refusals_total", "Number of rejected requests, by error code", "code"
         )
+        rejections = StaticCounter(
+            "rollbook_setting_rejections",
+            "Number of requests rejected because of a setting, by the setting's flag",
+            ("setting",),
+            ((flag,) for flag in SETTINGS),
+        )
+        registry.register(rejections)
+        self.rejections = RejectionLog(rejections.counts, time.monotonic)
         self.connections_refused = counter(
             "rollbook_connections_refused_total", "Number of rejected connections, by reason", "reason"
         )

@@ -25,11 +25,12 @@ import msgspec
 
 from rollbook import __version__
 from rollbook._shared.model.identifiers import MAX_PORT, format_url_host
+from rollbook._shared.model.rejections import PROBE_HEADER, PROBE_SERVICE, RejectionReport
 from rollbook._shared.model.store_failures import EtcdSpace, get_store_advice
 from rollbook._shared.program.settings import option_type
 from rollbook._shared.program.wording import format_count
 from rollbook.cli import exit_codes
-from rollbook.cli.api_client import ApiClient, UnreachableError, open_http, parse_at_option
+from rollbook.cli.api_client import ApiClient, RefusedError, UnreachableError, open_http, parse_at_option
 from rollbook.cli.command import CommandWithGlobalOptions
 from rollbook.cli.diagnose.diff import open_kubernetes_client
 from rollbook.cli.diagnose.doctor_cluster import check_cluster
@@ -54,8 +55,6 @@ CERTIFICATE_WARNING_DAYS: Final = 14
 
 SESSION_PORT_OFFSET: Final = -1000
 GRPC_PORT_OFFSET: Final = 1000
-
-TEST_SERVICE: Final = "rollbook-doctor"
 
 _HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
 _HTTP2_FRAME_HEADER_LENGTH: Final = 9
@@ -124,7 +123,7 @@ _port = option_type(int, minimum=1, maximum=MAX_PORT)
 @click.option(
     "--register",
     is_flag=True,
-    help=f"Also test UDP push to Nacos 1.x clients by briefly registering an instance of {TEST_SERVICE}.",
+    help=f"Also test UDP push to Nacos 1.x clients by briefly registering an instance of {PROBE_SERVICE}.",
 )
 @click.option(
     "--cluster",
@@ -182,6 +181,7 @@ async def _collect_findings(
 
     tls = settings["tls"]
     async with open_http(tls) as http:
+        http.headers[PROBE_HEADER] = "doctor"
         addresses = [settings["address"]] if settings["address"] else [LOCAL_REGISTRY, LOCAL_SIDECAR]
         for address in addresses:
             server = _Server(address, http, settings["token"], tls, **ports)
@@ -245,6 +245,8 @@ class _Server:
         if self._is_encrypted:
             yield await self._check_certificate()
         yield await self._check_identity()
+        async for finding in self._check_rejections():
+            yield finding
         yield await self._check_sessions()
         yield await self._check_grpc()
         if registers:
@@ -324,6 +326,29 @@ class _Server:
             return Finding("ok", "identity", "no credentials provided; anonymous lookups are allowed")
         return Finding("ok", "identity", f"authenticated as {answer.get('client')}")
 
+    async def _check_rejections(self) -> AsyncIterator[Finding]:
+        subject = "rejected clients"
+        try:
+            report = await self._api.fetch_json("/rejections", RejectionReport, scoped=False)
+        except click.ClickException as error:
+            if not (isinstance(error, RefusedError) and error.code == "not_found"):  # an older registry
+                yield Finding("warning", subject, f"could not be checked: {error.message}")
+            return
+        for found in report.rejections:
+            example = f"{found.client}: {found.error}" if found.client else "visible to administrators"
+            yield Finding(
+                "warning",
+                f"{subject} ({found.setting})",
+                f"{format_count(found.count, 'request')}, most recently "
+                f"{format_count(found.seconds_ago, 'second')} ago; latest client: {example}",
+                f"Check {found.setting} (chart value {found.chart_value}). {found.advice}",
+            )
+        if report.missing_replicas:
+            missing = ", ".join(map(str, report.missing_replicas))
+            yield Finding("warning", subject, f"could not be checked on these replicas: {missing}")
+        elif not report.rejections:
+            yield Finding("ok", subject, "no setting has caused a rejection recently")
+
     def _make_client(self) -> Client:
         from rollbook.client import Client  # noqa: PLC0415  # keeps --help and completion fast
 
@@ -355,7 +380,7 @@ class _Server:
             async with asyncio.timeout(2 * CONNECT_TIMEOUT):
                 with await self._open_udp_socket() as receiver:
                     ip, port = receiver.getsockname()[:2]
-                    query = {"serviceName": TEST_SERVICE, "udpPort": str(port), "clientIP": ip}
+                    query = {"serviceName": PROBE_SERVICE, "udpPort": str(port), "clientIP": ip}
                     agent = {"User-Agent": "Nacos-Java-Client:v1.4.8"}
                     url = f"{self._url}/nacos/v1/ns/instance/list"
                     async with self._http.get(url, params=query, headers=agent) as response:
@@ -363,7 +388,7 @@ class _Server:
                             return Finding(
                                 "warning", subject, "the Nacos API rejected the subscription", _UDP_ADVICE
                             )
-                    entry = Entry(service=TEST_SERVICE, ip=ip, port=port)
+                    entry = Entry(service=PROBE_SERVICE, ip=ip, port=port)
                     async with self._make_client() as client, client.register(entry):
                         await loop.sock_recv(receiver, 1 << 16)
         except TimeoutError:

@@ -1,30 +1,38 @@
-"""Diagnostic routes: instance events, state explanations, drift from Kubernetes, and replica status."""
+"""Diagnostic routes: instance events, state explanations, drift, rejected clients, and replica status."""
 
 from __future__ import annotations
 
 import dataclasses
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from rollbook._shared.model.cluster_view import ClusterView
 from rollbook._shared.model.identifiers import format_url_host
+from rollbook._shared.model.rejections import RejectionReport
 from rollbook._shared.model.responses import DriftReport, ExplainedInstance, ServiceEvent, ServiceEvents
 from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.json_stream import make_list_response
-from rollbook_registry.api.http.requests import make_json_response
+from rollbook_registry.api.http.requests import authenticate_request, make_json_response
 from rollbook_registry.api.http.routes import ResponseSpec, Route
+from rollbook_registry.auth.identity import Role
 from rollbook_registry.naming.diagnostics import MAX_EVENTS_PER_SERVICE, explain_instance, find_drifting_pods
 from rollbook_registry.pacing import paced
+from rollbook_registry.rejections import merge_rejections
+from rollbook_registry.replication.client_reports import collect_reports
 
 if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_registry.api.http.routes import ParameterValues
+    from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.naming.diagnostics import PastEvent
     from rollbook_registry.records.stores.interface import RecordStore
     from rollbook_registry.registry import Registry
     from rollbook_registry.replication.replicator import Replication
 
 _DIGESTS_PER_STEP: Final = 100
+_REPLICA_TIMEOUT: Final = 0.5
 
 EVENT_LIMIT: Final = parameters.make_integer_parameter(
     "limit",
@@ -33,6 +41,23 @@ EVENT_LIMIT: Final = parameters.make_integer_parameter(
     maximum=MAX_EVENTS_PER_SERVICE,
     description="The maximum number of events to return.",
 )
+
+
+async def collect_rejections(
+    registry: Registry, replication: Replication | None, viewer: ClientIdentity
+) -> RejectionReport:
+    """Return the recent rejections on all replicas, with example clients only for an administrator."""
+    reports = await collect_reports(
+        replication,
+        lambda others: others.ask_rejections(timeout=_REPLICA_TIMEOUT),
+        lambda: RejectionReport(rejections=registry.metrics.rejections.list_rejections()),
+    )
+    found = merge_rejections(r for report in reports.values() if report for r in report.rejections)
+    # With --auth none and --nacos-auth true, the native API is open but configuration names are protected.
+    is_open = viewer.role is Role.UNRESTRICTED and not registry.settings.needs_login
+    if not is_open and viewer.role not in {Role.ADMINISTRATOR, Role.OPERATOR}:
+        found = [msgspec.structs.replace(rejection, client="", error="") for rejection in found]
+    return RejectionReport(rejections=found, missing_replicas=[o for o in reports if reports[o] is None])
 
 
 class DiagnosticsApi:
@@ -79,6 +104,13 @@ class DiagnosticsApi:
             ),
             drift,
             dataclasses.replace(drift, path="/disagreements", operation_id="disagreements"),
+            Route(
+                "GET",
+                "/rejections",
+                operation_id="rejections",
+                handler=self.list_rejections,
+                responses=(ResponseSpec(200, "The rejections on all replicas.", type=RejectionReport),),
+            ),
             Route(
                 "GET",
                 "/cluster",
@@ -134,6 +166,14 @@ class DiagnosticsApi:
             registry.catalog, registry.now(), stuck_after=registry.settings.stuck_after
         )
         return await make_list_response("disagreements", found)
+
+    async def list_rejections(self, request: web.Request, _: ParameterValues) -> web.Response:
+        """List the settings that have caused clients to be rejected in the last 10 minutes.
+
+        Only administrators receive an example client and its error.
+        """
+        viewer = await authenticate_request(request)
+        return make_json_response(await collect_rejections(self._registry, self._replication, viewer))
 
     async def describe_cluster(self, _: web.Request, __: ParameterValues) -> web.Response:
         """Get the status of the registry's replicas.

@@ -10,7 +10,10 @@ from rollbook_registry.console.views.service_list import make_service_row
 from rollbook_registry.naming.diagnostics import find_drifting_pods
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from rollbook._shared.model.cluster_view import ClusterView
+    from rollbook._shared.model.rejections import Rejection
     from rollbook._shared.model.responses import DriftingPod
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.service_list import ServiceRow
@@ -47,6 +50,7 @@ class Overview(NamedTuple):
     changes: list[EventGroup]
     kept_leases: int
     drift: list[DriftingPod]
+    rejections: Sequence[Rejection]
     replicas: list[ReplicaRow]
     fault_tolerance: str
     """A sentence that states how many more replicas can fail before quorum is lost."""
@@ -59,7 +63,9 @@ class Overview(NamedTuple):
         return self.instances - self.healthy
 
 
-def build_overview(registry: Registry, cluster: ClusterView | None, now: float) -> Overview:
+def build_overview(
+    registry: Registry, cluster: ClusterView | None, now: float, rejections: Sequence[Rejection] = ()
+) -> Overview:
     """Build the data for the overview page. ``now`` is the current time on the catalog's clock."""
     catalog = registry.catalog
     index = catalog.services
@@ -82,6 +88,7 @@ def build_overview(registry: Registry, cluster: ClusterView | None, now: float) 
         unhealthy=index.instance_count - healthy,
         kept=kept,
         drift=len(drift),
+        rejections=len(rejections),
         disagreeing=sum(not r.agrees for r in replicas),
         instances=index.instance_count,
         settled=settled,
@@ -97,6 +104,7 @@ def build_overview(registry: Registry, cluster: ClusterView | None, now: float) 
         changes=group_events(reversed(registry.history.recent), MAX_LISTED),
         kept_leases=kept,
         drift=drift,
+        rejections=rejections,
         replicas=replicas,
         fault_tolerance=_describe_fault_tolerance(cluster) if cluster is not None else "",
         verdict=verdict,
@@ -110,6 +118,7 @@ def _summarize(
     unhealthy: int,
     kept: int,
     drift: int,
+    rejections: int,
     disagreeing: int,
     instances: int,
     settled: bool,
@@ -121,6 +130,7 @@ def _summarize(
         (kept, "Self-preservation is active because many clients stopped sending heartbeats.", "warn"),
         (unhealthy, f"{unhealthy:,} of {instances:,} instances {_is(unhealthy)} unhealthy.", "warn"),
         (drift, f"{drift:,} pod{'s are' if drift > 1 else ' is'} out of sync with Kubernetes.", "warn"),
+        (rejections, "The registry is rejecting some clients.", "warn"),
         (not instances, "No instances are registered yet.", "neutral"),
         (not settled, "All instances are healthy. Initial sync is still in progress.", "neutral"),
     )

@@ -55,6 +55,7 @@ async def test_working_registry_has_no_findings(start):
         "clock",
         "store",
         "identity",
+        "rejected clients",
         "sessions",
         "Nacos gRPC",
         "UDP",

@@ -1,0 +1,136 @@
+"""Tracks the clients that are rejected because of a setting, so that operators learn what to change.
+
+Nacos clients often swallow errors or retry forever, so a rejection can go unnoticed on the client side. Each
+protocol therefore passes its errors to :meth:`RejectionLog.record_rejection` when it sends them. An error
+that a setting causes already names the flag for the client's benefit, and that name is what identifies it
+here. Only one entry per setting is kept, and successful requests never reach this module.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import structlog
+
+from rollbook._shared.model.rejections import PROBE_SERVICE, Rejection
+from rollbook_registry.log_throttle import LogThrottle
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from rollbook.errors import Problem
+
+log = structlog.get_logger("rollbook.registry")
+
+FORGET_AFTER: Final = 600.0
+"""Seconds without a rejection after which a setting is no longer reported."""
+
+_MAX_TEXT_LENGTH: Final = 300
+
+_RAISE_LIMIT: Final = "Raise the limit, or find out why clients need more than it allows."
+_LIMITS_WITHOUT_CHART_VALUE: Final = (
+    "--max-barriers --max-connections --max-connections-per-address --max-deferred --max-entries "
+    "--max-instances --max-long-polls --max-metadata-bytes --max-nacos-connections --max-nacos-updates "
+    "--max-patterns --max-services --max-sessions --max-subscriptions --max-udp-per-address "
+    "--max-udp-subscriptions --ownerless-share"
+)
+
+SETTINGS: Final = {
+    "--configs": ("configs.enabled", "Set it to true if these clients need configurations."),
+    "--anonymous-configs": (
+        "configs.anonymousAccess",
+        "Give these clients credentials, or set it to read or write. Dubbo needs write access.",
+    ),
+    "--nacos-auth": (
+        "registry.nacos.auth",
+        "Give these clients a username and password. Logins are required if this is true or --auth is users.",
+    ),
+    "--nacos-http": (
+        "registry.nacos.http",
+        "Set it to true, along with --nacos (registry.nacos.enabled), if these clients need the Nacos API.",
+    ),
+    "--tls-required": (
+        "tls.required",
+        "Enable TLS in these clients, or set it to false while you migrate them.",
+    ),
+    "--kubernetes-namespaces": (
+        "kubernetesNamespaces",
+        "Add a rule for these clients, or move them to a namespace that they are allowed to use.",
+    ),
+    "--service-roles": ("registry.serviceRoles", "Give these clients a role that covers their services."),
+    "--grpc-port": (
+        "registry.service",
+        "Port 9848 needs TCP forwarding. Switch the proxy or service mesh in front of it from HTTP/2 to TCP.",
+    ),
+    "--max-configs": ("configs.maxCount", _RAISE_LIMIT),
+    "--max-config-bytes": ("configs.maxSize", _RAISE_LIMIT),
+    **dict.fromkeys(_LIMITS_WITHOUT_CHART_VALUE.split(), ("registry.extraArgs", _RAISE_LIMIT)),
+}
+"""The chart value and the advice for each flag that can cause rejections."""
+
+# Other errors, such as bad_value, quote the client's input, which could contain the name of any flag.
+_REJECTION_CODES: Final = frozenset(
+    {"unauthenticated", "forbidden", "not_supported", "tls_required", "limit_reached", "registry_full"}
+)
+_FLAG: Final = re.compile(r"(?<=[ (])--[a-z-]+")
+
+
+class RejectionLog:
+    """The recent rejections on this replica. ``counts`` receives the total for each flag."""
+
+    def __init__(self, counts: dict[tuple[str, ...], int], clock: Callable[[], float]) -> None:
+        self._counts = counts
+        self._clock = clock
+        self._throttle = LogThrottle(clock)
+        self._latest: dict[str, tuple[float, Rejection]] = {}
+
+    def record_rejection(self, problem: Problem, ip: str, name: str = "") -> None:
+        """Count and log an error if a setting caused it. ``name`` is the client's identity or user agent."""
+        if problem.code not in _REJECTION_CODES or PROBE_SERVICE in problem.detail:
+            return
+        flag = next((f for f in _FLAG.findall(f"{problem.detail} {problem.accepted}") if f in SETTINGS), None)
+        if flag is None:
+            return
+        now = self._clock()
+        at, previous = self._latest.get(flag, (now, None))
+        chart_value, advice = SETTINGS[flag]
+        rejection = Rejection(
+            setting=flag,
+            chart_value=chart_value,
+            advice=advice,
+            count=previous.count + 1 if previous is not None and now - at < FORGET_AFTER else 1,
+            client=_clean_text(f"{ip} ({name})" if name else ip),
+            error=_clean_text(problem.detail),
+        )
+        self._latest[flag] = now, rejection
+        self._counts[flag,] += 1
+        if self._throttle.should_log(flag):
+            fields = msgspec.structs.asdict(rejection)
+            del fields["seconds_ago"]
+            log.warning("clients_rejected", **fields)
+
+    def list_rejections(self) -> list[Rejection]:
+        now = self._clock()
+        return [
+            msgspec.structs.replace(rejection, seconds_ago=int(now - at))
+            for at, rejection in self._latest.values()
+            if now - at < FORGET_AFTER
+        ]
+
+
+def merge_rejections(rejections: Iterable[Rejection]) -> list[Rejection]:
+    """Add up the reports of several replicas, keeping the latest example for each setting."""
+    merged: dict[str, Rejection] = {}
+    for rejection in sorted(rejections, key=lambda r: (r.setting, -r.seconds_ago)):
+        earlier = merged.get(rejection.setting)
+        count = rejection.count + (earlier.count if earlier else 0)
+        merged[rejection.setting] = msgspec.structs.replace(rejection, count=count)
+    return list(merged.values())
+
+
+def _clean_text(text: str) -> str:
+    """Make client-controlled text safe to encode and to print in a terminal."""
+    text = text[:_MAX_TEXT_LENGTH]
+    return text if text.isprintable() else ascii(text)[1:-1]
