@@ -23,6 +23,9 @@ spec:
     - name: grpc
       port: 9848
       targetPort: grpc
+      # Nacos identifies a client by its connection, so a mesh must not proxy this port as HTTP/2. This field
+      # takes precedence over the port's name, which Istio would otherwise read as the protocol.
+      appProtocol: tcp
     {{- end }}
     - name: session
       port: 7848

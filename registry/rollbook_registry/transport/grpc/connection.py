@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 import structlog
 
+from rollbook.errors import Problem
 from rollbook_registry.transport.connection_limits import HttpPortKind
 from rollbook_registry.transport.grpc.backpressure import ResponseQueue, UploadQueue
 from rollbook_registry.transport.grpc.framing import (
@@ -30,7 +31,6 @@ from rollbook_registry.transport.monitored_connection import LINGER_TIMEOUT, Mon
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from rollbook.errors import Problem
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
     from rollbook_registry.transport.grpc.framing import GrpcEvent
     from rollbook_registry.transport.grpc.port import GrpcPort
@@ -46,6 +46,9 @@ MAX_BYTES_AT_ONCE: Final = 32 * 1024
 
 PING_AFTER: Final = 120.0
 PING_TIMEOUT: Final = 60.0
+
+_GRPC_CORE_SETTING: Final = 0xFE03
+"""GRPC_ALLOW_TRUE_BINARY_METADATA, an HTTP/2 setting that gRPC's C library sends and proxies do not."""
 
 
 class _UnaryCall:
@@ -65,6 +68,7 @@ class GrpcServerConnection(MonitoredConnection):
         peer_port: The client's port.
         last_received_at: When data was last received, on the monitor's clock.
         idle_since: When the connection last had an active call.
+        reserved_until: Until when the API expects a client that has announced itself to open its stream.
     """
 
     __slots__ = (
@@ -90,6 +94,7 @@ class GrpcServerConnection(MonitoredConnection):
         "peer",
         "peer_port",
         "refusal_error",
+        "reserved_until",
         "transport",
     )
 
@@ -97,6 +102,7 @@ class GrpcServerConnection(MonitoredConnection):
         self.monitor_connection(monitor, HttpPortKind.GRPC)
         self.peer = ""
         self.peer_port = 0
+        self.reserved_until = 0.0
         self.transport: asyncio.Transport | None = None
         self.last_received_at = self.idle_since = monitor.now
         self._port = port
@@ -112,6 +118,11 @@ class GrpcServerConnection(MonitoredConnection):
         self._has_request = False
         self._pinged = False
         self._close_reason = ""
+
+    @property
+    def is_from_grpc_core(self) -> bool:
+        """Whether gRPC's C library, which Python uses, is connected without an HTTP/2 proxy in between."""
+        return self._framing.has_remote_setting(_GRPC_CORE_SETTING)
 
     # --- asyncio callbacks ------------------------------------------------------------------------------
 
@@ -186,6 +197,7 @@ class GrpcServerConnection(MonitoredConnection):
 
     def _start_call(self, call: GrpcCall) -> None:
         if self.refusal_error is not None:
+            self.monitor.rejections.record_rejection(self.refusal_error, self.peer)
             call.finish_call(GrpcStatus.UNAVAILABLE, self.refusal_error.detail)
         elif call.method in self._methods.unary:
             call.handler = _UnaryCall(self._methods.unary[call.method])
@@ -271,6 +283,8 @@ class GrpcServerConnection(MonitoredConnection):
         handler.message = b""  # the call object can outlive this task if the response is not read
         try:
             response = await handler.respond(self, message)
+        except Problem as problem:
+            call.finish_call(GrpcStatus.UNAVAILABLE, problem.detail)
         except Exception:
             log.exception("call_failed", method=call.method)
             call.finish_call(GrpcStatus.INTERNAL, "internal error; see the registry log for details")

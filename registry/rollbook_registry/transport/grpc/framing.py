@@ -221,6 +221,9 @@ class GrpcFraming:
         """Whether sending is blocked until the client reads more."""
         return self.paused or bool(self._blocked)
 
+    def has_remote_setting(self, code: int) -> bool:
+        return code in self._http2.remote_settings
+
     def count_unsent_responses(self) -> int:
         """Return the size of the output and of the queued responses.
 

@@ -36,7 +36,10 @@ class StreamHandler(Protocol):
 
 
 class GrpcMethods(NamedTuple):
-    """Method handlers, keyed by a path such as ``/Request/request``."""
+    """Method handlers, keyed by a path such as ``/Request/request``.
+
+    If a unary handler raises a ``Problem``, the call fails with ``UNAVAILABLE``.
+    """
 
     unary: Mapping[str, Callable[[GrpcServerConnection, bytes], Awaitable[bytes]]]
     streaming: Mapping[str, Callable[[GrpcServerConnection, GrpcCall], StreamHandler]]

@@ -75,6 +75,7 @@ class GrpcPeer(NamedTuple):
 
     Attributes:
         config_client: The address and tag that determine which gray releases the client receives.
+        reported_ip: The address that the client reported for itself, which can be empty.
     """
 
     ip: str
@@ -82,6 +83,7 @@ class GrpcPeer(NamedTuple):
     user_agent: str = ""
     app: str = ""
     config_client: ConfigClient = ANY_CLIENT
+    reported_ip: str = ""
 
 
 class PushId(NamedTuple):

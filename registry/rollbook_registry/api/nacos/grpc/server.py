@@ -5,7 +5,7 @@ A client opens one HTTP/2 connection and one bidirectional stream. The stream st
 calls, which the server associates with the stream on the same connection.
 
 Failed requests are reported in Nacos response messages. A gRPC error status is used only when the server
-terminates a stream.
+terminates a stream or turns away a second client on a connection.
 """
 
 from __future__ import annotations
@@ -30,7 +30,13 @@ from rollbook_registry.api.nacos.grpc.connection import GrpcPeer, NacosConnectio
 from rollbook_registry.api.nacos.grpc.handlers import NamingRequestHandlers
 from rollbook_registry.api.nacos.grpc.messages import ErrorCode
 from rollbook_registry.api.nacos.grpc.payload import PROTO_MODULE, InvalidPayload, Payload, decode_payload
+from rollbook_registry.api.nacos.grpc.shared_connections import (
+    is_other_host,
+    make_shared_connection_error,
+    needs_own_connection,
+)
 from rollbook_registry.auth.identity import CURRENT_IDENTITY, Role
+from rollbook_registry.configs.center import make_configs_disabled_error
 from rollbook_registry.metrics import StaticCounter
 from rollbook_registry.pacing import run_paced
 from rollbook_registry.transport.grpc.methods import GrpcMethods, GrpcStatus
@@ -79,8 +85,6 @@ SERVER_ABILITIES: Final = {"supportPersistentInstanceByGrpc": True}
 CONFIG_ABILITIES: Final = SERVER_ABILITIES | {"fuzzyWatch": True}
 """Advertised only to configuration clients, because fuzzy watches are not supported for services."""
 
-CONFIGS_DISABLED: Final = "configurations are disabled on this registry (--configs false)"
-
 CONFIG_TAG_LABEL: Final = "app_Vipserver-Tag"
 """The connection label that contains the client's tag for gray releases."""
 
@@ -111,7 +115,8 @@ class NacosStream:
 
     By default, gRPC shares one HTTP/2 connection among all clients in a process, and Nacos treats them as a
     single client. The first stream on a connection is the primary stream and owns the client's state. Any
-    later streams are secondary and receive copies of its messages.
+    later streams are secondary and receive copies of its messages. A stream from another process is
+    rejected (see `shared_connections`).
 
     Attributes:
         transport: The underlying HTTP/2 connection.
@@ -232,6 +237,7 @@ class NacosGrpcServer:
     ) -> None:
         self._context = context
         self._count_refusal = count_refusal
+        self._record_rejection = context.registry.metrics.rejections.record_rejection
         self._identify = identify
         self._clock = time.monotonic
         self._setup_timeout = SETUP_TIMEOUT
@@ -390,18 +396,50 @@ class NacosGrpcServer:
         except InvalidPayload as error:
             return self._reject_request("bad_frame", ErrorCode.UNPARSABLE, str(error))
         if request.type == "ServerCheckRequest":
-            if self._stopping:
-                return self._reject_request(
-                    "not_ready", ErrorCode.INVALID_SERVER_STATUS, "the registry is stopping"
-                )
-            return messages.ServerCheckResponse(connection_id=self._connection_id(transport))
+            return await self._handle_server_check(transport, request.client_ip)
         stream = await self._find_client_stream(transport)
         if stream is None or stream.connection is None:
             return self._reject_request("not_set_up", ErrorCode.UNREGISTERED, "Connection is unregistered.")
+        if is_other_host(stream.connection.peer, request.client_ip):
+            problem = self._reject_second_client(transport, request.client_ip)
+            return messages.make_error_response(problem, None)
         stream.connection.record_activity(self._clock())
         if request.type == "HealthCheckRequest":
             return messages.HealthCheckResponse()
         return await self._dispatch_request(request, stream.connection)
+
+    async def _handle_server_check(
+        self, transport: GrpcServerConnection, client_ip: str
+    ) -> messages.NacosResponse:
+        """Respond to a client's first request, and turn the client away if the connection is taken.
+
+        This is the only safe moment for clients on the same host, because their later requests look alike.
+        The error is a gRPC status, because the Go client ignores most error responses to this request.
+        """
+        now = self._clock()
+        if not transport.reserved_until:
+            transport.reserved_until = now + SETUP_REQUEST_WAIT
+        elif now < transport.reserved_until and not (
+            transport in self._streams or transport.is_from_grpc_core
+        ):
+            # Two clients are connecting at once, so let the first one finish its setup.
+            await asyncio.sleep(transport.reserved_until - now)
+        if self._stopping:
+            return self._reject_request(
+                "not_ready", ErrorCode.INVALID_SERVER_STATUS, "the registry is stopping"
+            )
+        first = self._streams.get(transport)
+        if first is not None and first.connection is not None:
+            peer = first.connection.peer
+            if is_other_host(peer, client_ip) or needs_own_connection(peer, transport):
+                raise self._reject_second_client(transport, client_ip)
+        return messages.ServerCheckResponse(connection_id=self._connection_id(transport))
+
+    def _reject_second_client(self, transport: GrpcServerConnection, client_ip: str) -> Problem:
+        problem = make_shared_connection_error()
+        self._count_refusal(problem.code)
+        self._record_rejection(problem, client_ip or "unknown address", f"through {transport.peer}")
+        return problem
 
     async def _find_client_stream(self, transport: GrpcServerConnection) -> NacosStream | None:
         pending = self._pending_setups.get(transport)
@@ -416,8 +454,11 @@ class NacosGrpcServer:
         found = self._request_handlers.get(request.type)
         if found is None:
             self._request_counter.counts[OTHER_REQUEST_TYPE, "refused"] += 1
-            is_disabled = request.type.startswith("Config") and not self._context.configs.enabled
-            text = CONFIGS_DISABLED if is_disabled else "RequestHandler Not Found"
+            text = "RequestHandler Not Found"
+            if request.type.startswith("Config") and not self._context.configs.enabled:
+                disabled = make_configs_disabled_error()
+                self._record_rejection(disabled, connection.peer.ip, connection.peer.user_agent)
+                text = disabled.detail
             return self._reject_request("no_handler", ErrorCode.NO_HANDLER, text)
         request_type, handler = found
         request_id = None
@@ -442,6 +483,7 @@ class NacosGrpcServer:
             self._request_counter.counts[request.type, "refused"] += 1
             self._count_refusal(problem.code)
             agent = connection.peer.user_agent
+            self._record_rejection(problem, connection.peer.ip, agent)
             return messages.make_error_response(problem, request_id, request.type, agent)
         except Exception:
             self._request_counter.counts[request.type, "failed"] += 1
@@ -484,8 +526,11 @@ class NacosGrpcServer:
     def accept_stream(self, stream: NacosStream, data: bytes) -> None:
         """Set up a stream from its first message, or close the stream if the setup is rejected."""
         self._end_setup(stream)
-        if not self._set_up_connection(stream, data):
-            stream.refuse_setup()
+        try:
+            if not self._set_up_connection(stream, data):
+                stream.refuse_setup()
+        except Problem as problem:
+            stream.terminate_stream(problem.detail)
 
     def record_activity(self, connection: NacosConnection) -> None:
         connection.record_activity(self._clock())
@@ -498,13 +543,23 @@ class NacosGrpcServer:
         if found is None:
             return False
         setup, client_ip = found
+        peer = _read_grpc_peer(transport, setup, client_ip)
         limit = self._context.registry.settings.max_nacos_connections
         if len(self._streams) + self._secondary_count >= limit:
             self._count_refusal("registry_full")
             log.warning("nacos_connections_full", connections=limit, setting="--max-nacos-connections")
+            detail = f"the registry has reached its limit of {limit} gRPC clients (--max-nacos-connections)"
+            self._record_rejection(Problem("registry_full", detail), peer.ip, peer.user_agent)
             return False
         first = self._streams.get(transport)
-        if first is not None:
+        if first is not None and first.connection is not None:
+            owner = first.connection.peer
+            if (
+                is_other_host(owner, client_ip)
+                or peer.user_agent != owner.user_agent
+                or needs_own_connection(owner, transport)
+            ):
+                raise self._reject_second_client(transport, client_ip)
             stream.is_secondary, stream.connection = True, first.connection
             first.secondary_streams.append(stream)
             self._secondary_count += 1
@@ -513,7 +568,7 @@ class NacosGrpcServer:
             stream.connection = NacosConnection(
                 self._context,
                 id_=self._connection_id(transport),
-                peer=_read_grpc_peer(transport, setup, client_ip),
+                peer=peer,
                 stream=stream,
                 clock=self._clock,
             )
@@ -561,6 +616,7 @@ class NacosGrpcServer:
                 self._secondary_count -= 1
             return
         del self._streams[stream.transport]
+        stream.transport.reserved_until = 0.0
         by_server = self._stopping or stream.reset_requested or self._recently_stalled()
         if reason or by_server or self._detection_unanswered(stream, connection):
             connection.handle_connection_loss(closed_by_server=by_server)
@@ -615,4 +671,4 @@ def _read_grpc_peer(
     config_client = make_config_client(client_ip or ip, labels.get(CONFIG_TAG_LABEL) or "")
     app = (labels.get("AppName") or "")[:MAX_CLIENT_NAME_LENGTH]
     user_agent = (setup.client_version or "")[:MAX_CLIENT_NAME_LENGTH]
-    return GrpcPeer(ip, transport.peer_port, user_agent, app, config_client)
+    return GrpcPeer(ip, transport.peer_port, user_agent, app, config_client, client_ip)

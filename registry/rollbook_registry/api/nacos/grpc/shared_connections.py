@@ -1,0 +1,45 @@
+"""Detects a second client on a gRPC connection.
+
+The Nacos protocol identifies a client by its connection. An HTTP/2 proxy that shares its connections would
+therefore merge clients, and each would replace the other's instances. The protocol has no client ID, and the
+SDKs of some languages share a connection within a process, so a client is rejected only if there is evidence
+that it is a different process.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from rollbook.errors import Problem
+
+if TYPE_CHECKING:
+    from rollbook_registry.api.nacos.grpc.connection import GrpcPeer
+    from rollbook_registry.transport.grpc.connection import GrpcServerConnection
+
+_SDKS_THAT_NEVER_SHARE: Final = ("Nacos-Java-Client", "Nacos-Go-Client")
+_PYTHON_3_OR_LATER: Final = re.compile(r"Nacos-Python-Client:v(?![012]\.)")
+
+
+def make_shared_connection_error() -> Problem:
+    return Problem(
+        "not_supported",
+        "another client is already using this connection: port 9848 (--grpc-port) needs TCP forwarding, "
+        "not an HTTP/2 proxy",
+    )
+
+
+def needs_own_connection(peer: GrpcPeer, transport: GrpcServerConnection) -> bool:
+    """Return whether the client's SDK opens a new connection for every client object and every reconnect.
+
+    The Python SDK does so reliably from version 3. If its gRPC library is connected directly, however, the
+    connection provably belongs to one process, so there is no need to rely on that.
+    """
+    if _PYTHON_3_OR_LATER.match(peer.user_agent):
+        return not transport.is_from_grpc_core
+    return peer.user_agent.startswith(_SDKS_THAT_NEVER_SHARE)
+
+
+def is_other_host(peer: GrpcPeer, reported_ip: str) -> bool:
+    """Compare the address in a message with the address that the client reported during setup."""
+    return reported_ip != peer.reported_ip and bool(reported_ip and peer.reported_ip)

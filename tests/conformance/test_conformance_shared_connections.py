@@ -1,0 +1,97 @@
+"""Official clients behind HAProxy, which either shares HTTP/2 connections or forwards TCP."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+
+import pytest
+
+from debkit import unpacked
+from sdks import entry
+from sdks.registry_process import OFFSET, free_pair, until
+
+LIBRARIES = ("liblua5.3-0", "libopentracing-c-wrapper0", "libopentracing1")
+
+CONFIGURATION = """
+global
+    nbthread 1
+defaults
+    mode {mode}
+    timeout connect 5s
+    timeout client 1h
+    timeout server 1h
+listen grpc
+    bind fd@{listener} {protocol}
+    {reuse}
+    server registry 127.0.0.1:{port} {protocol}
+"""
+HTTP_2 = {"mode": "http", "protocol": "proto h2", "reuse": "http-reuse always"}
+TCP = {"mode": "tcp", "protocol": "", "reuse": ""}
+
+
+@contextlib.asynccontextmanager
+async def haproxy(registry, directory, options):
+    """Run HAProxy in front of the gRPC port, and yield the server address for clients."""
+    port = free_pair()
+    libraries = {str(path.parent) for name in LIBRARIES for path in unpacked(name).rglob("*.so.*")}
+    with socket.create_server(("127.0.0.1", port + OFFSET)) as listener:
+        file = directory / "haproxy.cfg"
+        file.write_text(
+            CONFIGURATION.format(listener=listener.fileno(), port=registry.http_port + OFFSET, **options)
+        )
+        process = await asyncio.create_subprocess_exec(
+            unpacked("haproxy") / "usr/sbin/haproxy", "-f", file,
+            env={"LD_LIBRARY_PATH": ":".join(libraries)}, pass_fds=[listener.fileno()],
+        )  # fmt: skip
+    try:
+        yield f"127.0.0.1:{port}"
+    finally:
+        process.kill()
+        await process.wait()
+
+
+def list_ports(instances):
+    return sorted(instance["port"] for instance in instances)
+
+
+@pytest.mark.parametrize(
+    "sdk", ["go", *(pytest.param(name, marks=pytest.mark.thorough) for name in ("python", "java", "java3"))]
+)
+async def test_a_second_client_on_the_same_host_cannot_replace_the_first(start_registry, tmp_path, sdk):
+    registry, clients = await start_registry()
+    async with haproxy(registry, tmp_path, HTTP_2) as server:
+        first = await clients.fresh(sdk, server=server)
+        await first.register("orders", entry(1))
+
+        async def register_second():
+            second = await clients.fresh(sdk, server=server)
+            await second.register("orders", entry(2))
+
+        # Depending on the SDK, the client fails at startup, fails to register, or keeps retrying.
+        attempt = asyncio.create_task(register_second())
+        try:
+            _, report = await until(lambda: registry.ask("GET", "/rejections"), lambda r: r[1]["rejections"])
+            await asyncio.wait([attempt], timeout=5)
+        finally:
+            attempt.cancel()
+            (outcome,) = await asyncio.gather(attempt, return_exceptions=True)
+        assert outcome is not None, "the second client must not be able to register"
+        assert "needs TCP forwarding" in report["rejections"][0]["error"]
+        assert list_ports(await registry.native("orders")) == [1]
+        await first.subscribe("carts")
+        await first.register("carts", entry(3))
+        await first.sees_ports("carts", 3)
+
+
+async def test_clients_stay_separate_with_tcp_forwarding(start_registry, tmp_path):
+    registry, clients = await start_registry()
+    async with haproxy(registry, tmp_path, TCP) as server:
+        first, second = [await clients.fresh("go", server=server) for _ in range(2)]
+        await first.register("orders", entry(1))
+        await second.register("orders", entry(2))
+        assert list_ports(await registry.native("orders")) == [1, 2]
+        await second.kill()
+        await registry.native_sees("orders", lambda instances: list_ports(instances) == [1])
+    assert (await registry.ask("GET", "/rejections"))[1]["rejections"] == []
