@@ -397,6 +397,7 @@ class RegistryServer:
             custom=self.nacos_http,
             availability=self.availability,
             count_refusal=self._count_refusal,
+            record_rejection=self.registry.metrics.rejections.record_rejection,
         )
         return await self._ports.open_http_port(
             self.application, HttpPortKind.HTTP, self.settings.http_port, fast_path.try_handle_request
@@ -443,6 +444,7 @@ class RegistryServer:
             describe_subscribers=self.registry.subscriptions.describe_subscribers,
             describe_client=self._describe_client,
             describe_deliveries=self.configs.deliveries.describe_pods,
+            list_rejections=self.registry.metrics.rejections.list_rejections,
         )
 
     def _describe_client(self, ip: str, limit: int) -> ClientReport:
@@ -541,7 +543,7 @@ class RegistryServer:
             lambda event: push.subscriptions.schedule_service_pushes(event.service)
         )
         self.udp_port = push.port
-        subscribers = NacosUdpSubscribers(push.subscriptions, self._count_refusal)
+        subscribers = NacosUdpSubscribers(push.subscriptions, registry.metrics)
         registry.subscriptions.describe_udp_subscriptions = subscribers.describe_subscriptions
         api = NacosHttpApi(
             self.nacos_context,

@@ -430,6 +430,12 @@ def test_services_select_their_parts_pods_and_existing_ports(any_objects):
         assert {port["targetPort"] for port in service["spec"]["ports"]} <= ports
 
 
+def test_the_grpc_port_is_declared_as_tcp(objects):
+    services = [item for item in objects({}).values() if item["kind"] == "Service"]
+    ports = [port for service in services for port in service["spec"]["ports"] if port["port"] == 9848]
+    assert [port["appProtocol"] for port in ports] == ["tcp"]
+
+
 def test_the_registry_accepts_the_operators_service_account(objects):
     found = objects({"operator": {"serviceAccount": {"create": False, "name": "boss"}}}, namespace="platform")
     arguments = found["StatefulSet/rollbook-registry"]["spec"]["template"]["spec"]["containers"][0]["args"]

@@ -141,7 +141,10 @@ def form(names, label, make_fields, expected=HANDLED, **options):
     http(names, label, body=body, headers=FORM, expected=expected, **options)
 
 
-http(["GET /{healthz,readyz,cluster,drift,disagreements,metrics,namespaces,users,permissions}"], quick=True)
+http(
+    ["GET /{healthz,readyz,cluster,drift,disagreements,rejections,metrics,namespaces,users,permissions}"],
+    quick=True,
+)
 http(["GET /{persistent-instances,definitions,overrides,settings,roles}", "GET /roles/{role}"])
 http("GET /openapi.json")
 http("GET /config-deliveries")

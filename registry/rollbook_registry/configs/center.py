@@ -47,6 +47,10 @@ contents that the allocator cannot reuse, which would add more than half to the 
 """
 
 
+def make_configs_disabled_error() -> Problem:
+    return Problem("not_supported", "configurations are disabled on this registry (--configs false)")
+
+
 class ConfigCenter:
     """Reads, writes, and watches configurations on behalf of all APIs.
 
@@ -128,7 +132,7 @@ class ConfigCenter:
 
     def check_enabled(self) -> None:
         if not self.enabled:
-            raise Problem("not_supported", "configurations are disabled on this registry (--configs false)")
+            raise make_configs_disabled_error()
 
     async def authorize(self, identity: ClientIdentity, key: ConfigKey, access: str) -> None:
         """Check a permission, taking into account all role changes that any replica has committed.

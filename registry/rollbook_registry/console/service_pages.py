@@ -23,6 +23,7 @@ from rollbook._shared.model.identifiers import (
 )
 from rollbook.model import EntryRef
 from rollbook.selector import parse_selector
+from rollbook_registry.api.http.diagnostics import collect_rejections
 from rollbook_registry.configs.search import ConfigFilter, make_name_pattern
 from rollbook_registry.console.page import Page
 from rollbook_registry.console.rendering import make_service_url
@@ -87,8 +88,9 @@ class ServicePages:
         ]
 
     async def show_overview(self, request: PageRequest) -> web.Response:
+        rejected = await collect_rejections(self._registry, self._replication, request.viewer)
         cluster = self._replication.describe_cluster() if self._replication is not None else None
-        view = build_overview(self._registry, cluster, self._registry.now())
+        view = build_overview(self._registry, cluster, self._registry.now(), rejected.rejections)
         view = view._replace(namespaces=len(await self._find_namespaces(request)))
         return self._renderer.render_page("overview.html", view, viewer=request.viewer, path="/")
 

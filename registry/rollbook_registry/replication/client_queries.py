@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from rollbook._shared.configs.models import ConfigKey
 from rollbook._shared.configs.responses import PodDeliveries
 from rollbook._shared.model.identifiers import ServiceKey
+from rollbook._shared.model.rejections import Rejection, RejectionReport
 from rollbook_registry.configs.listening import ListeningReport
 from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.messages import (
@@ -22,6 +23,8 @@ from rollbook_registry.replication.messages import (
     ConfigClientsRequest,
     DeliveriesAnswer,
     DeliveriesRequest,
+    RejectionsAnswer,
+    RejectionsRequest,
     SubscribersAnswer,
     SubscribersRequest,
 )
@@ -33,9 +36,9 @@ if TYPE_CHECKING:
     from rollbook_registry.replication.membership import Membership, ReplicaPeer
     from rollbook_registry.replication.outbox import Outbox
 
-Question = ConfigClientsRequest | SubscribersRequest | ClientRequest | DeliveriesRequest
-Answer = ConfigClientsAnswer | SubscribersAnswer | ClientAnswer | DeliveriesAnswer
-Report = ListeningReport | SubscriberReport | ClientReport | PodDeliveries
+Question = ConfigClientsRequest | SubscribersRequest | ClientRequest | DeliveriesRequest | RejectionsRequest
+Answer = ConfigClientsAnswer | SubscribersAnswer | ClientAnswer | DeliveriesAnswer | RejectionsAnswer
+Report = ListeningReport | SubscriberReport | ClientReport | PodDeliveries | RejectionReport
 
 
 @dataclasses.dataclass(eq=False)
@@ -71,6 +74,7 @@ class ClientQueries:
         )
         self.describe_client: Callable[[str, int], ClientReport] = lambda *_: ClientReport()
         self.describe_deliveries: Callable[[], PodDeliveries] = PodDeliveries
+        self.list_rejections: Callable[[], list[Rejection]] = list
 
     def start_query(
         self,
@@ -109,6 +113,8 @@ class ClientQueries:
                 answer = ClientAnswer(n=n, report=self.describe_client(request.ip, limit))
             case DeliveriesRequest(n=n):
                 answer = DeliveriesAnswer(n=n, report=self.describe_deliveries())
+            case RejectionsRequest(n=n):
+                answer = RejectionsAnswer(n=n, report=RejectionReport(rejections=self.list_rejections()))
         self._outbox.send_to(peer.ordinal, answer)
 
     def handle_answer(self, peer: ReplicaPeer, answer: Answer) -> None:

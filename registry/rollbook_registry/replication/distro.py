@@ -39,6 +39,8 @@ from rollbook_registry.replication.messages import (
     PullRequest,
     Refusal,
     RefusalReason,
+    RejectionsAnswer,
+    RejectionsRequest,
     ReplicaRank,
     SubscribersAnswer,
     SubscribersRequest,
@@ -191,9 +193,21 @@ class DistroProtocol:
                 self.barriers.handle_barrier_request(peer, message, now)
             case BarrierReached(n=n):
                 self.barriers.handle_barrier_reached(peer, n)
-            case ConfigClientsRequest() | SubscribersRequest() | ClientRequest() | DeliveriesRequest():
+            case (
+                ConfigClientsRequest()
+                | SubscribersRequest()
+                | ClientRequest()
+                | DeliveriesRequest()
+                | RejectionsRequest()
+            ):
                 self.client_queries.handle_request(peer, message)
-            case ConfigClientsAnswer() | SubscribersAnswer() | ClientAnswer() | DeliveriesAnswer():
+            case (
+                ConfigClientsAnswer()
+                | SubscribersAnswer()
+                | ClientAnswer()
+                | DeliveriesAnswer()
+                | RejectionsAnswer()
+            ):
                 self.client_queries.handle_answer(peer, message)
             case Leaving(boot=boot):
                 if boot == peer.boot:

@@ -13,6 +13,7 @@ import msgspec
 
 from rollbook._shared.configs.responses import PodDeliveries
 from rollbook._shared.model.identifiers import LeaseId, ServiceKey
+from rollbook._shared.model.rejections import RejectionReport
 from rollbook._shared.model.unknown_fields import TolerantDecoder
 from rollbook.errors import Problem, problem_from_validation
 from rollbook.model import EntryRef  # noqa: TC001  # msgspec reads annotations at run time
@@ -248,6 +249,17 @@ class DeliveriesAnswer(PeerMessage, frozen=True, kw_only=True, tag="deliveryrepo
     report: PodDeliveries
 
 
+class RejectionsRequest(PeerMessage, frozen=True, kw_only=True, tag="rejections"):
+    """Asks which settings have recently caused clients to be rejected."""
+
+    n: int
+
+
+class RejectionsAnswer(PeerMessage, frozen=True, kw_only=True, tag="rejectionreport"):
+    n: int
+    report: RejectionReport
+
+
 class SubscribersRequest(PeerMessage, frozen=True, kw_only=True, tag="subscribers"):
     """Asks which clients subscribe to a service. The response lists at most ``limit`` subscribers."""
 
@@ -293,6 +305,8 @@ AnyPeerMessage = (
     | ConfigClientsAnswer
     | DeliveriesRequest
     | DeliveriesAnswer
+    | RejectionsRequest
+    | RejectionsAnswer
     | SubscribersRequest
     | SubscribersAnswer
     | ClientRequest

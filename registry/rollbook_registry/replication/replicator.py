@@ -19,6 +19,7 @@ from prometheus_client.registry import Collector
 
 from rollbook._shared.configs.responses import PodDeliveries
 from rollbook._shared.model.cluster_view import ClusterView, MemberView, StreamView
+from rollbook._shared.model.rejections import Rejection, RejectionReport
 from rollbook_registry.configs.listening import ListeningReport
 from rollbook_registry.log_throttle import LogThrottle
 from rollbook_registry.metrics import StaticCounter
@@ -32,6 +33,7 @@ from rollbook_registry.replication.messages import (
     ConfigClientsRequest,
     DeliveriesRequest,
     Refusal,
+    RejectionsRequest,
     ReplicaRank,
     SubscribersRequest,
     decode_peer_message,
@@ -357,6 +359,11 @@ class Replication:
         reports = await self._ask_replicas(lambda n: DeliveriesRequest(n=n), timeout)
         return {o: report if isinstance(report, PodDeliveries) else None for o, report in reports.items()}
 
+    async def ask_rejections(self, *, timeout: float) -> dict[int, RejectionReport | None]:
+        """Ask the other replicas about their rejections. ``None`` means that a replica timed out."""
+        reports = await self._ask_replicas(lambda n: RejectionsRequest(n=n), timeout)
+        return {o: report if isinstance(report, RejectionReport) else None for o, report in reports.items()}
+
     async def _ask_replicas(
         self, make_request: Callable[[int], Question], timeout: float
     ) -> dict[int, Report | None]:
@@ -382,6 +389,7 @@ class Replication:
         describe_subscribers: Callable[[ServiceKey, int], SubscriberReport],
         describe_client: Callable[[str, int], ClientReport],
         describe_deliveries: Callable[[], PodDeliveries],
+        list_rejections: Callable[[], list[Rejection]],
     ) -> None:
         """Set the functions that produce this replica's reports when a peer asks about its clients."""
         queries = self._protocol.client_queries
@@ -389,6 +397,7 @@ class Replication:
         queries.describe_subscribers = describe_subscribers
         queries.describe_client = describe_client
         queries.describe_deliveries = describe_deliveries
+        queries.list_rejections = list_rejections
 
     # --- connection events -------------------------------------------------------------------------------
 

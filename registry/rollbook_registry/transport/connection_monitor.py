@@ -53,6 +53,7 @@ class ConnectionMonitor:
     ) -> None:
         self._settings = settings
         self._metrics = metrics
+        self.rejections = metrics.rejections
         self._clock = clock
         grpc_connections = settings.max_nacos_connections if settings.serves_nacos_grpc else 0
         descriptors = raise_descriptor_limit(settings.max_connections + grpc_connections)
@@ -135,7 +136,10 @@ class ConnectionMonitor:
         if refusal is None:
             return may_stay, None
         self._metrics.connections_refused.labels(refusal.value).inc()
-        return may_stay, self._make_refusal_error(refusal, address)
+        error = self._make_refusal_error(refusal, address)
+        if not may_stay:  # otherwise the rejection is recorded when a request arrives
+            self.rejections.record_rejection(error, address)
+        return may_stay, error
 
     def _make_refusal_error(self, refusal: ConnectionRefusal, address: str) -> Problem:
         limits = self.limiter.limits

@@ -131,7 +131,8 @@ class NamespaceRules(NamedTuple):
         )
         raise Problem(
             "forbidden",
-            f"Kubernetes namespace {kubernetes_namespace or '(unknown)'} is not allowed to {action}",
+            f"Kubernetes namespace {kubernetes_namespace or '(unknown)'} is not allowed to {action} "
+            "(--kubernetes-namespaces)",
             field="service",
             accepted=allowed
             or f"a {noun} allowed by --kubernetes-namespaces, which has no rule for this namespace",

@@ -81,6 +81,7 @@ class FastPath:
         custom: CustomFastPath | None,
         availability: Availability,
         count_refusal: Callable[[str], None],
+        record_rejection: Callable[[Problem, str, str], None],
     ) -> None:
         self._routes = [
             (re.compile(f"{route.method} " + _PATH_VARIABLE.sub(r"(?P<\1>[^/]+)", route.path)), route)
@@ -90,6 +91,7 @@ class FastPath:
         self._authenticator = authenticator
         self._custom = custom
         self._count_refusal = count_refusal
+        self._record_rejection = record_rejection
         self._availability = availability
         self._uncached_prefixes = custom.uncached_prefixes if custom is not None else ()
         # Send aiohttp's Server header, so that responses look the same on both paths.
@@ -124,12 +126,14 @@ class FastPath:
             if len(reply.body) <= MAX_CACHED_BODY:
                 return self._encode_cached_reply(reply, int(time.time()))
             return self._encode_reply(reply)
-        return None if reply is None else self._encode_later(reply, line)
+        return None if reply is None else self._encode_later(reply, request)
 
-    async def _encode_later(self, pending: Awaitable[HttpReply], line: bytes) -> bytes:
+    async def _encode_later(self, pending: Awaitable[HttpReply], request: FastPathRequest) -> bytes:
+        line = request.request_line
         try:
             reply = await pending
         except Problem as problem:
+            self._record_rejection(problem, request.peer, request.head.user_agent)
             reply = self._refuse(problem, line)
         except Exception:
             log.exception("fast_path_failed", line=line.partition(b"?")[0].decode(errors="replace"))

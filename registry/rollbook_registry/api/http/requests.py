@@ -19,6 +19,7 @@ from aiohttp import web
 
 from rollbook._shared.model.limits import MAX_BODY_BYTES
 from rollbook._shared.model.record_models import EPOCH_HEADER
+from rollbook._shared.model.rejections import PROBE_HEADER
 from rollbook._shared.net.browser_origin import check_browser_origin, is_allowed_host
 from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem, bad_value, problem_from_validation
 from rollbook_registry.api.http.routes import HttpReply
@@ -112,7 +113,19 @@ def make_problem_response(problem: Problem) -> web.Response:
     return make_problem_reply(problem).make_aiohttp_response()
 
 
+def record_http_rejection(request: web.Request, problem: Problem) -> None:
+    """Report an error that a setting may have caused, unless it goes to a browser or ``rollbook doctor``."""
+    agent = request.headers.get("User-Agent", "")
+    if agent.startswith("Mozilla/") or PROBE_HEADER in request.headers:
+        return
+    registry = request.app[REGISTRY_KEY]
+    if _first_path_segment(request) == "nacos" and not registry.settings.serves_nacos_http:
+        problem = Problem("not_supported", "the Nacos HTTP API is disabled (--nacos-http)")
+    registry.metrics.rejections.record_rejection(problem, request.remote or "", agent)
+
+
 def _make_error_response(request: web.Request, problem: Problem) -> web.Response:
+    record_http_rejection(request, problem)
     encode_error = request.app[ERROR_ENCODERS_KEY].get(_first_path_segment(request))
     response = make_problem_response(problem) if encode_error is None else encode_error(request, problem)
     if problem.code in _ERRORS_THAT_CLOSE:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import gzip
 import re
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -22,10 +22,11 @@ from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfo
 from rollbook_registry.subscriptions.progress import ClientSubscription, SubscriberProgress
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook_registry.api.nacos.common import NacosContext
+    from rollbook_registry.metrics import RegistryMetrics
     from rollbook_registry.subscriptions.udp_push import UdpSubscriptions
 
 MIN_GZIP_BYTES: Final = 1024
@@ -99,9 +100,9 @@ class NacosUdpCodec:
 
 
 class NacosUdpSubscribers:
-    def __init__(self, subscriptions: UdpSubscriptions, count_refusal: Callable[[str], Any]) -> None:
+    def __init__(self, subscriptions: UdpSubscriptions, metrics: RegistryMetrics) -> None:
         self._subscriptions = subscriptions
-        self._count_refusal = count_refusal
+        self._metrics = metrics
 
     def subscribe_http_client(
         self, service: ServiceKey, clusters: str, client_ip: str, port: int, user_agent: str, app: str
@@ -116,7 +117,8 @@ class NacosUdpSubscribers:
             )
         except Problem as problem:
             # Do not fail the HTTP request, because the client can still poll for changes.
-            self._count_refusal(problem.code)
+            self._metrics.refusals.labels(problem.code).inc()
+            self._metrics.rejections.record_rejection(problem, client_ip, user_agent)
 
     def describe_subscriptions(self, service: ServiceKey | None, ip: str) -> Iterator[ClientSubscription]:
         """Describe the subscriptions to ``service``, or all subscriptions from ``ip`` if it is ``None``."""

@@ -240,6 +240,7 @@ class TaggedConfigs(ConfigListener):
             self._services.center.subscriptions.set_notified(self, request.key, _NOT_ANSWERED)
         else:
             self.end_subscription(request.key)
+        self._transport.record_rejection(problem)
         self._transport.send_response(protocol.Refused(id=request.id, problem=problem.details()))
 
     def answer_request(self, request: ConfigRequest, *, is_current: bool) -> None:

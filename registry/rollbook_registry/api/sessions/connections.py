@@ -351,6 +351,11 @@ class SessionConnection(SessionTransport):
     def describe_client(self) -> tuple[str, str]:
         return self.session.describe_client(), self.client_ip
 
+    def record_rejection(self, problem: Problem) -> None:
+        self._registry.metrics.rejections.record_rejection(
+            problem, self.client_ip, self.session.describe_client()
+        )
+
     def list_registered_services(self) -> Iterable[ServiceKey]:
         return self.session.list_registered_services()
 

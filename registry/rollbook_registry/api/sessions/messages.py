@@ -82,6 +82,9 @@ class SessionTransport(Subscriber):
     def send_response(self, frame: protocol.RegistryFrame) -> None:
         raise NotImplementedError
 
+    def record_rejection(self, problem: Problem) -> None:
+        """Report an error that is sent to the client, in case a setting caused it."""
+
     def pause_reading(self) -> None:
         """Stop reading from the client until :attr:`RegistrySession.can_read_more` is true again."""
 
@@ -280,6 +283,7 @@ class RegistrySession:
 
     def _refuse(self, frame_id: int, problem: Problem) -> None:
         self._registry.metrics.refusals.labels(problem.code).inc()
+        self._transport.record_rejection(problem)
         self._transport.send_response(protocol.Refused(id=frame_id, problem=problem.details()))
 
     def _handle_request(self, frame: protocol.ClientFrame) -> Steps[None] | None:  # noqa: C901, PLR0912  # one case for each message
@@ -631,6 +635,8 @@ class RegistrySession:
         found, problem = subscriptions.subscribe_pattern(
             self._transport, pattern, known_lists, matching, postponed
         )
+        if problem is not None:
+            self._transport.record_rejection(problem)
         self._send_ended_pods()
         self._transport.send_response(
             protocol.Followed(

@@ -23,7 +23,7 @@ from rollbook._shared.model.identifiers import format_url_host
 from rollbook._shared.model.limits import MAX_BODY_BYTES
 from rollbook.errors import Problem
 from rollbook_registry.api.http.multipart_forms import MULTIPART, read_multipart_form
-from rollbook_registry.api.http.requests import REGISTRY_KEY, read_request_body
+from rollbook_registry.api.http.requests import REGISTRY_KEY, read_request_body, record_http_rejection
 from rollbook_registry.api.http.routes import JSON, HttpReply
 from rollbook_registry.api.nacos.http.call_table import make_call_table
 from rollbook_registry.api.nacos.http.clients import ClientHandlers
@@ -48,6 +48,7 @@ from rollbook_registry.auth.identity import (
     Role,
 )
 from rollbook_registry.auth.token_extraction import extract_access_token, format_nacos_auth_error
+from rollbook_registry.configs.center import make_configs_disabled_error
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -178,9 +179,11 @@ class NacosHttpApi:
                     result = await result
         except NacosError as error:
             self._refusals.labels("nacos_refused").inc()
+            _record_rejection(request, error)
             return codec.encode_error(error).make_aiohttp_response()
         except AccessDenied as denied:
             self._refusals.labels("nacos_denied").inc()
+            _record_rejection(request, denied)
             return self._spring_error_response(request, HTTPStatus.FORBIDDEN, str(denied))
         if isinstance(result, web.StreamResponse):
             return result
@@ -199,6 +202,8 @@ class NacosHttpApi:
     def _unknown_call_response(self, request: web.Request, path: str) -> web.Response:
         if path in CONSOLE_PATHS and request.method in {"GET", "HEAD"}:
             return web.Response(status=302, headers={"Location": "/console"})
+        if "/cs/" in path and not request.app[REGISTRY_KEY].settings.configs:
+            record_http_rejection(request, make_configs_disabled_error())
         if path.startswith("/v1/"):
             text = f"no such api:{request.method}:{request.path}"
             return self._spring_error_response(request, HTTPStatus.NOT_IMPLEMENTED, text)
@@ -365,6 +370,14 @@ class NacosHttpApi:
                 return None
 
         return answer
+
+
+def _record_rejection(request: web.Request, error: NacosError | AccessDenied) -> None:
+    """Report the original error, because the Nacos message that replaces it may not name the setting."""
+    if isinstance(error.__context__, Problem):
+        record_http_rejection(request, error.__context__)
+    elif isinstance(error, NacosError) and error.status == HTTPStatus.SERVICE_UNAVAILABLE:
+        record_http_rejection(request, Problem("limit_reached", error.text))
 
 
 def _prepare_query(
