@@ -30,6 +30,7 @@ from rollbook_registry.transport.connection_limits import (
     HttpPortKind,
 )
 from rollbook_registry.transport.http_connection import RegistryAiohttpConnection, RegistryHttpConnection
+from rollbook_registry.transport.long_urls import LINE_LIMITS, MAX_LINE_BYTES, UrlBudget
 from rollbook_registry.transport.monitored_connection import LINGER_TIMEOUT
 
 if TYPE_CHECKING:
@@ -41,8 +42,6 @@ if TYPE_CHECKING:
     from rollbook_registry.transport.monitored_connection import MonitoredConnection
 
 log = structlog.get_logger("rollbook.connections")
-
-MAX_LINE_BYTES: Final = 8190
 
 MAX_HEADERS: Final = 128
 
@@ -78,6 +77,7 @@ class ConnectionMonitor:
         """The current time, rounded up to the next check so that no timeout fires early."""
         self._update_now()
         self.tcp_keepalive = settings.tcp_keepalive
+        self.url_budget = UrlBudget()
         self.plaintext_counts = dict.fromkeys(HttpPortKind, 0)
         self.checks: list[Callable[[float], None]] = []
         """Additional timeout checks, each called periodically with the current time."""
@@ -166,7 +166,7 @@ class ConnectionMonitor:
         large = "more than" in first.lower() or "too many" in first.lower()
         code = "head_too_large" if large else "bad_value"
         self._metrics.refusals.labels(code).inc()
-        accepted = f"valid HTTP/1.1 with at most {MAX_HEADERS} headers and {MAX_LINE_BYTES} bytes per line"
+        accepted = f"valid HTTP/1.1 with at most {MAX_HEADERS} headers and {LINE_LIMITS}"
         problem = Problem(
             code, f"{first}; the request must be {accepted}", field="request", accepted=accepted
         )
@@ -177,6 +177,12 @@ class ConnectionMonitor:
         )
         response.force_close()
         return response
+
+    def reject_request(self, connection: RegistryHttpConnection, problem: Problem) -> None:
+        """Respond to a request whose headers are still incomplete, and close its connection."""
+        self._metrics.refusals.labels(problem.code).inc()
+        if connection.transport is not None:
+            connection.close_with_error(connection.transport, problem)
 
     async def close_fast_connections(self) -> None:
         for connection in self.limiter:

@@ -8,6 +8,7 @@ limits and timeouts.
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -17,11 +18,14 @@ from aiohttp import web
 from rollbook._shared.net.aiohttp_connection import AiohttpConnection
 from rollbook._shared.net.http_fast_path import FastPathConnection
 from rollbook.errors import PROBLEM_CONTENT_TYPE
+from rollbook_registry.transport.long_urls import RequestLineReader
 from rollbook_registry.transport.monitored_connection import LINGER_TIMEOUT, MonitoredConnection
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from typing import Any
+
+    from aiohttp.http import RawRequestMessage
 
     from rollbook._shared.net.http_fast_path import FastPathParser, FastPathRequest
     from rollbook.errors import Problem
@@ -215,7 +219,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
 
     def close_with_error(self, transport: asyncio.Transport, error: Problem | None) -> None:
         self.send_unsent_response()
-        if error is None or transport.is_closing():
+        if error is None or transport.is_closing() or self._linger_timer is not None:
             # close() would wait until the client has read everything.
             transport.abort()
             return
@@ -248,11 +252,36 @@ def _send_responses(batch: list[RegistryHttpConnection]) -> None:
 class RegistryAiohttpConnection(AiohttpConnection):
     """The aiohttp protocol for a connection. It returns parse errors to the client without logging them."""
 
-    __slots__ = ("connection",)
+    __slots__ = ("_line_reader", "connection")
 
     def __init__(self, manager: web.Server, connection: RegistryHttpConnection, **options: Any) -> None:
         super().__init__(manager, **options)
         self.connection = connection
+        self._line_reader: RequestLineReader | None = None
+
+    def data_received(self, data: bytes) -> None:
+        reader = self._line_reader
+        if (
+            self._expects_request_line
+            and self.latest_request_body.is_eof()
+            and not self._messages
+            and RequestLineReader.is_needed(data)
+            and (reader is None or not (reader.is_collecting or reader.has_long_url))
+        ):
+            monitor = self.connection.monitor
+            reader = self._line_reader = RequestLineReader(
+                monitor.url_budget, partial(monitor.reject_request, self.connection)
+            )
+        if reader is not None and reader.is_collecting and data:
+            data = reader.feed(data)
+            if reader.has_long_url and self._request_factory is not None:
+                self._request_factory = partial(_make_long_request, reader, self._request_factory)
+        super().data_received(data)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        super().connection_lost(exc)
+        if self._line_reader is not None and not self._line_reader.is_serving:
+            self._line_reader.release()
 
     def handle_parser_error(self, reason: str) -> None:
         del reason
@@ -274,6 +303,20 @@ class RegistryAiohttpConnection(AiohttpConnection):
             # Drop the traceback, because its frames keep the received data in memory.
             exc.__traceback__ = None
         return self.connection.monitor.make_parse_error_response(message or "")
+
+
+def _make_long_request(
+    reader: RequestLineReader,
+    make_request: Callable[..., web.BaseRequest],
+    message: RawRequestMessage,
+    *rest: Any,
+) -> web.BaseRequest:
+    restored = reader.restore_url(message)
+    request = make_request(restored or message, *rest)
+    if restored is not None:
+        # The handler keeps the URL in memory even if the client disconnects.
+        request.task.add_done_callback(lambda _: reader.release())
+    return request
 
 
 def get_connection(request: web.BaseRequest) -> RegistryHttpConnection | None:
