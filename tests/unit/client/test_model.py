@@ -32,8 +32,8 @@ UNHEALTHY_TIMEOUT, REMOVAL_TIMEOUT, HEARTBEAT_INTERVAL = (
         ("weight", float("inf")),
         ("owner", "a:b"),
         ("instance_id", "x" * 257),
-        ("metadata", {str(n): "" for n in range(129)}),
-        ("metadata", {"a": "x" * 8192}),
+        ("metadata", {str(n): "" for n in range(1025)}),
+        ("metadata", {"a": "x" * 32_768}),
     ],
 )
 def test_invalid_entry_names_field_and_accepted_form(field, value):
@@ -48,15 +48,15 @@ def test_entry_at_every_limit_is_accepted():
     entry = an_entry(
         weight=limits.MAX_WEIGHT,
         instance_id="x" * 256,
-        metadata={f"{n:03}": "x" * 61 for n in range(limits.MAX_METADATA_PAIRS)},
+        metadata={f"{n:04}": "x" * 28 for n in range(limits.MAX_METADATA_PAIRS)},
     )
     assert model.check_entry(entry) == entry
     assert model.check_entry(an_entry(weight=0.0)).weight == 0
 
 
 def test_metadata_is_limited_in_bytes():
-    with pytest.raises(Problem, match=r"invalid metadata \(8194 bytes\): must be at most 8192 bytes"):
-        model.check_entry(an_entry(metadata={"aa": "ä" * 4096}))
+    with pytest.raises(Problem, match=r"invalid metadata \(32770 bytes\): must be at most 32768 bytes"):
+        model.check_entry(an_entry(metadata={"aa": "ä" * 16_384}))
 
 
 def test_address_is_stored_in_canonical_form():

@@ -43,7 +43,9 @@ CLUSTER_REGEX: Final = r"[0-9A-Za-z-]+"
 SERVICE_REGEX: Final = r"[^\s/\x00-\x1f\x7f\x85\ufeff]+"
 # Allow underscores, which Docker Compose uses in host names.
 _HOSTNAME_LABEL_REGEX: Final = r"[0-9A-Za-z](?:[0-9A-Za-z_-]{0,61}[0-9A-Za-z])?"
-HOSTNAME_REGEX: Final = rf"{_HOSTNAME_LABEL_REGEX}(?:\.{_HOSTNAME_LABEL_REGEX})*"
+HOSTNAME_REGEX: Final = rf"{_HOSTNAME_LABEL_REGEX}(?:\.{_HOSTNAME_LABEL_REGEX})*\.?"
+ZONE_REGEX: Final = r"%[0-9A-Za-z_.-]{1,64}"
+"""The zone of an IPv6 address, as in ``fe80::1%eth0``. It names a network interface of the instance."""
 ID_REGEX: Final = r"[0-9A-Za-z._:/#@-]+"
 OWNER_REGEX: Final = r"[0-9A-Za-z._-]+"
 
@@ -133,16 +135,22 @@ def _normalize_ip(value: str, field: str) -> str:
         # A string of only digits and dots is a mistyped IPv4 address, not a host name (RFC 1123, section
         # 2.1).
         if (
-            len(value) <= MAX_HOST_LENGTH
+            len(value.removesuffix(".")) <= MAX_HOST_LENGTH
             and _HOSTNAME.fullmatch(value)
             and not re.fullmatch(r"[\d.]+", value)
         ):
             return value.lower()
         raise bad_value(field, value, "an IPv4 or IPv6 address, or a host name") from None
-    if isinstance(address, ipaddress.IPv6Address) and address.scope_id is not None:
-        # A zone ID, as in fe80::1%eth0, is meaningless to other hosts.
-        raise bad_value(field, value, "an address without an IPv6 zone ID")
+    if "%" in value and not re.fullmatch(f"[^%]+{ZONE_REGEX}", value):
+        raise bad_value(
+            field, value, "an IPv6 address whose zone is 1 to 64 letters, digits, '.', '_' or '-'"
+        )
     return str(address)
+
+
+def strip_zone(host: str) -> str:
+    """Remove the zone from an IPv6 address. Only link-local addresses need one to be reachable."""
+    return host.partition("%")[0]
 
 
 def is_loopback_host(host: str) -> bool:
@@ -193,7 +201,7 @@ def format_instance_key(*, ip: str, port: int, cluster: str, owner: str = "") ->
 
 
 _INSTANCE_KEY = re.compile(
-    r"(?P<ip>\[[0-9A-Fa-f:.]+\]|[^:\[\]]+):(?P<port>[0-9]{1,5})"
+    rf"(?P<ip>\[[0-9A-Fa-f:.]+(?:{ZONE_REGEX})?\]|[^:\[\]]+):(?P<port>[0-9]{{1,5}})"
     r"(?::(?P<cluster>[0-9A-Za-z-]+)(?::(?P<owner>[0-9A-Za-z._-]+))?)?(?:~[0-9a-f]+)?"
 )
 

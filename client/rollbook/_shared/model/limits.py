@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-MAX_METADATA_PAIRS: Final = 128
+MAX_METADATA_PAIRS: Final = 1024
+"""Nacos limits only the total length, by default to 1,024 characters, which allows for this many keys."""
 
-MAX_METADATA_BYTES: Final = 8192
-"""Maximum total size of metadata keys and values, encoded as UTF-8."""
+MAX_METADATA_BYTES: Final = 32 * 1024
+"""Maximum total size of metadata keys and values, encoded as UTF-8. Dubbo lists every method name here."""
 
 MAX_DESCRIPTION_LENGTH: Final = 1024
 """Maximum length of free-text fields, such as titles and reasons."""

@@ -41,7 +41,7 @@ CHECKS = [
         identifiers.check_ip,
         "ip",
         ["10.0.0.1", "::1", "db.example.org", "localhost", "10a.0.0.1", "order_db"],
-        ["", "10.0.0", "10.0.0.256", "_a", "-a", "a-", "a..b", "[::1]", "fe80::1%eth0", "x" * 254, "a b"],
+        ["", "10.0.0", "10.0.0.256", "_a", "-a", "a-", "a..b", "[::1]", "fe80::1%a b", "x" * 254, "a b"],
     ),
     (identifiers.check_owner, "owner", ["8f2b-1", "x" * 256], ["", "a:b", "a/b", "a b", "x" * 257]),
 ]
