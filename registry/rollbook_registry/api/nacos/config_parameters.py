@@ -1,6 +1,6 @@
 """Parsing of configuration parameters, shared by the Nacos HTTP and gRPC APIs.
 
-An empty parameter is treated as absent, because some clients send every parameter whether or not it is set.
+An empty parameter is normally treated as absent, because some SDKs send every parameter even if it is unset.
 """
 
 from __future__ import annotations
@@ -48,19 +48,30 @@ def parse_config_key(data_id: str, group: str, tenant: str) -> ConfigKey:
     )
 
 
-def parse_config_details(parameters: Mapping[str, str | None]) -> ConfigDetails:
+def parse_config_details(
+    parameters: Mapping[str, str | None], *, ignore_empty: bool = True, ignore_text: bool = True
+) -> ConfigDetails:
     """Parse the metadata of a publish request. Omitted fields keep their stored values.
 
-    The type ``text`` is treated as omitted, because the Java client sends it by default.
+    Args:
+        ignore_empty: Treat empty fields as omitted instead of clearing them.
+        ignore_text: Treat the type ``text`` as omitted, because the Java client sends it by default.
     """
-    given = {name: text for name, text in parameters.items() if text and text.strip()}
+    given = {
+        name: text
+        for name, text in parameters.items()
+        if text is not None and (text.strip() or not ignore_empty)
+    }
     type_ = given.get("type", "").strip().lower()
     type_ = {"yml": "yaml", "htm": "html"}.get(type_, type_)
-    tags = [tag.strip() for tag in _split_list(given.get("config_tags", given.get("configTags", "")), "tags")]
+    tags = None
+    if "config_tags" in given or "configTags" in given:
+        names = _split_list(given.get("config_tags") or given.get("configTags", ""), "tags")
+        tags = tuple(dict.fromkeys(filter(None, map(str.strip, names))))
     return ConfigDetails(
-        type=type_ if type_ in CONFIG_TYPES and type_ != DEFAULT_CONFIG_TYPE else None,
+        type=type_ if type_ in CONFIG_TYPES and not (ignore_text and type_ == DEFAULT_CONFIG_TYPE) else None,
         description=given.get("desc"),
-        tags=tuple(dict.fromkeys(filter(None, tags))) or None,
+        tags=tags,
         app=given.get("appName"),
         use=given.get("use"),
         effect=given.get("effect"),

@@ -208,10 +208,10 @@ async def test_query_precedes_a_form_with_parts(registry):
 
 
 async def test_type_that_java_always_sends_changes_none(registry, nacos):
-    await publish(nacos, type="text")
+    await publish(nacos, type="text", headers={"User-Agent": JAVA})
     assert (await read_bytes(registry))[2]["Config-Type"] == "yaml"
     await publish(nacos, type="json", desc="of orders")
-    await publish(nacos, "a: 2", type="text")
+    await publish(nacos, "a: 2", type="text", headers={"User-Agent": JAVA})
     shown = await nacos.ok("GET", "/cs/configs", show="all", **APP)
     assert (shown["type"], shown["desc"], shown["content"]) == ("json", "of orders", "a: 2")
 

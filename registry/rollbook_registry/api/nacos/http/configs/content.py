@@ -6,6 +6,7 @@ more work, such as confirming with etcd that this replica is up to date.
 
 from __future__ import annotations
 
+import re
 from email.utils import formatdate
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.catalog import ConfigClient, StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.configs.records import ConfigRecord
-    from rollbook_registry.configs.write_request import Author
+    from rollbook_registry.configs.write_request import Author, ConfigDetails
 
 MAX_PUBLISH_BYTES: Final = 3 * MAX_CONFIG_BYTES + 256 * 1024
 """Size limit for a publish form. Percent-encoding can triple the size of the content."""
@@ -54,6 +55,9 @@ OTHER_READS: Final = ("show", "search", "beta", "export", "exportV2")
 OTHER_WRITES: Final = ("import", "clone")
 """Parameters that turn ``POST /v1/cs/configs`` into an operation other than publishing."""
 
+_SDK_AGENT: Final = re.compile(r"nacos-[^ :]+-(?:client|sdk)")
+_SDKS_WITHOUT_DEFAULT_TYPE: Final = ("nacos-python-client", "nodejs-diamond-client")
+
 
 def get_tenant(parameters: Parameters) -> str:
     """Return the namespace as the client spelled it, because clients use that spelling as a cache key."""
@@ -73,6 +77,21 @@ def _parse_key(parameters: Parameters, codec: V1Codec) -> ConfigKey:
 def _make_author(parameters: Parameters, client_ip: str, identity: ClientIdentity) -> Author:
     claimed_name = parameters.get_text("src_user") or parameters.get_text("srcUser")
     return config_parameters.make_author(identity, client_ip, claimed_name)
+
+
+def _read_details(request: RequestContext) -> ConfigDetails:
+    """Take the metadata of a publish request literally, except for the defaults that an SDK fills in."""
+    http = request.http_request
+    agents = f"{request.user_agent} {http.headers.get('Client-Version', '')}".lower()
+    # The configuration clients for Java 1.x and Node.js do not name Nacos in User-Agent. The v3 API is used
+    # only by management tools.
+    is_sdk = (
+        _SDK_AGENT.match(agents) is not None or "exConfigInfo" in http.headers
+    ) and "/v3/" not in http.path
+    chooses_type = any(name in agents for name in _SDKS_WITHOUT_DEFAULT_TYPE)
+    return config_parameters.parse_config_details(
+        request.parameters.values, ignore_empty=is_sdk, ignore_text=is_sdk and not chooses_type
+    )
 
 
 def find_config_client(request: RequestContext, *, requested_tag: str = "") -> ConfigClient:
@@ -184,7 +203,8 @@ class ConfigHandlers:
         if "content" not in parameters.values:
             codec.require(parameters, "content")
         author = await self.authorize_author(request, key)
-        return await self._publish(key, parameters, codec, author, request.http_request.headers)
+        headers = request.http_request.headers
+        return await self._publish(key, parameters, _read_details(request), codec, author, headers)
 
     def publish_form(
         self, parameters: Parameters, codec: V1Codec, client_ip: str, identity: ClientIdentity
@@ -194,12 +214,20 @@ class ConfigHandlers:
             return None
         if center.needs_confirmation or not center.access.can_access(identity, key, WRITE):
             return None
-        return self._publish(key, parameters, codec, _make_author(parameters, client_ip, identity), {})
+        details = config_parameters.parse_config_details(parameters.values)
+        if details != config_parameters.parse_config_details(
+            parameters.values, ignore_empty=False, ignore_text=False
+        ):
+            return None  # the meaning depends on the client, which only the headers identify
+        return self._publish(
+            key, parameters, details, codec, _make_author(parameters, client_ip, identity), {}
+        )
 
     async def _publish(
         self,
         key: ConfigKey,
         parameters: Parameters,
+        details: ConfigDetails,
         codec: V1Codec,
         author: Author,
         headers: Mapping[str, str],
@@ -211,7 +239,7 @@ class ConfigHandlers:
             key,
             parameters.get_untrimmed("content").encode(),
             author=author,
-            details=config_parameters.parse_config_details(parameters.values),
+            details=details,
             condition=config_parameters.require_cas_md5(headers.get("casMd5", "")),
             gray=gray,
             rule=rule,
