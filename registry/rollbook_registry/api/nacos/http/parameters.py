@@ -44,7 +44,7 @@ MAX_CACHED_LENGTH: Final = 512
 """Maximum length of a string whose parsed form is cached."""
 
 MAX_PARAMETERS: Final = 10_000
-"""Maximum number of parameters in a form. Tomcat, which Nacos runs on, has the same limit."""
+"""Maximum number of parameters in a query or form. Tomcat, which Nacos runs on, has the same limit."""
 
 MAX_METADATA_LENGTH: Final = 8 * MAX_METADATA_BYTES
 """Maximum length of encoded metadata. JSON can escape a byte as six characters, and adds punctuation."""
@@ -85,7 +85,7 @@ class Parameters:
     def _parse_pairs(self, text: str) -> None:
         if len(text) > MAX_PARAMETERS and text.count("&") >= MAX_PARAMETERS:
             raise NacosError(
-                f"the form exceeds the limit of {MAX_PARAMETERS} parameters", code=NacosErrorCode.INVALID
+                f"the request exceeds the limit of {MAX_PARAMETERS} parameters", code=NacosErrorCode.INVALID
             )
         values = self._values
         for pair in text.split("&"):
@@ -159,9 +159,8 @@ class Parameters:
             raise _invalid_number(text)
         return int(text)
 
-    def get_page(self, default_size: int, max_size: int | None = None) -> slice:
-        number, size = self.get_integer("pageNo", 1), self.get_integer("pageSize", default_size)
-        return page_slice(number, size if max_size is None else min(size, max_size))
+    def get_page(self, default_size: int) -> slice:
+        return page_slice(self.get_integer("pageNo", 1), self.get_integer("pageSize", default_size))
 
     def get_namespace_id(self) -> str:
         return self.get_text("namespaceId")

@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.codecs import RequestContext
 
 DEFAULT_PAGE_SIZE: Final = 100
-MAX_PAGE_SIZE: Final = 500
 
 EMPTY_REPLY: Final = HttpReply(200, headers=(("Content-Type", JSON_UTF8),))
 """The v1 response for an object that does not exist, and for a poll that found no changes."""
@@ -36,7 +35,7 @@ def read_page(request: RequestContext) -> RequestedPage:
     for name, value in (("pageNo", number), ("pageSize", size)):
         if value < 1:
             raise illegal_parameter(name, "the value should be at least 1.")
-    return RequestedPage(number, min(size, MAX_PAGE_SIZE))
+    return RequestedPage(number, size)
 
 
 def make_page(total: int, page: RequestedPage, items: Iterable[Any]) -> dict[str, Any]:

@@ -35,7 +35,7 @@ MAX_PAGE_BYTES: Final = 16 * 1024 * 1024
 """Maximum total size of the configuration content on one page."""
 
 MAX_FILTER_LENGTH: Final = 8192
-"""Maximum length of each search parameter. Only a multipart body could carry a longer one."""
+"""Maximum length of each search parameter."""
 
 
 class ConfigSearchHandlers:
@@ -119,7 +119,7 @@ class ConfigSearchHandlers:
         codec = V1_CONFIGS if request.codec is V1_CONFIGS else V1
         return await codec.encode_large_result(make_page(len(found), page, items))
 
-    async def list_configs_v3(self, request: RequestContext) -> dict[str, Any]:
+    async def list_configs_v3(self, request: RequestContext) -> web.Response:
         """Return one page of search results, without the content."""
         parameters, page = request.parameters, read_page(request)
         found = await self.find_configs(
@@ -128,7 +128,8 @@ class ConfigSearchHandlers:
             data_id=parameters.get_text("dataId"),
             text=parameters.get_untrimmed("configDetail"),
         )
-        return make_page(len(found), page, [_describe_config_v3(config) for config in found[page.items]])
+        items = map(_describe_config_v3, found[page.items])
+        return await request.codec.encode_large_result(make_page(len(found), page, items))
 
     async def find_configs(
         self, request: RequestContext, *, group: str = "", data_id: str = "", text: str = ""
