@@ -41,6 +41,8 @@ _MAX_TEXT_FIELDS_BYTES: Final = 65_536
 
 UPLOAD_TIMEOUT: Final = 60.0
 """Seconds allowed for uploading an entire zip file."""
+UPLOAD_IDLE_TIMEOUT: Final = 10.0
+"""Seconds that an upload can stall. This is short because other imports may be waiting for their turn."""
 
 _IMPORT_ADVICE: Final = "use rollbook config import, which does not have this limit"
 
@@ -73,6 +75,7 @@ async def read_upload(request: web.Request, file_fields: Sequence[str] = ("file"
         request,
         max_bytes=MAX_ARCHIVE_BYTES + _MAX_TEXT_FIELDS_BYTES,
         timeout=UPLOAD_TIMEOUT,
+        idle_timeout=UPLOAD_IDLE_TIMEOUT,
         max_fields=MAX_UPLOAD_FIELDS,
         unique_fields=file_fields,
         too_large=too_large,

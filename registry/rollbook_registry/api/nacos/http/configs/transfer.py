@@ -37,6 +37,7 @@ from rollbook_registry.api.nacos.http.configs.exports import (
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.auth.config_access import WRITE
+from rollbook_registry.configs.content_work import RequestQueue
 from rollbook_registry.configs.gray_releases import search_gray_releases
 from rollbook_registry.configs.search import ConfigFilter
 from rollbook_registry.configs.write_request import ConfigDetails, get_details
@@ -117,8 +118,8 @@ class ConfigTransferHandlers:
         self._center = center
         self._search = search
         self._exporter = ConfigExporter(center)
-        self._import_lock = asyncio.Lock()
-        """Limits memory use by allowing only one upload to be processed at a time."""
+        self._imports = RequestQueue("imports", max_running=1)
+        """Limits memory use, because an upload is not read until it is its turn."""
 
     # --- export and deletion ---------------------------------------------------------------------------
 
@@ -196,9 +197,7 @@ class ConfigTransferHandlers:
     async def import_configs(self, request: RequestContext) -> dict[str, Any]:
         """Publish the configurations in a zip file, which can use the old or the new Nacos format."""
         await check_may_import(self._center, request.identity)
-        if self._import_lock.locked():
-            raise Problem("limit_reached", "another import is in progress; try again later")
-        async with self._import_lock:
+        async with self._imports.take_turn():
             # The upload is released before the response is built, so they never occupy memory together.
             report = await self._import_upload(request)
         if report.succeeded or report.skipped or report.failed:
