@@ -9,6 +9,7 @@ from urllib.parse import quote
 import pytest
 
 from nacoskit import JAVA, Nacos
+from rawkit import fill
 from registrykit import an_entry
 from replicakit import replicas
 from rollbook._shared.model.identifiers import check_ip
@@ -67,6 +68,13 @@ async def test_sdk_registers_more_metadata_than_fits_in_one_frame(registry):
     client = await registry.client()
     async with client.register(*(an_entry(n + 1, metadata=LARGEST_METADATA) for n in range(130))):
         assert len((await registry.request("GET", "/services/orders"))[1]["instances"]) == 130
+
+
+async def test_batch_update_has_a_limit_for_all_copies_of_the_metadata(registry):
+    fill(registry, instances=250)
+    form = {"serviceName": "orders", "metadata": json.dumps(LARGEST_METADATA)}
+    answer = await Nacos(registry).ask("PUT", "/ns/instance/metadata/batch", form=form)
+    assert (answer.status, "update fewer instances" in answer.body) == (400, True)
 
 
 async def test_instances_can_be_inspected_and_removed(registry):
