@@ -611,8 +611,8 @@ class RegistryFlags:
         maximum=2**40,
         formula="Use at most a quarter of the memory available to the registry. Snapshots need twice this "
         "much space in --data-dir.",
-        danger="Each instance can have 8 KiB of metadata, so without this limit, 100,000 instances could "
-        "use more than 1 GiB.",
+        danger="Each instance can have 32 KiB of metadata, so without this limit, 100,000 instances could "
+        "use more than 3 GiB.",
     )
     ownerless_share: float = setting(
         0.5,

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
+from rollbook._shared.model.identifiers import is_loopback_host
 from rollbook._shared.model.record_models import Check
 from rollbook._shared.net.address_filter import AddressFilter
 from rollbook.errors import bad_value, missing_value
@@ -34,7 +35,6 @@ from rollbook_registry.subscriptions.udp_push import UdpPushLimits
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-_LOOPBACK = ("127.0.0.1", "localhost", "::1")
 _ACCOUNT_PATTERN = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9.-]{1,253}")
 
 
@@ -193,7 +193,7 @@ class RegistrySettings(RegistryFlags):
 
     @property
     def is_loopback_only(self) -> bool:
-        return self.host in _LOOPBACK
+        return is_loopback_host(self.host)
 
     @property
     def known_host_names(self) -> frozenset[str] | None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import structlog
 
-from rollbook._shared.model.identifiers import format_url_host
+from rollbook._shared.model.identifiers import format_url_host, strip_zone
 from rollbook._shared.net.application_health import check_http_health, check_tcp_health
 from rollbook._shared.net.lag_tolerant_timeout import EventLoopLagError, lag_tolerant_timeout
 from rollbook_sidecar import settings_formats
@@ -38,18 +38,25 @@ def list_check_targets(settings: SidecarSettings, entries: Sequence[Entry]) -> l
         return [HealthCheckTarget(_pass_check, tuple(e.ref for e in entries), "none")]
     if kind == "tcp":
         return [
-            HealthCheckTarget(partial(check_tcp_health, e.ip, e.port), (e.ref,), f"tcp {e.ip} port {e.port}")
+            HealthCheckTarget(
+                partial(check_tcp_health, _get_host(e), e.port), (e.ref,), f"tcp {e.ip} port {e.port}"
+            )
             for e in entries
         ]
     named = [port for name, port in settings_formats.parse_ports(settings.ports) if name == "http"]
     entry = next((e for e in entries if e.port in named), entries[0])
     return [
         HealthCheckTarget(
-            lambda: check_http_health(entry.ip, entry.port, path),
+            lambda: check_http_health(_get_host(entry), entry.port, path),
             tuple(e.ref for e in entries),
             f"http://{format_url_host(entry.ip)}:{entry.port}{path}",
         )
     ]
+
+
+def _get_host(entry: Entry) -> str:
+    # The resolver accepts an interface name only as the zone of a link-local address.
+    return entry.ip if entry.ip.startswith("fe80:") else strip_zone(entry.ip)
 
 
 async def _pass_check() -> str:

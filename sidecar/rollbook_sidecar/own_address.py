@@ -14,6 +14,7 @@ import socket
 import sys
 from typing import TYPE_CHECKING, Final, TypeAlias
 
+from rollbook._shared.model.identifiers import strip_zone
 from rollbook._shared.net.local_address import find_address_facing_registry
 from rollbook_sidecar import settings_formats
 
@@ -48,7 +49,7 @@ async def choose_local_address(registries: Sequence[str], preferred_networks: Se
 
 
 def is_local_address(ip: str) -> bool:
-    return ipaddress.ip_address(ip) in list_interface_addresses()
+    return ipaddress.ip_address(strip_zone(ip)) in list_interface_addresses()
 
 
 def list_interface_addresses() -> list[IpAddress]:

@@ -321,7 +321,15 @@ form(
     [*INSTANCE_WRITES, SERVICE_WRITES],
     "many pairs",
     lambda: {"protectThreshold": 0, "metadata": compact(dict.fromkeys(many_pairs(100_000), 1))},
-    "^400.*8192",
+    "^400.*32768",
+)
+http("GET /nacos/v3/admin/cs/config/list", "unlimited page", {"pageSize": 2**31 - 1})
+http("GET /nacos/v2/ns/service/list", "unlimited page", {"pageSize": 2**31 - 1})
+http(
+    "GET /nacos/v1/ns/instance/list",
+    "longest URL",
+    {"serviceName": "a", "app": "é" * 87_000},
+    expected=HANDLED,
 )
 form(
     SERVICE_WRITES,

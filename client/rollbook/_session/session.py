@@ -24,7 +24,7 @@ from rollbook.configs import ConfigRef
 from rollbook.errors import Problem, copy_problem, problem_from_details
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
 
     from rollbook._shared.model.identifiers import LeaseId
     from rollbook.configs import ConfigVersion
@@ -33,6 +33,9 @@ if TYPE_CHECKING:
 
 REGISTER_BATCH_SIZE: Final = 500
 """Maximum entries per ``register`` message, so that one message cannot stall the registry's event loop."""
+
+_REGISTER_BATCH_CHARACTERS: Final = 256 * 1024
+"""Metadata after which a ``register`` message ends, so that it stays within the registry's frame limits."""
 
 _STATUS_MESSAGE: Final = "configstatus"
 """Identifies a rejection from a registry that is too old to accept the status of configuration files."""
@@ -610,9 +613,7 @@ class SessionState:
         self._to_register.clear()
         self._register_singly.clear()
         chunks: list[tuple[EntryRef, ...]] = [(r,) for r in singly]
-        chunks += [
-            tuple(together[n : n + REGISTER_BATCH_SIZE]) for n in range(0, len(together), REGISTER_BATCH_SIZE)
-        ]
+        chunks += self._split_into_batches(together)
         for refs in chunks:
             id_ = self._add_request(_PendingRegister(refs))
             self._registering.update(dict.fromkeys(refs, id_))
@@ -639,6 +640,18 @@ class SessionState:
             # `synced` must follow all registration responses, because a rejected batch has to be resent.
             self._synced_due = False
             self._queue_frame(protocol.Synced(id=self._add_request(_PendingSynced())))
+
+    def _split_into_batches(self, refs: Iterable[EntryRef]) -> Iterator[tuple[EntryRef, ...]]:
+        batch: list[EntryRef] = []
+        size = 0
+        for ref in refs:
+            batch.append(ref)
+            size += sum(len(key) + len(value) + 1 for key, value in self.entries[ref].metadata.items())
+            if len(batch) == REGISTER_BATCH_SIZE or size > _REGISTER_BATCH_CHARACTERS:
+                yield tuple(batch)
+                batch, size = [], 0
+        if batch:
+            yield tuple(batch)
 
     def _get_accepted_entries(self, refs: Iterable[EntryRef]) -> list[Entry]:
         entries = [self.entries[r] for r in refs]

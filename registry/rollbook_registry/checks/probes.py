@@ -12,6 +12,7 @@ not count against the instance.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import ipaddress
 import os
@@ -23,6 +24,7 @@ from typing import TYPE_CHECKING, Final, Self
 
 import aiohappyeyeballs
 
+from rollbook._shared.model.identifiers import format_url_host, strip_zone
 from rollbook._shared.net import http_probe
 from rollbook._shared.net.lag_tolerant_timeout import EventLoopLagError, lag_tolerant_timeout
 from rollbook._shared.program.system_resources import is_local_shortage
@@ -150,6 +152,16 @@ def _parse_ip_literal(host: str) -> Sequence[str]:
     return (host,)
 
 
+def _find_scope_id(address: str) -> int:
+    """Return the index of the local interface that the zone of a link-local address names, or 0."""
+    zone = address.partition("%")[2]
+    if not zone or not ipaddress.ip_address(address).is_link_local:
+        return 0
+    with contextlib.suppress(OSError):
+        return next((index for index, name in socket.if_nameindex() if zone in {name, str(index)}), 0)
+    return 0
+
+
 async def _open_probe_socket(addresses: Sequence[str], port: int) -> socket.socket:
     """Return a connection to the first address that accepts one."""
     infos = [
@@ -158,7 +170,7 @@ async def _open_probe_socket(addresses: Sequence[str], port: int) -> socket.sock
             socket.SOCK_STREAM,
             socket.IPPROTO_TCP,
             "",
-            (address, port, 0, 0) if ":" in address else (address, port),
+            (strip_zone(address), port, 0, _find_scope_id(address)) if ":" in address else (address, port),
         )
         for address in addresses
     ]
@@ -206,7 +218,10 @@ async def _probe_http(
 ) -> ProbeResult:
     try:
         reader, writer = await asyncio.open_connection(
-            sock=connection, limit=MAX_LINE, ssl=tls, server_hostname=target.host if tls else None
+            sock=connection,
+            limit=MAX_LINE,
+            ssl=tls,
+            server_hostname=strip_zone(target.host).removesuffix(".") if tls else None,
         )
     except OSError as error:
         connection.close()
@@ -217,7 +232,10 @@ async def _probe_http(
     try:
         writer.write(
             http_probe.encode_request(
-                "GET", target.path, authority=target.authority, user_agent="rollbook-registry"
+                "GET",
+                target.path,
+                authority=f"{format_url_host(strip_zone(target.host))}:{target.port}",
+                user_agent="rollbook-registry",
             )
         )
         status = await http_probe.read_final_status(reader, limit=MAX_LINE)

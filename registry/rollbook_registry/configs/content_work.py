@@ -23,6 +23,7 @@ T = TypeVar("T")
 
 MAX_RUNNING_REQUESTS: Final = 2
 MAX_PENDING_REQUESTS: Final = 64
+MAX_WAIT_SECONDS: Final = 120.0
 
 _WORKER: Final = ThreadPoolExecutor(max_workers=1, thread_name_prefix="rollbook-content")
 
@@ -36,15 +37,15 @@ async def run_in_worker(function: Callable[P, T], /, *args: P.args, **kwargs: P.
 class RequestQueue:
     """Makes requests of one kind wait for their turn before they load any content into memory."""
 
-    def __init__(self, what: str) -> None:
+    def __init__(self, what: str, *, max_running: int = MAX_RUNNING_REQUESTS) -> None:
         """``what`` names the requests in the error message, as in "diffs"."""
         self._what = what
-        self._running = asyncio.Semaphore(MAX_RUNNING_REQUESTS)
+        self._running = asyncio.Semaphore(max_running)
         self._pending = 0
 
     @contextlib.asynccontextmanager
     async def take_turn(self) -> AsyncIterator[None]:
-        """Wait for a turn. Raises 429 ``limit_reached`` if the queue is full."""
+        """Wait for a turn. Raises 429 ``limit_reached`` if the queue is full or the wait is too long."""
         if self._pending >= MAX_PENDING_REQUESTS:
             raise Problem(
                 "limit_reached",
@@ -53,7 +54,15 @@ class RequestQueue:
             )
         self._pending += 1
         try:
-            async with self._running:
+            async with asyncio.timeout(MAX_WAIT_SECONDS) as wait, self._running:
+                wait.reschedule(None)
                 yield
+        except TimeoutError:
+            if not wait.expired():
+                raise
+            detail = (
+                f"other {self._what} were still in progress after {MAX_WAIT_SECONDS:g} s; try again later"
+            )
+            raise Problem("limit_reached", detail) from None
         finally:
             self._pending -= 1

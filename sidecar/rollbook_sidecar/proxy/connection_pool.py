@@ -11,6 +11,7 @@ import asyncio
 import ipaddress
 from typing import TYPE_CHECKING, Final
 
+from rollbook._shared.model.identifiers import strip_zone
 from rollbook._shared.net import dns
 from rollbook._shared.net.lag_tolerant_timeout import EventLoopLagError, lag_tolerant_timeout
 from rollbook._shared.program.system_resources import is_local_shortage
@@ -116,7 +117,7 @@ class UpstreamPool:
             found = await dns.lookup_host(host, instance.port)
             addresses = list(dict.fromkeys(str(address[0]) for *_, address in found))
         else:
-            addresses = [host]
+            addresses = [strip_zone(host)]
         for address in addresses:
             blocking_network = self._address_filter.find_blocking_network(address)
             if blocking_network:

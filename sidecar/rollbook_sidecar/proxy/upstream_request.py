@@ -7,7 +7,7 @@ import math
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from rollbook._shared.model.filters import NO_FILTER, InstanceFilter
-from rollbook._shared.model.identifiers import format_url_host
+from rollbook._shared.model.identifiers import format_url_host, strip_zone
 from rollbook._shared.net.browser_origin import check_browser_origin
 from rollbook._shared.program.parsing import parse_boolean, parse_duration
 from rollbook.errors import bad_value
@@ -173,7 +173,7 @@ class UpstreamRequest:
 
 
 def format_authority(instance: Instance) -> str:
-    return f"{format_url_host(instance.ip)}:{instance.port}"
+    return f"{format_url_host(strip_zone(instance.ip))}:{instance.port}"
 
 
 def _parse_header(header_values: dict[bytes, bytes], name: bytes, parse: Callable[[str], T]) -> T | None:

@@ -158,10 +158,11 @@ def test_invalid_annotation_leaves_no_entries(pod):
 
 
 def test_combined_problem_names_its_annotation(pod):
-    made = annotated(pod, {"metadata.rollbook.io/k": "v" * 8190, "rollbook.io/port": "http=80"})
+    made = annotated(pod, {"metadata.rollbook.io/k": "v" * 32_766, "rollbook.io/port": "http=80"})
     (problem,) = compute_desired_state(made, "").problems
     assert (
-        str(problem) == "invalid annotations metadata.rollbook.io/* (8204 bytes): must be at most 8192 bytes"
+        str(problem)
+        == "invalid annotations metadata.rollbook.io/* (32780 bytes): must be at most 32768 bytes"
     )
 
 

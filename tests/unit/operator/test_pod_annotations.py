@@ -265,9 +265,9 @@ def test_timings_are_checked_against_each_other(pod, timings, blamed):
 
 
 def test_too_much_metadata_names_the_limits(pod):
-    many = {f"metadata.rollbook.io/k{n}": "v" for n in range(129)}
-    assert "at most 128 pairs and 8192 bytes" in only_problem(read(pod, many)).accepted
-    assert only_problem(read(pod, {"metadata.rollbook.io/k": "v" * 9000})).value == "1 pair, 9001 bytes"
+    many = {f"metadata.rollbook.io/k{n}": "v" for n in range(1025)}
+    assert "at most 1024 pairs and 32768 bytes" in only_problem(read(pod, many)).accepted
+    assert only_problem(read(pod, {"metadata.rollbook.io/k": "v" * 33_000})).value == "1 pair, 33001 bytes"
 
 
 def test_nacos_timing_keys_are_milliseconds(pod):

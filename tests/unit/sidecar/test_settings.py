@@ -59,7 +59,7 @@ def test_connect_timeout_allows_a_lost_packet():
         ("--namespace", {"service": "orders", "ports": "80", "namespace": "a/b"}),
         ("--service", {"service": "a/b", "ports": "80"}),
         ("--owner", {"service": "orders", "ports": "80", "owner": "a b"}),
-        ("--metadata", {"service": "orders", "ports": "80", "metadata": "a=" + "x" * 9000}),
+        ("--metadata", {"service": "orders", "ports": "80", "metadata": "a=" + "x" * 33_000}),
     ],
 )
 def test_conflicting_settings_are_refused_with_the_flag(flag, fields):

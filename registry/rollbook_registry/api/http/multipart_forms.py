@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import math
 from typing import TYPE_CHECKING, Final, cast
 
 from aiohttp.http_exceptions import HttpProcessingError
@@ -63,6 +64,7 @@ async def read_multipart_form(
     *,
     max_bytes: int,
     timeout: float,
+    idle_timeout: float = math.inf,
     max_fields: int = MAX_FIELDS,
     unique_fields: Container[str] = (),
     too_large: Problem | None = None,
@@ -72,6 +74,7 @@ async def read_multipart_form(
     Args:
         max_bytes: The maximum combined size of all fields.
         timeout: The time limit for reading the entire form, in seconds.
+        idle_timeout: The time limit for each read, in seconds.
         unique_fields: The fields that must not be repeated.
         too_large: The error to raise if the fields exceed ``max_bytes``.
 
@@ -81,8 +84,10 @@ async def read_multipart_form(
     """
     fields: dict[str, bytes] = {}
     size = count = 0
+    now = asyncio.get_running_loop().time
+    deadline = now() + timeout
     try:
-        async with asyncio.timeout(timeout):
+        async with asyncio.timeout(min(timeout, idle_timeout)) as limit:
             stream = cast("StreamReader", _LineLimiter(request.content, max_fields))
             async for part in MultipartReader(request.headers, stream):
                 count += 1
@@ -97,11 +102,16 @@ async def read_multipart_form(
                 content = io.BytesIO()
                 while not part.at_eof():
                     size += content.write(await part.read_chunk(_CHUNK_BYTES))
+                    limit.reschedule(min(deadline, now() + idle_timeout))
                     if size > max_bytes:
                         raise too_large or _too_large(f"{max_bytes} bytes")
                 fields.setdefault(name, content.getvalue())
     except TimeoutError:
-        raise Problem("too_slow", f"the form was not received within {timeout:g} s") from None
+        is_stalled = idle_timeout < timeout and limit.when() != deadline
+        reason = (
+            f"made no progress for {idle_timeout:g}" if is_stalled else f"was not received within {timeout:g}"
+        )
+        raise Problem("too_slow", f"the form {reason} s") from None
     except HttpProcessingError as error:
         raise _malformed(error.message) from None
     except (ValueError, RuntimeError, AssertionError) as error:  # aiohttp raises all three for invalid input

@@ -27,7 +27,7 @@ _IPV6_PATTERN: Final = (
 )
 # Require a leading letter, because a name of only digits and dots is rejected as a mistyped IP address.
 _HOSTNAME_PATTERN: Final = (
-    rf"[A-Za-z](?:[0-9A-Za-z_-]{{0,61}}[0-9A-Za-z])?(?:\.{identifiers.HOSTNAME_REGEX})?"
+    rf"[A-Za-z](?:[0-9A-Za-z_-]{{0,61}}[0-9A-Za-z])?(?:\.{identifiers.HOSTNAME_REGEX}|\.)?"
 )
 
 
@@ -46,14 +46,15 @@ SERVICE: Final = make_string_schema(
 )
 INSTANCE_KEY: Final = {
     "type": "string",
-    "pattern": rf"^(?:{_IPV4_PATTERN}|{_HOSTNAME_PATTERN}|\[{_IPV6_PATTERN}\]):{_PORT_PATTERN}"
-    rf"(?::{CLUSTER_PATTERN}(?::[0-9A-Za-z._-]{{1,{identifiers.MAX_ID_LENGTH}}})?)?$",
+    "pattern": rf"^(?:{_IPV4_PATTERN}|{_HOSTNAME_PATTERN}|\[{_IPV6_PATTERN}(?:{identifiers.ZONE_REGEX})?\])"
+    rf":{_PORT_PATTERN}(?::{CLUSTER_PATTERN}(?::[0-9A-Za-z._-]{{1,{identifiers.MAX_ID_LENGTH}}})?)?$",
 }
 IP: Final = {
     "type": "string",
     "anyOf": [
         {"format": "ipv4"},
         {"format": "ipv6", "not": {"pattern": "%"}},
+        {"pattern": f"^{_IPV6_PATTERN}{identifiers.ZONE_REGEX}$"},
         {
             "pattern": f"^{identifiers.HOSTNAME_REGEX}$",
             "maxLength": identifiers.MAX_HOST_LENGTH,

@@ -29,7 +29,7 @@ from rollbook.errors import Problem
 from rollbook_registry.api.nacos.http.configs.archives import check_may_import, open_archive, read_upload
 from rollbook_registry.api.nacos.http.configs.exports import describe_gray_releases, pack_configs
 from rollbook_registry.auth.config_access import WRITE
-from rollbook_registry.configs.content_work import run_in_worker
+from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
 from rollbook_registry.configs.records import VersionKey
 from rollbook_registry.configs.write_request import MAX_WRITES, ConfigDetails, check_details
 from rollbook_registry.console.api_calls import ApiCall
@@ -167,7 +167,7 @@ class ConfigImport:
         self._renderer = renderer
         self._sessions = sessions
         self._api = api
-        self._lock = asyncio.Lock()
+        self._queue = RequestQueue("imports", max_running=1)
         """Bounds memory use by processing only one upload at a time."""
 
     def make_pages(self) -> list[Page]:
@@ -180,9 +180,7 @@ class ConfigImport:
     async def handle_file(self, request: PageRequest) -> web.Response:
         self._center.check_enabled()
         await check_may_import(self._center, request.viewer)
-        if self._lock.locked():
-            raise Problem("limit_reached", "another import is in progress; try again when it has finished")
-        async with self._lock:
+        async with self._queue.take_turn():
             files, texts = await read_upload(request.http, ("file", _EMBEDDED_FIELD))
             self._sessions.check_form_token(request.http, texts.get(FORM_TOKEN_FIELD, ""))
             namespace = check_namespace(texts.get("namespace", "").strip() or DEFAULT_NAMESPACE)
@@ -199,7 +197,7 @@ class ConfigImport:
         """Preview the result of copying configurations into a namespace."""
         keys = [config.key.config for config in configs]
         notes = describe_gray_releases([key for key in keys if self._center.catalog.gray_versions(key)])
-        async with self._lock:
+        async with self._queue.take_turn():
             data = await pack_configs(configs, MAX_EMBEDDED_BYTES)
             if data is None:
                 raise Problem(

@@ -81,7 +81,12 @@ class Driver:
         return self._client.get_config(command["data_id"], command["group"])
 
     def publish_config(self, command):
-        return self._client.publish_config(command["data_id"], command["group"], command["content"])
+        return self._client.publish_config(
+            command["data_id"], command["group"], command["content"], config_type=command["type"]
+        )
+
+    def get_configs(self, command):
+        return self._client.get_configs(group=command["group"], no_snapshot=True)
 
     def remove_config(self, command):
         return self._client.remove_config(command["data_id"], command["group"])

@@ -170,11 +170,11 @@ def test_annotations_that_the_sidecar_refuses_prevent_injection(pod):
         "rollbook.io/register": "true",
         "rollbook.io/service": "orders",
         "rollbook.io/port": "http=8080",
-        "metadata.rollbook.io/big": "x" * 8189,
+        "metadata.rollbook.io/big": "x" * 32_765,
     }
     result = inject_sidecar(fresh(pod, annotations=annotations), SETTINGS, "s")
     assert (result.patch, result.reason) == ([], "bad_annotation")
-    assert "at most 8192 bytes" in result.warnings[0]
+    assert "at most 32768 bytes" in result.warnings[0]
 
 
 @pytest.mark.parametrize(

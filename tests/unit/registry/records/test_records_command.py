@@ -148,8 +148,8 @@ INSTANCE = (
         (SERVICE % "[]", "invalid value []: must be an object"),
         (SERVICE % '{"metadata":{"a":2}}', "invalid metadata[...]: must be a string"),
         (
-            SERVICE % '{"metadata":{"a":"%s"}}' % ("x" * 9000),
-            "invalid metadata (9001 bytes): must be at most",
+            SERVICE % '{"metadata":{"a":"%s"}}' % ("x" * 33_000),
+            "invalid metadata (33001 bytes): must be at most",
         ),
         (SERVICE % '{"clusters":{"a b":{}}}', "invalid clusters 'a b': must be "),
         (

@@ -17,6 +17,7 @@ from rollbook.errors import Problem
 from rollbook.model import check_metadata
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.naming.merge import group_key
+from rollbook_registry.pacing import paced
 from rollbook_registry.records.kinds import Override
 
 if TYPE_CHECKING:
@@ -61,12 +62,12 @@ class InstanceOverrides:
             self._count -= known is None
             raise
 
-    def check_override_changes(
+    async def check_override_changes(
         self, refs: Iterable[EntryRef], change: Callable[[Override], Override]
     ) -> None:
         """Validate a batch of changes before any of them is written."""
         overrides = self._registry.catalog.durable_records.overrides
-        for ref in refs:
+        async for ref in paced(refs):
             self._record_writer.check_may_override(ref)
             self.apply_override_change(ref, overrides.get(ref, Override()), change)
 

@@ -18,7 +18,7 @@ from rollbook._shared.model.identifiers import (
     format_instance_key,
 )
 from rollbook._shared.model.record_models import PersistentInstance
-from rollbook.errors import Problem
+from rollbook.errors import Problem, bad_size
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, EntryRef
 from rollbook_registry.api.http.routes import HttpReply
 from rollbook_registry.api.nacos import lenient_json
@@ -36,6 +36,7 @@ from rollbook_registry.api.nacos.service_names import (
     parse_service_key,
 )
 from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.services import metadata_size
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -57,7 +58,10 @@ T = TypeVar("T")
 MAX_BATCH_INSTANCES: Final = 1000
 """Maximum number of instances that one ``metadata/batch`` request can update."""
 
-MAX_CONCURRENT_WRITES: Final = 100
+MAX_BATCH_METADATA: Final = 32 * 1024 * 1024
+"""Maximum memory for the metadata that one ``metadata/batch`` request copies to its instances."""
+
+MAX_CONCURRENT_WRITES: Final = 32
 """Maximum number of concurrent store writes for one ``metadata/batch`` request."""
 
 HEARTBEAT_ACCEPTED: Final = 10200
@@ -389,11 +393,14 @@ class InstanceHandlers:
         key = parameters.get_target_service()
         metadata = parse_nacos_metadata(parameters.require_text("metadata"))
         targets = self._find_batch_targets(key, parameters)
+        if (size := len(targets) * metadata_size(metadata)) > MAX_BATCH_METADATA:
+            accepted = f"at most {MAX_BATCH_METADATA} bytes; update fewer instances in each request"
+            raise bad_size("metadata", f"{size} bytes for {len(targets)} instances", accepted)
 
         def change(known: Override) -> Override:
             return msgspec.structs.replace(known, metadata=merge(known.metadata, metadata))
 
-        self._instance_overrides.check_override_changes(targets, change)
+        await self._instance_overrides.check_override_changes(targets, change)
         refs = iter(targets)
         while batch := list(islice(refs, MAX_CONCURRENT_WRITES)):
             # Write concurrently, so that the store can commit the updates together.

@@ -45,8 +45,6 @@ if TYPE_CHECKING:
 
 NO_SELECTOR: Final = {"type": "none", "contextType": "NONE"}
 
-MAX_PAGE_SIZE: Final = 500
-
 HEALTH_CHECK_TYPES: Final = ("tcp", "http", "none")
 """The supported health check types. The Nacos ``MYSQL`` type is not supported."""
 
@@ -286,10 +284,10 @@ class ServiceHandlers:
         names = self._find_service_names(request.parameters)
         return await request.codec.encode_large_result({"count": len(names), "doms": iter(names[page])})
 
-    def list_service_names_v2(self, request: RequestContext) -> dict[str, Any]:
-        page = request.parameters.get_page(20, MAX_PAGE_SIZE)
+    async def list_service_names_v2(self, request: RequestContext) -> web.Response:
+        page = request.parameters.get_page(20)
         names = self._find_service_names(request.parameters)
-        return {"count": len(names), "services": names[page]}
+        return await request.codec.encode_large_result({"count": len(names), "services": iter(names[page])})
 
     def _find_service_names(self, parameters: Parameters) -> list[str]:
         group = identifiers.check_group(parameters.get_text("groupName") or DEFAULT_GROUP, "groupName")
@@ -308,9 +306,7 @@ class ServiceHandlers:
             self._iter_namespace_services(parameters), lambda s: group in s.key.group and name in s.key.name
         )
         if parameters.get_boolean("withInstances", default=False):
-            return await encode(
-                map(self._describe_with_instances, found[parameters.get_page(20, MAX_PAGE_SIZE)])
-            )
+            return await encode(map(self._describe_with_instances, found[parameters.get_page(20)]))
         if parameters.get_boolean("hasIpCount", default=False):
             found = [s for s in found if s.instances]
         page = found[parameters.get_page(20)]

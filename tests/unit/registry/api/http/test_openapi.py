@@ -112,7 +112,7 @@ async def test_limits_match_the_code(description):
     body = description["components"]["schemas"]["InstanceBody"]["properties"]
     assert (body["port"]["minimum"], body["port"]["maximum"]) == (1, 65535)
     assert body["weight"]["maximum"] == 10000
-    assert body["metadata"]["maxProperties"] == 128
+    assert body["metadata"]["maxProperties"] == 1024
 
 
 class Thing(msgspec.Struct):

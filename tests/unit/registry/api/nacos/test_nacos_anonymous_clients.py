@@ -337,7 +337,7 @@ async def test_they_leave_quota_for_pods_and_administrators(launch, admin, key):
 async def test_metadata_of_services_have_the_limits_of_instances(launch):
     registry = await launch()
     answer = await Nacos(registry).ask(
-        "POST", "/ns/service", form={"serviceName": "a", "metadata": f"x={'y' * 9000}"}
+        "POST", "/ns/service", form={"serviceName": "a", "metadata": f"x={'y' * 33_000}"}
     )
     assert answer.status == 400
 

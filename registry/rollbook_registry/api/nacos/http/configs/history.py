@@ -23,6 +23,8 @@ from rollbook_registry.configs.records import FORMAL, HistoryKey, VersionKey
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from aiohttp import web
+
     from rollbook._shared.configs.models import ConfigKey
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.configs.catalog import ConfigCatalog
@@ -97,11 +99,11 @@ class ConfigHistoryHandlers:
             return await self._get_entry(request)
         return await self.list_history(request)
 
-    async def list_history(self, request: RequestContext) -> dict[str, Any]:
+    async def list_history(self, request: RequestContext) -> web.Response:
         page = read_page(request)
         key, entries = await self._find_history(request)
-        items = entries[page.items]
-        return make_page(len(entries), page, [self._describe_entry(request, key, item) for item in items])
+        items = (self._describe_entry(request, key, item) for item in entries[page.items])
+        return await request.codec.encode_large_result(make_page(len(entries), page, items))
 
     async def _get_entry(self, request: RequestContext) -> Any:
         number = request.parameters.get_text("nid")

@@ -382,7 +382,7 @@ ILLEGAL = "is illegal, illegal characters should not appear in the param."
         ("Instance", {"instance": {"ip": "", "port": 1}}, "instance.ip is required"),
         ("Instance", {"instance": {"ip": "not an address", "port": 1}}, "invalid ip 'not an address'"),
         ("Instance", {"instance": {"ip": "1.1.1.1", "port": 70000}}, "invalid port 70000"),
-        ("Instance", {"instance": {"ip": "1.1.1.1", "metadata": {"a": "b" * 9000}}}, "invalid metadata"),
+        ("Instance", {"instance": {"ip": "1.1.1.1", "metadata": {"a": "b" * 33_000}}}, "invalid metadata"),
         ("PersistentInstance", {"instance": {"ip": "1.1.1.1", "port": -1}}, "invalid port -1"),
         ("Instance", {"instance": {"ip": "1.1.1.1"}, "type": "x"}, "type"),
         ("BatchInstance", {}, "type"),

@@ -676,7 +676,7 @@ async def test_metadata_batches_put_and_delete(registry, nacos):
     await nacos.ok("DELETE", path, serviceName="orders", instances=named, metadata='{"c":"","d":""}')
     assert await metadata(1) == {"a": "1"}
     assert (await nacos.ask("PUT", path, serviceName="orders")).body == "Param 'metadata' is required."
-    many = {"serviceName": "orders", "metadata": json.dumps({"a": "x" * 9000})}
+    many = {"serviceName": "orders", "metadata": json.dumps({"a": "x" * 33_000})}
     wrong = await nacos.ask("PUT", path, form=many)
     assert wrong.status == 400
 
