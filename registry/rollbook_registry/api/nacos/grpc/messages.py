@@ -151,12 +151,16 @@ class ConfigBatchListenRequest(NacosRequest, kw_only=True):
 
 
 class ConfigFuzzyWatchRequest(NacosRequest, kw_only=True):
-    """A watch pattern, with the matching configuration names that the client already knows."""
+    """A watch pattern, with the matching names that the client already knows."""
 
     group_key_pattern: str | None = None
     received_group_keys: list[str] | None = None
     watch_type: str | None = None
     initializing: bool | None = None
+
+
+class NamingFuzzyWatchRequest(ConfigFuzzyWatchRequest, kw_only=True):
+    pass
 
 
 class ClientResponse(NacosRequest, kw_only=True):
@@ -254,6 +258,10 @@ class ConfigFuzzyWatchResponse(NacosResponse, kw_only=True):
     pass
 
 
+class NamingFuzzyWatchResponse(NacosResponse, kw_only=True):
+    pass
+
+
 # --- requests sent by the server ---------------------------------------------------------------------------
 
 
@@ -304,17 +312,27 @@ class FuzzyWatchPush(msgspec.Struct, rename="camel", kw_only=True):
     module: str = "config"
 
 
-class FuzzyWatchContext(msgspec.Struct, rename="camel", kw_only=True):
-    group_key: str
-    changed_type: str
-
-
-class ConfigFuzzyWatchSync(FuzzyWatchPush, kw_only=True):
+class FuzzyWatchSync(FuzzyWatchPush, kw_only=True):
     group_key_pattern: str
-    contexts: list[FuzzyWatchContext] = []
+    contexts: list[dict[str, str]] = []
     sync_type: str
     total_batch: int = 0
     current_batch: int = 0
+
+
+class ConfigFuzzyWatchSync(FuzzyWatchSync, kw_only=True):
+    pass
+
+
+class NamingFuzzyWatchSync(FuzzyWatchSync, kw_only=True):
+    pass
+
+
+class NamingFuzzyWatchChangeNotify(FuzzyWatchPush, kw_only=True):
+    service_key: str
+    changed_type: str
+    sync_type: str = "FUZZY_WATCH_RESOURCE_CHANGED"
+    module: str = "naming"
 
 
 class ConfigFuzzyWatchChangeNotify(FuzzyWatchPush, kw_only=True):
@@ -330,6 +348,8 @@ SERVER_REQUEST_NAMES: Final[dict[type, str]] = {
     ConfigChangeNotify: "ConfigChangeNotifyRequest",
     ConfigFuzzyWatchSync: "ConfigFuzzyWatchSyncRequest",
     ConfigFuzzyWatchChangeNotify: "ConfigFuzzyWatchChangeNotifyRequest",
+    NamingFuzzyWatchSync: "NamingFuzzyWatchSyncRequest",
+    NamingFuzzyWatchChangeNotify: "NamingFuzzyWatchChangeNotifyRequest",
 }
 
 _encode_json: Final = msgspec.json.Encoder().encode
@@ -385,27 +405,28 @@ Other clients receive it in the request's own response type, which prompts the J
 """
 
 
-_CONFIG_RESPONSES: Final[dict[str, type[NacosResponse]]] = {
+_TYPED_RESPONSES: Final[dict[str, type[NacosResponse]]] = {
     "ConfigQueryRequest": ConfigQueryResponse,
     "ConfigPublishRequest": ConfigPublishResponse,
     "ConfigRemoveRequest": ConfigRemoveResponse,
     "ConfigBatchListenRequest": ConfigChangeBatchListenResponse,
     "ConfigFuzzyWatchRequest": ConfigFuzzyWatchResponse,
+    "NamingFuzzyWatchRequest": NamingFuzzyWatchResponse,
 }
 
 
-def _make_config_error_response(problem: Problem, request_id: str | None, request_type: str) -> NacosResponse:
+def _make_typed_error_response(problem: Problem, request_id: str | None, request_type: str) -> NacosResponse:
     """Report an error in the request's own response type, since ``ErrorResponse`` makes clients reconnect."""
     code = _ERROR_CODES.get(problem.code, ErrorCode.FAILED)
     text = problem.detail
     if request_type == "ConfigQueryRequest" and problem.code in {"store_unavailable", "not_ready"}:
         code = ErrorCode.CONFIG_BEING_CHANGED
-    elif request_type == "ConfigFuzzyWatchRequest" and problem.code == "limit_reached":
+    elif request_type.endswith("FuzzyWatchRequest") and problem.code == "limit_reached":
         code = ErrorCode.TOO_MANY_PATTERNS
     elif problem.code == "bad_value" and problem.field in service_names.FILTERED_PARAMETERS:
         name = service_names.FILTERED_PARAMETERS[problem.field]
         text = f"Param check invalid:{service_names.illegal_parameter_message(name)}"
-    return _CONFIG_RESPONSES[request_type](
+    return _TYPED_RESPONSES[request_type](
         result_code=RESULT_FAILED,
         error_code=code,
         message=text,
@@ -418,8 +439,8 @@ def make_error_response(
     problem: Problem, request_id: str | None, request_type: str = "", user_agent: str = ""
 ) -> NacosResponse:
     """Convert a problem to a Nacos error. An ``ErrorResponse`` repeats the error code as its result code."""
-    if request_type in _CONFIG_RESPONSES:
-        return _make_config_error_response(problem, request_id, request_type)
+    if request_type in _TYPED_RESPONSES:
+        return _make_typed_error_response(problem, request_id, request_type)
     code = _ERROR_CODES.get(problem.code, ErrorCode.FAILED)
     text = problem.detail
     is_invalid = problem.code == "bad_value" and bool(problem.field)

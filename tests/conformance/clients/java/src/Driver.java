@@ -112,12 +112,30 @@ public final class Driver {
         return true;
     }
 
-    private Object watch(String group) throws Exception {
+    private Object watchServices(String verb, String servicePattern, String groupPattern) throws Exception {
         // Only the client of Nacos 3 has it.
         Class<?> kind = Class.forName("com.alibaba.nacos.api.naming.listener.FuzzyWatchEventWatcher");
         Object watcher = Proxy.newProxyInstance(kind.getClassLoader(), new Class<?>[] {kind},
-            (self, method, given) -> method.getName().equals("hashCode") ? 1 : null);
-        NamingService.class.getMethod("fuzzyWatch", String.class, kind).invoke(naming, group, watcher);
+            (self, method, given) -> {
+                switch (method.getName()) {
+                    case "onEvent": {
+                        Class<?> event = given[0].getClass();
+                        emit(message("event", "service_name",
+                            "service", event.getMethod("getServiceName").invoke(given[0]),
+                            "change", event.getMethod("getChangeType").invoke(given[0])));
+                        return null;
+                    }
+                    case "hashCode":
+                        return 1;
+                    case "equals":
+                        // All watchers are equal, so that a new one can cancel a watch.
+                        return true;
+                    default:
+                        return null;
+                }
+            });
+        NamingService.class.getMethod(verb, String.class, String.class, kind)
+            .invoke(naming, servicePattern, groupPattern, watcher);
         return true;
     }
 
@@ -282,8 +300,10 @@ public final class Driver {
                     command.get("page").asInt(), command.get("size").asInt(), group);
                 return message("count", view.getCount(), "names", view.getData());
             }
-            case "watch":
-                return watch(group);
+            case "watch_services":
+                return watchServices("fuzzyWatch", service, group);
+            case "cancel_watch":
+                return watchServices("cancelFuzzyWatch", service, group);
             case "join_cipher":
                 return joinCipher(command.get("key").asText());
             case "get_config":
