@@ -16,9 +16,11 @@ from rollbook_registry.pacing import paced
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable
 
+    from aiohttp import web
+
     from rollbook._shared.model.identifiers import LeaseId, ServiceKey
     from rollbook.model import EntryRef
-    from rollbook_registry.api.nacos.common import NacosContext
+    from rollbook_registry.api.nacos.common import NacosContext, NacosSubscription
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.api.nacos.http.parameters import Parameters
 
@@ -126,30 +128,86 @@ class ClientHandlers:
     async def list_service_publishers(self, request: RequestContext) -> list[dict[str, Any]]:
         """List the clients that registered an endpoint. As in Nacos 2.5.1, both IP and port must match."""
         key, ip, port = _read_endpoint(request.parameters)
+        kinds = {request.parameters.get_boolean("ephemeral", default=True)}
+        return [
+            {"ip": ref.ip, "port": ref.port, "cluster": ref.cluster, "clientId": id_}
+            for ref, id_ in (await self._find_publishers(key, ip, port, kinds) if ip and port else ())
+        ]
+
+    async def _find_publishers(
+        self, key: ServiceKey, ip: str, port: str, ephemeral: set[bool]
+    ) -> list[tuple[EntryRef, str]]:
+        """Return a service's instances with the IDs of their clients. An empty IP or port matches any."""
         found: list[tuple[EntryRef, str]] = []
 
         def select(refs: Iterable[EntryRef]) -> list[EntryRef]:
-            return [ref for ref in refs if ref.ip == ip and ref.service_key == key and str(ref.port) == port]
+            return [
+                r for r in refs if ip in {"", r.ip} and r.service_key == key and port in {"", str(r.port)}
+            ]
 
-        if request.parameters.get_boolean("ephemeral", default=True):
+        if True in ephemeral:
             async for lease_id in self._iter_http_leases():
                 found += [(r, _endpoint_id(r, EPHEMERAL_SUFFIX)) for r in select(self._lease_refs(lease_id))]
             async for client in paced(list(self._context.iter_clients())):
                 found += [(ref, client.id) for ref in select(self._lease_refs(client.lease_id))]
-        else:
+        if False in ephemeral:
             persistent = self._registry.catalog.durable_records.persistent_instances
             found += [(ref, _endpoint_id(ref, PERSISTENT_SUFFIX)) for ref in select(persistent)]
-        return [
-            {"ip": ref.ip, "port": ref.port, "cluster": ref.cluster, "clientId": id_} for ref, id_ in found
-        ]
+        return found
 
     def list_service_subscribers(self, request: RequestContext) -> list[dict[str, Any]]:
+        return [
+            {"clientId": s.client_id, "ip": s.ip, "port": s.port} for s in self._find_subscribers(request)
+        ]
+
+    def _find_subscribers(self, request: RequestContext) -> list[NacosSubscription]:
         key, ip, port = _read_endpoint(request.parameters)
         return [
-            {"clientId": s.client_id, "ip": s.ip, "port": s.port}
+            s
             for s in self._context.iter_subscriptions()
             if s.service == key and ip in {"", s.ip} and port in {"", str(s.port)}
         ]
+
+    # --- the Nacos 3 formats ---------------------------------------------------------------------------
+
+    async def describe_client_v3(self, request: RequestContext) -> dict[str, Any]:
+        shown = await self.describe_client(request)
+        return shown | {"clientPort": int(shown["clientPort"])}
+
+    async def list_client_instances_v3(self, request: RequestContext) -> web.Response:
+        return await request.codec.encode_large_result(
+            _name_service(shown)
+            | {"publisherInfo": {"ip": i["ip"], "port": i["port"], "clusterName": i["cluster"]}}
+            for shown in await self.list_client_instances(request)
+            for i in [shown["registeredInstance"]]
+        )
+
+    async def list_client_subscriptions_v3(self, request: RequestContext) -> web.Response:
+        return await request.codec.encode_large_result(
+            _name_service(shown)
+            | {"subscriberInfo": {"appName": s["app"], "agent": s["agent"], "address": s["addr"]}}
+            for shown in await self.list_client_subscriptions(request)
+            for s in [shown["subscriberInfo"]]
+        )
+
+    async def list_service_publishers_v3(self, request: RequestContext) -> web.Response:
+        return await request.codec.encode_large_result(
+            {"clientId": id_, "ip": ref.ip, "port": ref.port, "clusterName": ref.cluster}
+            for ref, id_ in await self._find_publishers(*_read_endpoint(request.parameters), {True, False})
+        )
+
+    def list_service_subscribers_v3(self, request: RequestContext) -> list[dict[str, Any]]:
+        return [
+            {
+                "clientId": s.client_id,
+                "appName": s.app or "unknown",
+                "agent": s.user_agent,
+                "address": s.client_address,
+            }
+            for s in self._find_subscribers(request)
+        ]
+
+    # --- finding clients -------------------------------------------------------------------------------
 
     def _check_client_exists(self, id_: str) -> None:
         if not any(c.id == id_ for c in self._context.iter_clients()) and not any(
@@ -187,7 +245,17 @@ class ClientHandlers:
 
 def _read_endpoint(parameters: Parameters) -> tuple[ServiceKey, str, str]:
     parameters.require_typed("serviceName")
-    return parameters.get_target_service(), parameters.get_text("ip"), parameters.get_text("port")
+    port = parameters.get_text("port")
+    # The Java maintainer client sends an omitted port as "null".
+    return parameters.get_target_service(), parameters.get_text("ip"), "" if port == "null" else port
+
+
+def _name_service(shown: dict[str, Any]) -> dict[str, Any]:
+    return {
+        "namespaceId": shown["namespace"],
+        "groupName": shown["group"],
+        "serviceName": shown["serviceName"],
+    }
 
 
 def _endpoint_id(ref: EntryRef, suffix: str) -> str:

@@ -71,6 +71,11 @@ class NamespaceHandlers:
     async def describe_nacos_namespace_v3(self, request: RequestContext) -> dict[str, Any]:
         return _name_default_namespace(await self.describe_nacos_namespace(request))
 
+    async def count_nacos_namespace(self, request: RequestContext) -> int:
+        """Return 1 if a namespace exists, or else 0."""
+        id_ = request.parameters.require_typed("namespaceId")
+        return int(id_ == DEFAULT_NAMESPACE or await self._namespace_exists(request, id_))
+
     async def _find_namespace(self, request: RequestContext, id_: str) -> dict[str, Any]:
         if id_ not in {"", DEFAULT_NAMESPACE} and not await self._namespace_exists(request, id_):
             raise _unknown_namespace(id_)

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from rollbook._shared.model.identifiers import format_url_host
+from rollbook.errors import bad_value
 from rollbook_registry.api.http.routes import HttpReply
 from rollbook_registry.api.nacos.http.codecs import TEXT, V1
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
@@ -23,6 +25,8 @@ if TYPE_CHECKING:
 
 NACOS_VERSION: Final = "2.5.1"
 """The Nacos version that the registry emulates. Tools use it to decide which endpoints to call."""
+
+_NODE_STATES: Final = ("STARTING", "UP", "SUSPICIOUS", "DOWN", "ISOLATION")
 
 _STATUS_SWITCH: Final = "overriddenServerStatus"
 
@@ -170,6 +174,28 @@ class ServerStateHandlers:
             "console_ui_enabled": "false",
             "server_port": str(self._registry.settings.http_port),
         }
+
+    def list_nodes(self, request: RequestContext) -> list[dict[str, Any]]:
+        """List the replicas by their peer host names, assuming that all use the same HTTP port."""
+        settings, replicas = self._registry.settings, self._registry.other_replicas
+        own_host, _, own_port = request.server_address.rpartition(":")
+        hosts = {ordinal: peer.host for ordinal, peer in settings.peer_addresses.items()}
+        port = settings.http_port if hosts or not own_port else int(own_port)
+        serving = replicas.serving_replicas() if replicas is not None else {0}
+        prefix, state = request.parameters.get_text("address"), request.parameters.get_text("state").upper()
+        if state not in {"", *_NODE_STATES}:
+            raise bad_value("state", state, f"one of {', '.join(_NODE_STATES)}")
+        nodes: list[dict[str, Any]] = [
+            {
+                "ip": host,
+                "port": port,
+                "address": f"{format_url_host(host)}:{port}",
+                "state": "UP" if ordinal in serving else "DOWN",
+                "extendInfo": {"version": NACOS_VERSION, "ordinal": ordinal},
+            }
+            for ordinal, host in (hosts or {0: own_host.strip("[]")}).items()
+        ]
+        return [node for node in nodes if node["address"].startswith(prefix) and state in {"", node["state"]}]
 
     def describe_switches(self, _: RequestContext) -> dict[str, Any]:
         return self._switches.describe_switches()

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from rollbook_registry.api.http.routes import HttpReply
 from rollbook_registry.api.nacos.http.call_table import Handler, NacosCall
 from rollbook_registry.api.nacos.http.codecs import TEXT
+from rollbook_registry.api.nacos.http.configs.admin import ConfigAdminHandlers
 from rollbook_registry.api.nacos.http.configs.content import MAX_PUBLISH_BYTES, ConfigHandlers
 from rollbook_registry.api.nacos.http.configs.history import ConfigHistoryHandlers, ConfigHistoryHandlersV3
 from rollbook_registry.api.nacos.http.configs.listeners import ConfigPollHandlers
@@ -36,6 +37,7 @@ def make_config_calls(
     )
     history_v3 = ConfigHistoryHandlersV3(center)
     transfer = ConfigTransferHandlers(center, search)
+    admin = ConfigAdminHandlers(center, configs, search, transfer)
     publish = NacosCall(
         configs.publish_config,
         handle_form=configs.publish_form,
@@ -93,6 +95,14 @@ def make_config_calls(
         "GET /v3/admin/cs/config/list": search.list_configs_v3,
         "GET /v3/admin/cs/config/export": transfer.export_configs,
         "POST /v3/admin/cs/config/import": NacosCall(transfer.import_configs_v3, reads_upload=lambda _: True),
+        "DELETE /v3/admin/cs/config/batch": admin.delete_selected,
+        "POST /v3/admin/cs/config/clone": admin.clone_configs,
+        "PUT /v3/admin/cs/config/metadata": admin.update_metadata,
+        "GET /v3/admin/cs/config/beta": search.show_beta_v3,
+        "DELETE /v3/admin/cs/config/beta": admin.stop_beta,
+        "GET /v3/admin/cs/config/listener": admin.show_listeners,
+        "GET /v3/admin/cs/listener": admin.show_listened_configs,
+        "GET /v3/admin/cs/history/configs": search.list_namespace_v3,
         "GET /v3/admin/cs/history": history_v3.get_history,
         "GET /v3/admin/cs/history/list": history_v3.list_history,
         "GET /v3/admin/cs/history/previous": history_v3.get_previous,

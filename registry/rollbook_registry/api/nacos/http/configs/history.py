@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.configs.catalog import ConfigCatalog
     from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.configs.records import ConfigRecord
+    from rollbook_registry.configs.records import ConfigRecord, GrayRule
 
 _INSERTED: Final = "I"
 _UPDATED: Final = "U"
@@ -199,6 +199,11 @@ def _format_time(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds")
 
 
+def format_gray_rule(rule: GrayRule) -> str:
+    shown = {**_RULES[bool(rule.tag)], "expr": rule.tag or ",".join(rule.ips), "version": "1.0.0"}
+    return encode_json(shown).decode()
+
+
 def _describe_details(gray: str, record: ConfigRecord) -> dict[str, str]:
     details = {
         "type": record.type,
@@ -209,10 +214,5 @@ def _describe_details(gray: str, record: ConfigRecord) -> dict[str, str]:
         "c_schema": record.schema,
     }
     if record.rule is not None:
-        rule = {
-            **_RULES[bool(record.rule.tag)],
-            "expr": record.rule.tag or ",".join(record.rule.ips),
-            "version": "1.0.0",
-        }
-        details |= {"gray_name": gray, "gray_rule": encode_json(rule).decode()}
+        details |= {"gray_name": gray, "gray_rule": format_gray_rule(record.rule)}
     return {name: text for name, text in details.items() if text}
