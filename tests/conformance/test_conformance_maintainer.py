@@ -59,7 +59,6 @@ async def test_services(naming, service):
     assert pick(page, "totalCount", "pageNumber", "pagesAvailable") == (2, 2, 2)
     assert [item["name"] for item in page["pageItems"]] == [f"{service}-2"]
     assert (await naming.listServices("public", "", service, True, 1, 10))["totalCount"] == 0
-    assert await naming.listSelectorTypes() == ["none"]
     await naming.removeService(named(service))
     with pytest.raises(SdkError, match="service not found"):
         await naming.getServiceDetail(named(service))
@@ -90,7 +89,6 @@ async def test_instances_and_clusters(naming, service):
     shown = detail["clusterMap"]["DEFAULT"]
     assert pick(shown, "metadata", "healthyCheckPort", "useInstancePortForCheck") == ({"zone": "a"}, 9, False)
     assert (shown["healthChecker"]["path"], len(shown["hosts"])) == ("/up", 2)
-    assert set(await naming.getHealthCheckers()) == {"TCP", "HTTP", "NONE"}
     await naming.deregisterInstance(target, one)
     with pytest.raises(SdkError, match="no matched ip"):
         await naming.getInstanceDetail(target, one)
@@ -105,7 +103,6 @@ async def test_clients_and_subscribers(naming, client_pool, service):
     (publisher,) = await naming.getPublishedClientList("public", GROUP, service, None, None)
     assert pick(publisher, "ip", "port", "clusterName") == ("10.20.30.40", 1, "DEFAULT")
     id_ = publisher["clientId"]
-    assert id_ in await naming.getClientList()
     assert pick(await naming.getClientDetail(id_), "clientType", "clientIp") == ("connection", "127.0.0.1")
     published = {s["serviceName"]: s for s in await naming.getPublishedServiceList(id_)}[service]
     assert (published["groupName"], published["publisherInfo"]["clusterName"]) == (GROUP, "DEFAULT")
@@ -117,6 +114,18 @@ async def test_clients_and_subscribers(naming, client_pool, service):
     assert (subscriber["serviceName"], "Java" in subscriber["agent"]) == (service, True)
     assert (await naming.getMetrics(False))["instanceCount"] >= 1
     await client.deregister(service, entry(1))
+
+
+async def test_lists_that_the_client_cannot_decode(registry, client_pool):
+    """The client expects these three responses without the envelope, although Nacos also sends one."""
+    await client_pool.client("java3")
+    checkers, selectors, clients = [
+        (await registry.ask("GET", f"/nacos/v3/admin/ns/{path}"))[1]["data"]
+        for path in ("health/checkers", "service/selector/types", "client/list")
+    ]
+    assert checkers == {name: {"type": name} for name in ("TCP", "HTTP", "NONE")}
+    assert selectors == ["none"]
+    assert any("_127.0.0.1_" in id_ for id_ in clients)
 
 
 async def test_configurations(config, service):
@@ -244,4 +253,4 @@ async def test_the_client_needs_a_login(start_registry, tmp_path, service):
         await Api(await client_pool.fresh("maintainer"), "naming").createService(service)
     naming = Api(await client_pool.fresh("maintainer", username="nacos", password="correct horse"), "naming")
     assert await naming.createService(service) == "ok"
-    assert await naming.getClientList() == []
+    assert len(await naming.listClusterNodes("", "")) == 1
