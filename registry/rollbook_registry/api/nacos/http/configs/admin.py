@@ -16,7 +16,6 @@ from rollbook_registry.configs.records import BETA, VersionKey
 from rollbook_registry.configs.write_request import ConfigDetails
 
 if TYPE_CHECKING:
-
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.api.nacos.http.configs.content import ConfigHandlers
     from rollbook_registry.api.nacos.http.configs.search import ConfigSearchHandlers
@@ -50,7 +49,7 @@ class ConfigAdminHandlers:
         return (await self._transfer.delete_selected(request))["data"]
 
     async def clone_configs(self, request: RequestContext) -> Any:
-        result = await self._transfer.clone_configs(request, CloneItemV3)
+        result = await self._transfer.clone_configs(request, list[CloneItemV3])
         if result["code"] == NOTHING_SELECTED:
             raise NacosError(result["message"], code=NacosErrorCode.INVALID)
         return result["data"]
