@@ -258,8 +258,12 @@ http(
         "GET /nacos/{v1,v2}/ns/{instance,instance/list,service,service/list,catalog/instances}",
         "GET /nacos/v1/ns/{instance/statuses,service/subscribers,catalog/services,catalog/service}",
         "GET /nacos/v3/client/ns/instance/list",
-        "GET /nacos/v2/ns/client{,/list,/publish/list,/subscribe/list}",
-        "GET /nacos/v2/ns/client/service/{publisher,subscriber}/list",
+        "GET /nacos/v3/admin/ns/{instance,instance/list,service,service/list,service/subscribers}",
+        "GET /nacos/v3/admin/ns/{service/selector/types,health/checkers}",
+        "GET /nacos/v3/admin/core/{state,ops/readiness,cluster/node/list}",
+        "GET /nacos/v3/admin/cs/{listener,history/configs}",
+        "GET /nacos/{v2,v3/admin}/ns/client{,/list,/publish/list,/subscribe/list}",
+        "GET /nacos/{v2,v3/admin}/ns/client/service/{publisher,subscriber}/list",
         "GET /nacos/prometheus",
         "GET /nacos/prometheus/namespaceId/{namespaceId}",
         "GET /nacos/prometheus/namespaceId/{namespaceId}/service/{service}",
@@ -275,8 +279,13 @@ http(
     ],
     query=NACOS_TARGET,
 )
-http("GET /nacos/{v1/ns/operator,v2/ns/operator,v2/ns/ops}/metrics", query={"onlyStatus": "false"})
+http(
+    "GET /nacos/{v1/ns/operator,v2/ns/operator,v2/ns/ops,v3/admin/ns/ops}/metrics",
+    query={"onlyStatus": "false"},
+)
 http("GET /nacos/v1/ns/catalog/services", "with instances", {**NACOS_TARGET, "withInstances": "true"})
+http("GET /nacos/v3/admin/ns/service/list", "with instances", {**NACOS_TARGET, "withInstances": "true"})
+http("GET /nacos/v3/admin/core/namespace/check", query={"namespaceId": "missing"})
 http("GET /nacos/{v2/console,v3/admin/core}/namespace", query={"namespaceId": "public"}, expected=HANDLED)
 http(
     "GET /nacos/v3/auth/permission",
@@ -295,6 +304,7 @@ http(
         "GET /nacos/{v2,v3/client,v3/admin}/cs/config",
         "GET /nacos/{v1,v2,v3/admin}/cs/history{,/previous}",
         "GET /nacos/{v2,v3/admin}/cs/history/list",
+        "GET /nacos/v3/admin/cs/config/{beta,listener}",
     ],
     query=NACOS_CONFIG,
     expected=HANDLED,
@@ -310,9 +320,11 @@ http(SEARCHES[0], "slowest content pattern", BLUR | {"config_detail": "*a" * 400
 INSTANCE_WRITES = [
     "{POST,PUT,PATCH} /nacos/{v1,v2}/ns/instance",
     "POST /nacos/v3/client/ns/instance",
-    "{PUT,DELETE} /nacos/{v1,v2}/ns/instance/metadata/batch",
+    "{PUT,DELETE} /nacos/{v1,v2,v3/admin}/ns/instance/metadata/batch",
+    "{POST,PUT} /nacos/v3/admin/ns/instance",
+    "PUT /nacos/v3/admin/ns/instance/partial",
 ]
-SERVICE_WRITES = "{POST,PUT} /nacos/{v1,v2}/ns/service"
+SERVICE_WRITES = "{POST,PUT} /nacos/{v1,v2,v3/admin}/ns/service"
 PUBLISHES = "POST /nacos/{v1/cs/configs,v2/cs/config,v3/admin/cs/config}"
 POLL = "POST /nacos/v1/cs/configs/listener"
 BEAT = "PUT /nacos/{v1,v2}/ns/instance/beat"
@@ -359,7 +371,7 @@ form(
     "^400.*50000",
 )
 form(
-    "PUT /nacos/v1/ns/cluster",
+    "PUT /nacos/{v1,v3/admin}/ns/cluster",
     "many values",
     lambda: {"checkPort": 1, "useInstancePort4Check": "true", "healthChecker": repeat_json("1", ALMOST_MIB)},
     "^400",
@@ -376,6 +388,12 @@ form(
     "many tags",
     lambda: NACOS_CONFIG | {"content": "a", "config_tags": "a," * (3 * MIB // 2), "type": "?"},
 )
+form(
+    "PUT /nacos/v3/admin/cs/config/metadata",
+    "largest content",
+    lambda: NACOS_CONFIG | {"dataId": "new-large", "desc": "a"},
+    OK,
+)
 form(POLL, "many parameters", lambda: {"a": "&%41" * 800_000}, "^400.*10000", quick=True)
 form(POLL, "too many entries", lambda: {"Listening-Configs": "\2\2\1" * MIB}, "^503.*10000", quick=True)
 form(POLL, "many fields", lambda: {"Listening-Configs": "\2" * 3 * MIB + "\1"}, "^500.*probeModify")
@@ -387,8 +405,10 @@ form(
 )
 form(
     [
-        "DELETE /nacos/{v1,v2,v3/client}/ns/instance",
-        "DELETE /nacos/{v1,v2}/ns/service",
+        "DELETE /nacos/{v1,v2,v3/client,v3/admin}/ns/instance",
+        "DELETE /nacos/{v1,v2,v3/admin}/ns/service",
+        "PUT /nacos/v3/admin/ns/health/instance",
+        "DELETE /nacos/v3/admin/cs/config/{beta,batch}",
         "PUT /nacos/{v1,v2}/ns/health{,/instance}",
         "PUT /nacos/{v1/ns/operator,v2/ns/operator,v2/ns/ops}/switches",
         "{POST,PUT,DELETE} /nacos/{v1/console/namespaces,v2/console/namespace,v3/admin/core/namespace}",
@@ -480,6 +500,15 @@ grpc(
     WATCH,
     "many received names",
     lambda: {**watch("*")(), "receivedGroupKeys": [f"{n}+g" for n in range(100_000)]},
+)
+SERVICE_WATCH = "NamingFuzzyWatchRequest"
+grpc(SERVICE_WATCH, "100,000 wildcards", watch("*" * 100_000, watchType="WATCH"), "at most 1024", quick=True)
+grpc(SERVICE_WATCH, "slowest pattern", watch(SLOW_SERVICE, watchType="WATCH"))
+grpc(SERVICE_WATCH, "everything matches", watch("*", watchType="WATCH"))
+grpc(
+    SERVICE_WATCH,
+    "many received names",
+    lambda: watch("*", watchType="WATCH")() | {"receivedGroupKeys": [f"a@@g@@{n}" for n in range(100_000)]},
 )
 grpc("ConfigBatchListenRequest", "most entries", lambda: listen(10_000))
 grpc("ConfigBatchListenRequest", "too many entries", lambda: listen(30_000), "at most 10000")
@@ -703,6 +732,7 @@ for entry_point, target in {
     "GET /services/{service}": "/services/huge",
     "GET /nacos/v1/ns/instance/list": "/nacos/v1/ns/instance/list?serviceName=huge",
     "GET /nacos/v3/client/ns/instance/list": "/nacos/v3/client/ns/instance/list?serviceName=huge",
+    "GET /nacos/v3/admin/ns/instance/list": "/nacos/v3/admin/ns/instance/list?serviceName=huge",
 }.items():
     CASES.append(Case(entry_point, "100,000 instances", prepare_huge_list(target), OK))
 
@@ -715,7 +745,7 @@ MEASURED_ELSEWHERE = {
     ),
     "Archives have their own limits and tests.": expand(
         "GET /nacos/v3/admin/cs/config/export",
-        "POST /nacos/v3/admin/cs/config/import",
+        "POST /nacos/v3/admin/cs/config/{import,clone}",
     ),
     "These handle the versions of a single configuration, and diffs have their own limits and tests.": expand(
         "GET /configs/{dataId}/diff",

@@ -228,6 +228,15 @@ BUILDS = {
         _java("java", "2.5.1"),
         _java("java1", "1.4.8"),
         _java("java3", "3.1.1"),
+        Build(
+            name="maintainer",
+            sources="maintainer",
+            inputs=("pom.xml", "src/Driver.java"),
+            programs=("mvn", "java", "javac"),
+            make=_make_java("src/Driver.java"),
+            command=_start_java("Driver"),
+            options=lambda _: {},
+        ),
         _spring("spring", "2023.0.3.4"),
         _spring("spring1", "2023.0.1.0"),
     )

@@ -104,6 +104,8 @@ class Sdk:
         self._texts: dict[tuple[str, str], list[str | None]] = {}
         self.config_names: set[str] = set()
         """The configurations that match its patterns."""
+        self.service_names: set[str] = set()
+        """The services that match its patterns."""
         self._news = asyncio.Condition()
         self._ids = 0
         self.name = ""
@@ -164,6 +166,9 @@ class Sdk:
                         else self.config_names.remove
                     )
                     change(message["data_id"])
+                elif message["event"] == "service_name":
+                    names, is_added = self.service_names, message["change"] == "ADD_SERVICE"
+                    (names.add if is_added else names.remove)(message["service"])
                 elif message["event"] == "config":
                     key = message["data_id"], message["group"]
                     # Some say that it was deleted by an empty text.
@@ -333,6 +338,12 @@ class Sdk:
         """Wait until exactly these configurations match the client's patterns."""
         await self._wait_for_event(
             lambda: self.config_names == set(names), PATIENCE, lambda: self.config_names
+        )
+
+    async def sees_services(self, *names: str) -> None:
+        """Wait until exactly these services match the client's patterns."""
+        await self._wait_for_event(
+            lambda: self.service_names == set(names), PATIENCE, lambda: self.service_names
         )
 
     async def sees_text(

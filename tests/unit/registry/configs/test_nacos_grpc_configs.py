@@ -481,13 +481,13 @@ async def hear_names(client):
     return body["syncType"], {(c["groupKey"], c["changedType"]) for c in body["contexts"]}
 
 
-async def test_watch_is_offered_for_configurations_only(connect):
+async def test_watch_is_offered_for_configurations_and_services(connect):
     client = await connect()
-    for module, offered in (("config", True), ("naming", False)):
+    for module in ("config", "naming"):
         client.call = await client.stream()
         await client.say("ConnectionSetupRequest", abilityTable={}, labels={"module": module})
         _, body = await client.hear("SetupAckRequest")
-        assert body["abilityTable"].get("fuzzyWatch", False) is offered
+        assert body["abilityTable"]["fuzzyWatch"] is True
 
 
 async def test_watch_has_all_names_and_then_changes(connect):

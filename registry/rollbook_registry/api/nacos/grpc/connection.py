@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from rollbook.model import Entry
     from rollbook_registry.api.nacos.common import NacosContext
     from rollbook_registry.api.nacos.grpc.config_watches import ConfigWatcher
+    from rollbook_registry.api.nacos.grpc.service_watches import ServiceWatcher
     from rollbook_registry.api.nacos.service_info import ServiceInfoCache
     from rollbook_registry.configs.catalog import ConfigClient
     from rollbook_registry.steps import Steps
@@ -170,6 +171,7 @@ class NacosConnection:
         published_entries: The client's instances, grouped by service.
         config_listener: The client's configuration subscriptions.
         config_watcher: The client's fuzzy watches, or ``None`` if it has never started one.
+        service_watcher: The equivalent of ``config_watcher`` for services.
     """
 
     __slots__ = (
@@ -188,6 +190,7 @@ class NacosConnection:
         "lease_id",
         "peer",
         "published_entries",
+        "service_watcher",
         "stream",
     )
 
@@ -218,6 +221,7 @@ class NacosConnection:
         self._last_renewed_at = now
         self._unpublished_services: dict[ServiceKey, None] = {}
         self.config_watcher: ConfigWatcher | None = None
+        self.service_watcher: ServiceWatcher | None = None
         self.config_listener = GrpcConfigListener(
             context.configs,
             peer.config_client,
@@ -308,8 +312,9 @@ class NacosConnection:
     def _clear_client_state(self) -> LeaseId | None:
         # Clear everything, so that a late message cannot restore the client's registrations.
         self.config_listener.close()
-        if self.config_watcher is not None:
-            self.config_watcher.close()
+        for watcher in (self.config_watcher, self.service_watcher):
+            if watcher is not None:
+                watcher.close()
         self.published_entries.clear()
         self._entry_count = 0
         self._unpublished_services.clear()

@@ -15,6 +15,7 @@ from rollbook.errors import Problem, bad_value
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.common import page_slice
 from rollbook_registry.api.nacos.grpc import messages
+from rollbook_registry.api.nacos.grpc.service_watches import ServiceWatches
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.auth import permissions
 from rollbook_registry.pacing import paced, run_paced
@@ -57,6 +58,10 @@ class NamingRequestHandlers:
             "ServiceQueryRequest": (messages.ServiceQueryRequest, self.handle_service_query),
             "ServiceListRequest": (messages.ServiceListRequest, self.handle_service_list),
             "SubscribeServiceRequest": (messages.SubscribeRequest, self.handle_subscribe_request),
+            "NamingFuzzyWatchRequest": (
+                messages.NamingFuzzyWatchRequest,
+                ServiceWatches(context).handle_watch,
+            ),
         }
 
     async def handle_instance_request(

@@ -82,8 +82,8 @@ than shut down.
 """
 
 SERVER_ABILITIES: Final = {"supportPersistentInstanceByGrpc": True}
-CONFIG_ABILITIES: Final = SERVER_ABILITIES | {"fuzzyWatch": True}
-"""Advertised only to configuration clients, because fuzzy watches are not supported for services."""
+WATCH_ABILITIES: Final = SERVER_ABILITIES | {"fuzzyWatch": True}
+"""Advertised to all clients, except to configuration clients if configurations are disabled."""
 
 CONFIG_TAG_LABEL: Final = "app_Vipserver-Tag"
 """The connection label that contains the client's tag for gray releases."""
@@ -105,6 +105,7 @@ _BATCH_REQUESTS: Final = (
     messages.BatchInstanceRequest,
     messages.ConfigBatchListenRequest,
     messages.ConfigFuzzyWatchRequest,
+    messages.NamingFuzzyWatchRequest,
 )
 
 _SHOWN_TYPE_LENGTH: Final = 80
@@ -451,6 +452,9 @@ class NacosGrpcServer:
     async def _dispatch_request(
         self, request: Payload, connection: NacosConnection
     ) -> messages.NacosResponse:
+        if request.type.startswith("Lock") or "Mcp" in request.type:
+            text = "distributed locks and the MCP registry are not supported by Rollbook"
+            return self._reject_request("no_handler", ErrorCode.NO_HANDLER, text)
         found = self._request_handlers.get(request.type)
         if found is None:
             self._request_counter.counts[OTHER_REQUEST_TYPE, "refused"] += 1
@@ -574,8 +578,8 @@ class NacosGrpcServer:
             )
         if setup.ability_table is not None:
             module = (setup.labels or {}).get("module")
-            serves_configs = module == "config" and self._context.configs.enabled
-            abilities = CONFIG_ABILITIES if serves_configs else SERVER_ABILITIES
+            is_served = module != "config" or self._context.configs.enabled
+            abilities = WATCH_ABILITIES if is_served else SERVER_ABILITIES
             stream.send_server_request(messages.SetupAck(ability_table=abilities))
         log.debug(
             "nacos_connected", peer=transport.peer, agent=setup.client_version, joined=stream.is_secondary

@@ -25,6 +25,7 @@ from rollbook.errors import Problem
 from rollbook_registry.api.http.multipart_forms import MULTIPART, read_multipart_form
 from rollbook_registry.api.http.requests import REGISTRY_KEY, read_request_body, record_http_rejection
 from rollbook_registry.api.http.routes import JSON, HttpReply
+from rollbook_registry.api.nacos.http.admin_calls import make_admin_calls, make_unsupported_error
 from rollbook_registry.api.nacos.http.call_table import make_call_table
 from rollbook_registry.api.nacos.http.clients import ClientHandlers
 from rollbook_registry.api.nacos.http.codecs import RequestContext, encode_json, find_codec
@@ -119,6 +120,8 @@ class NacosHttpApi:
                 context.configs, long_polls, max_subscriptions=settings.max_subscriptions
             ),
         )
+        table |= make_admin_calls(context, table)
+        self._has_configs = context.configs.enabled
         self._calls = {line: call for line, call in table.items() if "{" not in line}
         self._patterns = [
             (re.compile(re.sub(r"\{(\w+)\}", r"(?P<\1>[^/]+)", line)), call)
@@ -214,6 +217,9 @@ class NacosHttpApi:
                 "data": f"Request method '{request.method}' not supported",
             }
             return web.Response(status=500, body=encode_json(error), content_type=JSON)
+        if path.startswith("/v3/admin/"):
+            unsupported = make_unsupported_error(request.method, path, has_configs=self._has_configs)
+            return find_codec(path).encode_error(unsupported).make_aiohttp_response()
         return self._spring_error_response(request, HTTPStatus.NOT_FOUND, "No message available")
 
     def _spring_error_response(self, request: web.Request, status: HTTPStatus, message: str) -> web.Response:

@@ -15,6 +15,7 @@ from rollbook.patterns import WILDCARD, check_name_pattern, compile_wildcards
 from rollbook_registry.api.http.configs.requests import split_names
 from rollbook_registry.api.nacos.http.codecs import V1, V1_CONFIGS
 from rollbook_registry.api.nacos.http.configs.content import get_tenant, read_config_key
+from rollbook_registry.api.nacos.http.configs.history import format_gray_rule
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
 from rollbook_registry.api.nacos.http.configs.pages import EMPTY_REPLY, make_page, read_page
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, illegal_parameter
@@ -89,6 +90,20 @@ class ConfigSearchHandlers:
                 "betaIps": ",".join(beta.record.rule.ips),
             }
         return {"code": 200, "message": "query beta ok", "data": data}
+
+    async def show_beta_v3(self, request: RequestContext) -> dict[str, Any]:
+        key = read_config_key(request)
+        await self._center.authorize_reader(request.identity, key)
+        beta = self._center.catalog.find_version(VersionKey(key, BETA))
+        if beta is None or beta.record.rule is None:
+            raise Problem("not_found", "Config is not in beta.")
+        return _describe_config_v3(beta) | {
+            "content": beta.content.decode(),
+            "encryptedDataKey": beta.record.encrypted_data_key,
+            "createUser": beta.record.changed_by or None,
+            "grayName": BETA,
+            "grayRule": format_gray_rule(beta.record.rule),
+        }
 
     # --- searching -------------------------------------------------------------------------------------
 
@@ -180,6 +195,10 @@ class ConfigSearchHandlers:
             | {"md5": config.record.md5, "lastModified": _to_milliseconds(config)}
             for config in found
         )
+
+    async def list_namespace_v3(self, request: RequestContext) -> web.Response:
+        found = await self.find_configs(request)
+        return await request.codec.encode_large_result(map(_describe_config_v3, found))
 
     # --- listeners -------------------------------------------------------------------------------------
 

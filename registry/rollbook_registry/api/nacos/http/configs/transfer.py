@@ -175,7 +175,9 @@ class ConfigTransferHandlers:
 
     # --- clone and import ------------------------------------------------------------------------------
 
-    async def clone_configs(self, request: RequestContext) -> dict[str, Any]:
+    async def clone_configs(
+        self, request: RequestContext, body_type: Any = list[CloneItem]
+    ) -> dict[str, Any]:
         """Copy configurations to another namespace or to new names."""
         await check_may_import(self._center, request.identity)
         policy = _check_policy(request.parameters.get_text("policy"))
@@ -184,7 +186,7 @@ class ConfigTransferHandlers:
             raise Problem(
                 "too_large", f"the selection exceeds the limit of {MAX_ARCHIVE_FILES} configurations"
             )
-        items = decode_json_body(body, list[CloneItem]) if body else []
+        items: list[CloneItem] = decode_json_body(body, body_type) if body else []
         sources = await self._find_by_ids(request, {str(item.cfg_id) for item in items})
         if not sources:
             return _make_result(NOTHING_SELECTED, "no configurations were selected", {"succCount": 0})

@@ -80,7 +80,7 @@ async def test_client_with_abilities_gets_those_of_the_server(connect):
     assert kind == "SetupAckRequest"
     assert body == {
         "headers": {},
-        "abilityTable": {"supportPersistentInstanceByGrpc": True},
+        "abilityTable": {"supportPersistentInstanceByGrpc": True, "fuzzyWatch": True},
         "module": "internal",
     }
 
@@ -355,7 +355,8 @@ async def test_unknown_service_has_an_empty_list(connect):
     ("kind", "body", "code", "message"),
     [
         ("NoSuchRequest", {}, 302, "RequestHandler Not Found"),
-        ("NamingFuzzyWatchRequest", {"groupKeyPattern": "*"}, 302, "RequestHandler Not Found"),
+        ("LockOperationRequest", {}, 302, "not supported"),
+        ("QueryMcpServerRequest", {}, 302, "not supported"),
         ("InstanceRequest", {"type": "registerInstance"}, 400, "serviceName is required"),
     ],
 )

@@ -1165,7 +1165,7 @@ async def test_unknown_paths_get_nacos_errors(registry):
         ("v1", "PATCH", "/ns/instance/list", 501, "no such api:PATCH:/nacos/v1/ns/instance/list"),
         ("v1", "POST", "/ns/raft", 501, "no such api:POST:/nacos/v1/ns/raft"),
         ("v2", "GET", "/ns/nosuch", 404, "No message available"),
-        ("v3", "GET", "/admin/ns/instance", 404, "No message available"),
+        ("v3", "GET", "/console/ns/instance", 404, "No message available"),
         ("v9", "GET", "/x", 404, "No message available"),
     ]:
         answer = await Nacos(registry, version).ask(method, path)
