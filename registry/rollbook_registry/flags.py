@@ -430,6 +430,14 @@ class RegistryFlags:
         "true, the native API still allows this under --auth none. Use --auth users to require a login for "
         "both APIs.",
     )
+    service_roles: bool = setting(
+        default=False,
+        help="Whether roles control access to services. If true, users and anonymous clients can read and "
+        "change only the services that their roles cover. Pods, the operator, and administrators keep their "
+        "access.",
+        danger="If false, every user can read and change all services, regardless of their roles. Assign "
+        "roles before you turn this on.",
+    )
     nacos_token_ttl: float = setting(
         18000.0,
         "Lifetime of the token issued when a user logs in. Changing the password or deleting the user "

@@ -80,6 +80,10 @@ class RegistrySettings(RegistryFlags):
                 "a loopback address unless you choose an authentication mode: use --auth users to require "
                 "logins, or --auth none to let anyone who can reach the port write",
             )
+        if self.service_roles and not self.needs_identity and not self.needs_login:
+            raise bad_value(
+                "--service-roles", "true", "false while authentication is off (see --auth and --nacos-auth)"
+            )
         self._check_replicas()
 
     def _choose_address_family(self) -> None:

@@ -1,7 +1,8 @@
-"""Role-based access control for configurations.
+"""Role-based access control for configurations and services.
 
 Configurations often contain credentials, so access is denied unless a role or a default grants it.
-Administrators and the operator have full access, and pods can read certain namespaces by default.
+Administrators and the operator have full access, and pods can read certain namespaces by default. Roles
+apply to services only with ``--service-roles``.
 
 Permissions are checked for every notification and every search result. The grants of each identity are
 therefore compiled once, and cached until a role or user changes.
@@ -9,8 +10,9 @@ therefore compiled once, and cached until a role or user changes.
 
 from __future__ import annotations
 
+import functools
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Final, Generic, NamedTuple, NoReturn, TypeVar
 
 import msgspec
 
@@ -19,21 +21,25 @@ from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.errors import Problem
 from rollbook.patterns import WILDCARD, compile_wildcards, matches_wildcards
 from rollbook_registry.auth.identity import ANONYMOUS_ROLES, ClientIdentity, Role
+from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.records import roles
-from rollbook_registry.records.roles import READ, WRITE, Grant, RoleChange
+from rollbook_registry.records.roles import READ, WRITE, WRITE_ONLY, Grant, RoleChange
 from rollbook_registry.records.users import UserChange
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.records.record_kind import RecordChange
     from rollbook_registry.settings import RegistrySettings
 
-__all__ = ["POD_DEFAULTS_ROLE", "READ", "WRITE", "ConfigAccess", "EffectiveGrant"]
+__all__ = ["POD_DEFAULTS_ROLE", "READ", "WRITE", "ConfigAccess", "EffectiveGrant", "ServiceAccess"]
+
+Key = TypeVar("Key", bound=tuple[str, str, str])
 
 POD_DEFAULTS_ROLE: Final = "pods"
-"""A role with this name replaces the default read access of pods."""
+"""A role with this name replaces the default read access of pods. For services, it must cover some."""
 
 MAX_CACHED_IDENTITIES: Final = 10_000
 MAX_CACHED_GROUPS: Final = 1_000
@@ -111,11 +117,11 @@ class _Scopes:
 class _Rights:
     """The grants of one identity, with a cache of the matching data IDs for each namespace and group."""
 
-    __slots__ = ("_names", "_scopes", "_unlimited", "grants")
+    __slots__ = ("_names", "_scopes", "grants", "unlimited")
 
     def __init__(self, grants: tuple[EffectiveGrant, ...]) -> None:
         self.grants = grants
-        self._unlimited = {
+        self.unlimited = {
             access
             for grant, _ in grants
             if grant.namespace == grant.group == grant.data_id == WILDCARD
@@ -125,8 +131,8 @@ class _Rights:
         self._scopes: dict[str, _Scopes] = {}
         self._names: dict[tuple[str, str, str], list[_Names]] = {}
 
-    def allow(self, key: ConfigKey, access: str) -> bool:
-        if access in self._unlimited:
+    def allow(self, key: tuple[str, str, str], access: str) -> bool:
+        if access in self.unlimited:
             return True
         namespace, group, data_id = key
         found = self._names.get((access, namespace, group))
@@ -180,21 +186,16 @@ class _RoleIndex:
         return sorted(found)
 
 
-class ConfigAccess:
-    """Evaluates access to configurations, based on roles and defaults.
+class _Access(Generic[Key]):
+    """Evaluates access to one type of resource, based on roles and defaults.
 
     Attributes:
         is_open: Whether every client has full access, in which case roles have no effect.
     """
 
-    def __init__(
-        self, settings: RegistrySettings, *, check_records_known: Callable[[], None] = lambda: None
-    ) -> None:
-        """``check_records_known`` must raise `Problem` until the roles have been loaded."""
+    def __init__(self, settings: RegistrySettings, check_records_known: Callable[[], None]) -> None:
         # With --auth none and --nacos-auth true, the native API is open but configurations stay protected.
         self.is_open = not settings.needs_identity and not settings.needs_login
-        self._anonymous_access = settings.anonymous_configs
-        self._namespace_rules = settings.namespace_rules
         self._check_records_known = check_records_known
         self._roles: dict[str, roles.RoleRecord] = {}
         self._index: _RoleIndex | None = None
@@ -205,7 +206,7 @@ class ConfigAccess:
         # Fast path for consecutive checks of one client, which may watch thousands of configurations.
         self._last: tuple[ClientIdentity, _Rights] | None = None
 
-    def apply_changes(self, changes: Iterable[RecordChange]) -> bool:
+    def apply_changes(self, changes: Sequence[RecordChange]) -> bool:
         """Apply committed role and user records. Return whether any permissions may have changed."""
         differs = False
         for change in changes:
@@ -223,25 +224,94 @@ class ConfigAccess:
             self._index = self._last = None
         return differs
 
-    def can_access(self, identity: ClientIdentity, key: ConfigKey, access: str) -> bool:
-        """Return whether a client has `READ` or `WRITE` access to a configuration."""
+    def can_access(self, identity: ClientIdentity, key: Key, access: str) -> bool:
+        """Return whether a client has `READ` or `WRITE` access to a resource."""
         last = self._last
         if last is None or last[0] is not identity:
             rights = self._rights.get(identity[:2]) or self._find_rights(identity)
             last = self._last = identity, rights
         return last[1].allow(key, access)
 
-    def can_read(self, identity: ClientIdentity, key: ConfigKey) -> bool:
+    def can_read(self, identity: ClientIdentity, key: Key) -> bool:
         return self.can_access(identity, key, READ)
 
-    def check_access(self, identity: ClientIdentity, key: ConfigKey, access: str) -> None:
-        """Check that a client can access a configuration.
+    def check_access(self, identity: ClientIdentity, key: Key, access: str) -> None:
+        """Check that a client can access a resource.
 
         Raises:
             Problem: 401 ``unauthenticated``, 403 ``forbidden``, or 503 ``store_unavailable``.
         """
         if not self.can_access(identity, key, access):
             self._refuse(identity, access, str(key))
+
+    def list_grants(self, identity: ClientIdentity) -> tuple[EffectiveGrant, ...]:
+        """Return all the grants that apply to an identity."""
+        return self._find_rights(identity).grants
+
+    def _find_rights(self, identity: ClientIdentity) -> _Rights:
+        if len(self._rights) >= MAX_CACHED_IDENTITIES:
+            self._rights.clear()
+        shared_key = identity.role, identity.service_account or identity.name
+        rights = self._rights.get(shared_key)
+        if rights is None:
+            rights = self._rights[shared_key] = _Rights(tuple(self._find_grants(identity)))
+        self._rights[identity[:2]] = rights
+        return rights
+
+    def _find_grants(self, identity: ClientIdentity) -> Iterable[EffectiveGrant]:
+        if self.is_open:
+            return [EffectiveGrant(_EVERYTHING, "--auth none")]
+        # Check the current user record, because a session keeps its identity even after the user has been
+        # demoted or deleted.
+        is_administrator = identity.role is Role.ADMINISTRATOR and self._is_administrator.get(
+            identity.name, True
+        )
+        if is_administrator or identity.role is Role.OPERATOR:
+            return [EffectiveGrant(_EVERYTHING, identity.role.value)]
+        return [*self._find_default_grants(identity), *self._find_role_grants(identity)]
+
+    def _find_role_grants(self, identity: ClientIdentity) -> Iterable[EffectiveGrant]:
+        if self._index is None:
+            self._index = _RoleIndex(self._roles)
+        own = identity.kubernetes_namespace
+        for name in self._index.find_names(identity):
+            for grant in self._select_grants(self._roles[name]):
+                if grant.namespace != SAME_NAMESPACE:
+                    yield EffectiveGrant(grant, f"role {name}")
+                elif own:
+                    yield EffectiveGrant(msgspec.structs.replace(grant, namespace=own), f"role {name}")
+
+    def _find_default_grants(self, identity: ClientIdentity) -> Iterable[EffectiveGrant]:
+        raise NotImplementedError
+
+    def _select_grants(self, role: roles.RoleRecord) -> Iterable[Grant]:
+        raise NotImplementedError
+
+    def _refuse(self, identity: ClientIdentity, access: str, what: str) -> NoReturn:
+        raise NotImplementedError
+
+
+class ConfigAccess(_Access["ConfigKey"]):
+    """Evaluates access to configurations.
+
+    Attributes:
+        services: Evaluates access to services, based on the same roles.
+    """
+
+    def __init__(
+        self, settings: RegistrySettings, *, check_records_known: Callable[[], None] = lambda: None
+    ) -> None:
+        """``check_records_known`` must raise `Problem` until the roles have been loaded."""
+        super().__init__(settings, check_records_known)
+        self.services = ServiceAccess(settings, check_records_known)
+        self._anonymous_access = settings.anonymous_configs
+        self._namespace_rules = settings.namespace_rules
+
+    def apply_changes(self, changes: Sequence[RecordChange]) -> bool:
+        differs = super().apply_changes(changes)
+        if differs:
+            self.services.apply_changes(changes)
+        return differs
 
     def check_reads_any(self, identity: ClientIdentity) -> None:
         """Reject a client that has no grants, since an empty result would hide the lack of permission."""
@@ -271,31 +341,8 @@ class ConfigAccess:
             accepted="a configuration that the client's roles cover (ask an administrator for access)",
         )
 
-    def list_grants(self, identity: ClientIdentity) -> tuple[EffectiveGrant, ...]:
-        """Return all the grants that apply to an identity."""
-        return self._find_rights(identity).grants
-
-    def _find_rights(self, identity: ClientIdentity) -> _Rights:
-        if len(self._rights) >= MAX_CACHED_IDENTITIES:
-            self._rights.clear()
-        shared_key = identity.role, identity.service_account or identity.name
-        rights = self._rights.get(shared_key)
-        if rights is None:
-            rights = self._rights[shared_key] = _Rights(tuple(self._find_grants(identity)))
-        self._rights[identity[:2]] = rights
-        return rights
-
-    def _find_grants(self, identity: ClientIdentity) -> Iterable[EffectiveGrant]:
-        if self.is_open:
-            return [EffectiveGrant(_EVERYTHING, "--auth none")]
-        # Check the current user record, because a session keeps its identity even after the user has been
-        # demoted or deleted.
-        is_administrator = identity.role is Role.ADMINISTRATOR and self._is_administrator.get(
-            identity.name, True
-        )
-        if is_administrator or identity.role is Role.OPERATOR:
-            return [EffectiveGrant(_EVERYTHING, identity.role.value)]
-        return [*self._find_default_grants(identity), *self._find_role_grants(identity)]
+    def _select_grants(self, role: roles.RoleRecord) -> Iterable[Grant]:
+        return role.grants
 
     def _find_default_grants(self, identity: ClientIdentity) -> Iterable[EffectiveGrant]:
         if self._anonymous_access in {READ, WRITE}:
@@ -304,17 +351,6 @@ class ConfigAccess:
         if identity.role is Role.POD and POD_DEFAULTS_ROLE not in self._roles:
             for namespace in self._default_namespaces(identity.kubernetes_namespace):
                 yield EffectiveGrant(Grant(access=READ, namespace=namespace), "default of pods")
-
-    def _find_role_grants(self, identity: ClientIdentity) -> Iterable[EffectiveGrant]:
-        if self._index is None:
-            self._index = _RoleIndex(self._roles)
-        own = identity.kubernetes_namespace
-        for name in self._index.find_names(identity):
-            for grant in self._roles[name].grants:
-                if grant.namespace != SAME_NAMESPACE:
-                    yield EffectiveGrant(grant, f"role {name}")
-                elif own:
-                    yield EffectiveGrant(msgspec.structs.replace(grant, namespace=own), f"role {name}")
 
     def _default_namespaces(self, kubernetes_namespace: str) -> Iterable[str]:
         """Return the namespaces that a pod can read by default.
@@ -330,3 +366,89 @@ class ConfigAccess:
             for rule in rules
             if rule.applies_to(kubernetes_namespace)
         )
+
+
+class ServiceAccess(_Access["ServiceKey"]):
+    """Evaluates access to services. In its grants, ``data_id`` is the pattern for the service name.
+
+    These checks apply in addition to those in `permissions`, so a role never lets a client do more than its
+    type of identity allows.
+
+    Attributes:
+        is_enforced: Whether roles restrict access. If not, every check passes, but `list_grants` still
+            reports what would apply, so that an administrator can prepare the roles.
+        change_listeners: Called when permissions may have changed, to recheck open subscriptions.
+    """
+
+    def __init__(self, settings: RegistrySettings, check_records_known: Callable[[], None]) -> None:
+        super().__init__(settings, check_records_known)
+        self.is_enforced = settings.service_roles
+        self.change_listeners: list[Callable[[], None]] = []
+
+    def apply_changes(self, changes: Sequence[RecordChange]) -> bool:
+        differs = super().apply_changes(changes)
+        if differs and self.is_enforced:
+            for recheck in self.change_listeners:
+                recheck()
+        return differs
+
+    def check_access(self, identity: ClientIdentity, key: ServiceKey, access: str) -> None:
+        if self.is_enforced and not self.can_access(identity, key, access):
+            self._refuse(identity, access, f"service {key}")
+
+    def make_live_filter(self, identity: ClientIdentity) -> ServiceFilter:
+        """Return a filter for a subscription, which follows later changes to the client's roles."""
+        return functools.partial(self.can_read, identity) if self.is_enforced else any_service
+
+    def make_filter(self, identity: ClientIdentity) -> ServiceFilter:
+        """Return a filter for a single response."""
+        if not self.is_enforced or READ in self._find_rights(identity).unlimited:
+            return any_service
+        self._check_records_known()
+        return self.make_live_filter(identity)
+
+    def authorize_listing(self, identity: ClientIdentity) -> ServiceFilter:
+        """Return `make_filter`, but ask an anonymous client without any grants to log in instead."""
+        if self.is_enforced and identity.role in ANONYMOUS_ROLES and not self.list_grants(identity):
+            self._refuse(identity, READ, "services")
+        return self.make_filter(identity)
+
+    def _refuse(self, identity: ClientIdentity, access: str, what: str) -> NoReturn:
+        self._check_records_known()
+        if identity.role in ANONYMOUS_ROLES:
+            raise Problem(
+                "unauthenticated",
+                f"authentication is required to {access} {what} (--service-roles)",
+                field="Authorization",
+                accepted="a service account token or a login, unless a role grants anonymous access",
+            )
+        raise Problem(
+            "forbidden",
+            f"{identity.name} is not allowed to {access} {what} (--service-roles)",
+            field="service",
+            accepted="a service that the client's roles cover (ask an administrator for access)",
+        )
+
+    def _select_grants(self, role: roles.RoleRecord) -> Iterable[Grant]:
+        return [
+            *(grant for grant in role.grants if grant.services),
+            *(
+                Grant(
+                    access=grant.access, namespace=grant.namespace, group=grant.group, data_id=grant.service
+                )
+                for grant in role.service_grants
+            ),
+        ]
+
+    def _find_default_grants(self, identity: ClientIdentity) -> Iterable[EffectiveGrant]:
+        if identity.role is Role.UNRESTRICTED:
+            yield EffectiveGrant(_EVERYTHING, "--auth none")
+        if not identity.service_account:
+            return
+        # A role that only limits the configurations of pods must not cut off their sidecars.
+        role = self._roles.get(POD_DEFAULTS_ROLE)
+        if role is None or not self._select_grants(role):
+            yield EffectiveGrant(Grant(access=READ, namespace=WILDCARD), "default of pods")
+        if identity.role is Role.POD:
+            # The namespace rules already decide where a pod can register.
+            yield EffectiveGrant(Grant(access=WRITE_ONLY, namespace=WILDCARD), "a pod's own instances")

@@ -1,22 +1,27 @@
-"""Role records, which grant clients access to configurations.
+"""Role records, which grant clients access to configurations and services.
 
 A role lists subjects (users, service accounts, or the pods of a Kubernetes namespace) and grants (patterns
-for the configurations that they can read or write). This module defines and validates the stored form.
-`auth.config_access` evaluates roles.
+for what they can read or write). This module defines and validates the stored form. `auth.config_access`
+evaluates roles.
+
+A registry that predates service permissions reads every item of ``grants`` as a configuration grant. Grants
+that cover only services therefore have their own field, which such a registry ignores and preserves.
 """
 
 from __future__ import annotations
 
 import re
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 
 from rollbook._shared.configs.models import DATA_ID_REGEX, MAX_DATA_ID_LENGTH
 from rollbook._shared.model.identifiers import (
     DEFAULT_NAMESPACE,
+    MAX_NAME_LENGTH,
     MAX_NAMESPACE_LENGTH,
     NAMESPACE_REGEX,
+    SERVICE_REGEX,
 )
 from rollbook._shared.model.limits import MAX_DESCRIPTION_LENGTH
 from rollbook.errors import bad_size, bad_value
@@ -32,7 +37,7 @@ MAX_ROLES: Final = 1000
 MAX_SUBJECTS: Final = 1000
 """Maximum number of users, service accounts, or Kubernetes namespaces in a role. Each has its own limit."""
 MAX_GRANTS: Final = 200
-"""Maximum number of grants in a role."""
+"""Maximum number of grants in a role. Service grants have their own limit."""
 
 MAX_ROLE_LENGTH: Final = MAX_USERNAME_LENGTH
 ROLE_PATTERN: Final = USERNAME_PATTERN
@@ -57,6 +62,7 @@ _GRANT_FIELDS: Final = {
     "namespace": (re.compile(NAMESPACE_PATTERN), MAX_NAMESPACE_LENGTH),
     "group": (re.compile(GROUP_PATTERN), MAX_NAMESPACE_LENGTH),
     "data_id": (re.compile(DATA_ID_PATTERN), MAX_DATA_ID_LENGTH),
+    "service": (re.compile(SERVICE_REGEX), MAX_NAME_LENGTH),
 }
 
 
@@ -67,20 +73,37 @@ class Grant(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=T
         access: The access level. ``write`` includes read access, while ``write-only`` does not.
         namespace: The Rollbook namespace. ``.`` stands for the Rollbook namespace that has the same name as
             the pod's Kubernetes namespace.
+        services: Whether the grant also covers the services that match the same patterns.
+        resource: The resource that was given to the Nacos API, if it differs from the usual spelling.
     """
 
     access: Literal["read", "write", "write-only"]
     namespace: str = DEFAULT_NAMESPACE
     group: str = WILDCARD
     data_id: str = WILDCARD
+    services: bool = False
+    resource: str = ""
 
     def allows(self, access: str) -> bool:
         """Return whether the grant permits ``access``, which is either `READ` or `WRITE`."""
         return self.access in {access, WRITE if access == READ else WRITE_ONLY}
 
 
+class ServiceGrant(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
+    """Access to the services that match a pattern. The fields have the same meaning as in `Grant`."""
+
+    access: Literal["read", "write", "write-only"]
+    namespace: str = DEFAULT_NAMESPACE
+    group: str = WILDCARD
+    service: str = WILDCARD
+    resource: str = ""
+
+
+AnyGrant = TypeVar("AnyGrant", bound=Grant | ServiceGrant)
+
+
 class RoleRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
-    """A role, which gives a set of clients access to configurations.
+    """A role, which gives a set of clients access to configurations and services.
 
     Attributes:
         users: The usernames that have the role.
@@ -95,6 +118,30 @@ class RoleRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
     kubernetes_namespaces: tuple[str, ...] = ()
     anonymous: bool = False
     grants: tuple[Grant, ...] = ()
+    service_grants: tuple[ServiceGrant, ...] = ()
+
+
+BUILT_IN_ROLES: Final = {
+    "viewer": RoleRecord(grants=(Grant(access=READ, namespace=WILDCARD, services=True),)),
+    "editor": RoleRecord(grants=(Grant(access=WRITE, namespace=WILDCARD, services=True),)),
+}
+"""Roles that can be assigned without defining them.
+
+Assigning one stores it as an ordinary role with these grants. Names alone never grant anything, so a role
+that an administrator has defined under the same name keeps its meaning.
+"""
+
+
+def is_built_in(name: str, role: RoleRecord | None) -> bool:
+    """Return whether a name refers to a built-in role, given the stored role of that name."""
+    built_in = BUILT_IN_ROLES.get(name)
+    return built_in is not None and (
+        role is None or (role.grants == built_in.grants and not role.service_grants)
+    )
+
+
+def strip_resource(grant: AnyGrant) -> AnyGrant:
+    return msgspec.structs.replace(grant, resource="")
 
 
 class RoleChange(NamedTuple):
@@ -112,9 +159,9 @@ def check_service_account(value: str, field: str) -> str:
     return value
 
 
-def check_grant(grant: Grant, prefix: str = "") -> Grant:
+def check_grant(grant: AnyGrant, prefix: str = "") -> AnyGrant:
     for name, (pattern, max_length) in _GRANT_FIELDS.items():
-        value = getattr(grant, name)
+        value = getattr(grant, name, WILDCARD)
         if len(value) > max_length or not pattern.fullmatch(value):
             raise bad_value(
                 f"{prefix}{name}",
@@ -139,6 +186,8 @@ def check_role(role: RoleRecord) -> RoleRecord:
             )
     for n, grant in enumerate(role.grants):
         check_grant(grant, f"grants[{n}].")
+    for n, service_grant in enumerate(role.service_grants):
+        check_grant(service_grant, f"service_grants[{n}].")
     return role
 
 
@@ -148,6 +197,7 @@ def check_role_limits(role: RoleRecord) -> None:
         "service_accounts": MAX_SUBJECTS,
         "kubernetes_namespaces": MAX_SUBJECTS,
         "grants": MAX_GRANTS,
+        "service_grants": MAX_GRANTS,
     }
     for field, limit in limits.items():
         count = len(getattr(role, field))

@@ -41,6 +41,7 @@ from rollbook_registry.api.http.requests import (
     read_request_body,
 )
 from rollbook_registry.api.http.routes import HttpReply, RequestBody, ResponseSpec, Route
+from rollbook_registry.api.http.service_access import find_service_filter
 from rollbook_registry.auth import permissions
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 from rollbook_registry.pacing import select_paced
@@ -301,12 +302,13 @@ class InstancesApi:
             ),
         ]
 
-    async def list_services(self, _: web.Request, values: ParameterValues) -> web.Response:
+    async def list_services(self, request: web.Request, values: ParameterValues) -> web.Response:
         """List the services in a namespace, with their instance counts."""
         group, page, size = values[parameters.GROUP_FILTER], values[PAGE], values[SERVICES_PER_PAGE]
+        can_read = await find_service_filter(request)
         in_namespace = self._registry.catalog.services.services_in(values[parameters.NAMESPACE])
         services = await select_paced(
-            in_namespace, lambda s: group in {None, s.key.group}, sort_key=lambda s: s.key
+            in_namespace, lambda s: group in {None, s.key.group} and can_read(s.key), sort_key=lambda s: s.key
         )
         counts = [
             ServiceCount(

@@ -11,6 +11,7 @@ from rollbook_registry.api.http.json_stream import send_json_array
 from rollbook_registry.api.http.list_cache import ServiceListCache
 from rollbook_registry.api.http.prometheus_targets import GROUP_PATTERN, SERVICE_PATTERN
 from rollbook_registry.api.http.routes import ResponseSpec, Route
+from rollbook_registry.api.http.service_access import find_service_filter
 from rollbook_registry.pacing import run_paced, select_paced
 from rollbook_registry.steps import sort_in_steps
 
@@ -61,8 +62,10 @@ class NamespaceInstancesApi:
         instances are omitted.
         """
         pattern = Pattern(values[parameters.NAMESPACE], values[GROUP_PATTERN], values[SERVICE_PATTERN])
+        can_read = await find_service_filter(request)
         in_namespace = (service.key for service in self._services.services_in(pattern.namespace))
-        keys = await run_paced(sort_in_steps(await select_paced(in_namespace, pattern.matches)))
+        found = await select_paced(in_namespace, lambda key: pattern.matches(key) and can_read(key))
+        keys = await run_paced(sort_in_steps(found))
         return await send_json_array(
             request, self._encode_lists(keys, parameters.build_instance_filter(values))
         )

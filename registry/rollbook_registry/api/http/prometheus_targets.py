@@ -25,6 +25,7 @@ from rollbook.patterns import WILDCARD, Pattern, check_group_pattern, check_serv
 from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.json_stream import send_json_array
 from rollbook_registry.api.http.routes import ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.http.service_access import find_service_filter
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 
     from rollbook._shared.model.filters import InstanceFilter
     from rollbook_registry.api.http.routes import ParameterValues
+    from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.registry import Registry
 
 LABEL_PREFIX: Final = "__meta_rollbook_"
@@ -138,6 +140,7 @@ class PrometheusDiscoveryApi:
         `healthy=true`. Instances with port 0 are omitted. During initial sync, the registry returns 503 so
         that Prometheus keeps its existing targets.
         """
+        can_read = await find_service_filter(request)
         if not self._registry.subscriptions.initial_sync_complete:
             raise Problem(
                 "not_ready",
@@ -145,16 +148,18 @@ class PrometheusDiscoveryApi:
             )
         pattern = Pattern(values[parameters.NAMESPACE], values[GROUP_PATTERN], values[SERVICE_PATTERN])
         return await send_json_array(
-            request, self._encode_target_groups(pattern, parameters.build_instance_filter(values))
+            request, self._encode_target_groups(pattern, parameters.build_instance_filter(values), can_read)
         )
 
-    def _encode_target_groups(self, pattern: Pattern, filter_: InstanceFilter) -> Iterator[bytes]:
+    def _encode_target_groups(
+        self, pattern: Pattern, filter_: InstanceFilter, can_read: ServiceFilter
+    ) -> Iterator[bytes]:
         services = self._registry.catalog.services
         encode = msgspec.json.Encoder().encode
         # The catalog can change while the response is streamed, so iterate over a copy of the keys and read
         # each service's instances in one step.
         for key in [s.key for s in services.services_in(pattern.namespace)]:
-            service = services.get(key) if pattern.matches(key) else None
+            service = services.get(key) if pattern.matches(key) and can_read(key) else None
             for instance in list(service.instances.values()) if service else ():
                 is_listed = instance.port != NO_PORT and filter_.filter_instances((instance,))
                 yield encode(make_target_group(key, instance)) if is_listed else b""

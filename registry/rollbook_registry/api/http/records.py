@@ -41,6 +41,7 @@ from rollbook_registry.api.http.dry_run import allow_dry_run
 from rollbook_registry.api.http.json_stream import make_list_response
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response, read_json_body
 from rollbook_registry.api.http.routes import RequestBody, ResponseSpec, Route
+from rollbook_registry.api.http.service_access import find_service_filter
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.identity import ANONYMOUS_CLIENT
 from rollbook_registry.naming.diagnostics import find_listed_instance
@@ -299,7 +300,7 @@ class RecordsApi:
 
     # --- persistent instances --------------------------------------------------------------------------
 
-    async def list_persistent_instances(self, _: web.Request, values: ParameterValues) -> web.Response:
+    async def list_persistent_instances(self, request: web.Request, values: ParameterValues) -> web.Response:
         """List persistent instances.
 
         The response contains the stored records. For an instance's current health, look up its service.
@@ -307,9 +308,14 @@ class RecordsApi:
         """
         self._record_service.check_records_known()
         namespace = values[parameters.NAMESPACE_FILTER]
+        can_read = await find_service_filter(request)
         instances = list(self._records.persistent_instances.values())
         return await make_list_response(
-            "definitions", (one if namespace in {None, one.entry.namespace} else None for one in instances)
+            "definitions",
+            (
+                one if namespace in {None, one.entry.namespace} and can_read(one.entry.service_key) else None
+                for one in instances
+            ),
         )
 
     async def delete_instance_record(self, request: web.Request, values: ParameterValues) -> web.Response:
@@ -364,11 +370,11 @@ class RecordsApi:
 
     # --- overrides -------------------------------------------------------------------------------------
 
-    async def list_overrides(self, _: web.Request, values: ParameterValues) -> web.Response:
+    async def list_overrides(self, request: web.Request, values: ParameterValues) -> web.Response:
         """List the overrides in one namespace or in all namespaces."""
         self._record_service.check_records_known()
         namespace = None if values[ALL_NAMESPACES] else values[parameters.NAMESPACE]
-        wanted = values[ONLY_PRESENT]
+        wanted, can_read = values[ONLY_PRESENT], await find_service_filter(request)
         overrides = self._records.overrides
         found = (
             OverrideListed(
@@ -380,6 +386,7 @@ class RecordsApi:
                 override=override,
             )
             if namespace in {None, ref.namespace}
+            and can_read(ref.service_key)
             and wanted in {None, present := self._find_instance(ref) is not None}
             else None
             for ref, override in zip(list(overrides), list(overrides.values()), strict=True)
@@ -485,7 +492,7 @@ class RecordsApi:
         # Hide instance cluster settings from the operator. It compares the response with its custom
         # resources, which cannot express those settings.
         hidden: dict[str, Any] = {"clusters": {}} if _is_operator_request(request) else {}
-        stored = self._records.service_settings
+        stored, can_read = self._records.service_settings, await find_service_filter(request)
         found = (
             SettingsListed(
                 namespace=key.namespace,
@@ -493,7 +500,7 @@ class RecordsApi:
                 service=key.name,
                 settings=msgspec.structs.replace(settings, **hidden),
             )
-            if namespace in {None, key.namespace}
+            if namespace in {None, key.namespace} and can_read(key)
             else None
             for key, settings in zip(list(stored), list(stored.values()), strict=True)
         )

@@ -1,19 +1,25 @@
 """Routes for managing roles and for inspecting a client's effective permissions.
 
-Roles grant access to configurations. Each role has an ETag derived from its content, so that administrators
-can use ``If-Match`` to avoid overwriting each other's changes.
+Roles grant access to configurations and services. Each role has an ETag derived from its content, so that
+administrators can use ``If-Match`` to avoid overwriting each other's changes.
 """
 
 from __future__ import annotations
 
 import hashlib
-from typing import TYPE_CHECKING, Annotated, Final
+from collections import defaultdict
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import msgspec
 from aiohttp import web
 
 from rollbook._shared.configs.models import MAX_DATA_ID_LENGTH
-from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE, MAX_NAMESPACE_LENGTH
+from rollbook._shared.model.identifiers import (
+    DEFAULT_NAMESPACE,
+    MAX_NAME_LENGTH,
+    MAX_NAMESPACE_LENGTH,
+    SERVICE_REGEX,
+)
 from rollbook._shared.model.limits import MAX_DESCRIPTION_LENGTH
 from rollbook.errors import Problem
 from rollbook.patterns import WILDCARD
@@ -24,7 +30,13 @@ from rollbook_registry.api.http.requests import authenticate_request, make_json_
 from rollbook_registry.api.http.routes import RequestBody, ResponseSpec, Route, RouteParameter
 from rollbook_registry.auth.identity import ClientIdentity, Role, make_user_identity
 from rollbook_registry.records import roles
-from rollbook_registry.records.roles import Grant, RoleRecord, check_role_limits, check_role_name
+from rollbook_registry.records.roles import (
+    BUILT_IN_ROLES,
+    AnyGrant,
+    RoleRecord,
+    check_role_limits,
+    check_role_name,
+)
 from rollbook_registry.records.users import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
 
 if TYPE_CHECKING:
@@ -48,19 +60,36 @@ _KubernetesNamespace = Annotated[str, _limit_name(roles.KUBERNETES_NAMESPACE_PAT
 _Namespace = Annotated[str, _limit_name(roles.NAMESPACE_PATTERN, MAX_NAMESPACE_LENGTH)]
 _Group = Annotated[str, _limit_name(roles.GROUP_PATTERN, MAX_NAMESPACE_LENGTH)]
 _DataId = Annotated[str, _limit_name(roles.DATA_ID_PATTERN, MAX_DATA_ID_LENGTH)]
+_Service = Annotated[str, _limit_name(SERVICE_REGEX, MAX_NAME_LENGTH)]
+
+_NOT_ENFORCED: Final = (
+    "Service permissions are not enforced, so every user can read and change all services. To enforce them, "
+    "start the registry with --service-roles true (Helm value registry.serviceRoles)."
+)
 
 
-class GrantBody(Grant, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=False):
+class _GrantScope(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    access: Literal["read", "write", "write-only"]
+    namespace: _Namespace = DEFAULT_NAMESPACE
+    group: _Group = WILDCARD
+
+
+class GrantBody(_GrantScope, frozen=True, kw_only=True):
     """Permission to read or write a set of configurations.
 
     In names, `*` matches any sequence of characters. The namespace `.` means the Rollbook namespace that has
     the same name as the pod's Kubernetes namespace. `write` access includes read access, but `write-only`
-    does not.
+    does not. If `services` is true, the grant also covers the services that match the same patterns.
     """
 
-    namespace: _Namespace = DEFAULT_NAMESPACE
-    group: _Group = WILDCARD
     data_id: _DataId = WILDCARD
+    services: bool | msgspec.UnsetType = msgspec.UNSET
+
+
+class ServiceGrantBody(_GrantScope, frozen=True, kw_only=True):
+    """Permission to read or write a set of services. It is enforced only with `--service-roles true`."""
+
+    service: _Service = WILDCARD
 
 
 class RoleBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -75,16 +104,21 @@ class RoleBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     kubernetes_namespaces: list[_KubernetesNamespace] = []
     anonymous: bool = False
     grants: list[GrantBody] = []
+    service_grants: list[ServiceGrantBody] | msgspec.UnsetType = msgspec.UNSET
 
 
 class RoleShown(RoleBody, kw_only=True, forbid_unknown_fields=False):
     """A role, including its name."""
 
     role: str
+    built_in: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class RoleList(msgspec.Struct, kw_only=True):
+    """All stored roles. `warning` is present while service permissions are not enforced."""
+
     roles: list[RoleShown]
+    warning: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class GrantShown(GrantBody, frozen=True, kw_only=True, forbid_unknown_fields=False):
@@ -93,11 +127,20 @@ class GrantShown(GrantBody, frozen=True, kw_only=True, forbid_unknown_fields=Fal
     source: str
 
 
+class ServiceGrantShown(ServiceGrantBody, frozen=True, kw_only=True, forbid_unknown_fields=False):
+    """A service grant. `source` names the role or rule that it comes from."""
+
+    source: str
+
+
 class PermissionsShown(msgspec.Struct, kw_only=True):
-    """A client's effective permissions on configurations."""
+    """A client's effective permissions. `warning` is present while `services` is not enforced."""
 
     client: str
     configs: list[GrantShown]
+    services: list[ServiceGrantShown]
+    services_enforced: bool
+    warning: str | msgspec.UnsetType = msgspec.UNSET
 
 
 def _read_client(text: str) -> str:
@@ -145,6 +188,7 @@ class RolesApi:
         self._access = access
         self._records = records
         self._accounts = accounts
+        self._warning = {} if access.services.is_enforced else {"warning": _NOT_ENFORCED}
 
     def routes(self) -> list[Route]:
         return [
@@ -223,7 +267,7 @@ class RolesApi:
         """
         found = await self._role_service.list_roles(by=await authenticate_request(request))
         roles = (_show_role(name, role) for name, role in found.items())
-        return await make_large_response(encode_in_parts({"roles": roles}))
+        return await make_large_response(encode_in_parts({"roles": roles, **self._warning}))
 
     async def get_role(self, request: web.Request, values: ParameterValues) -> web.Response:
         """Get a role.
@@ -232,6 +276,7 @@ class RolesApi:
         """
         name = values[ROLE]
         role = (await self._role_service.list_roles(by=await authenticate_request(request))).get(name)
+        role = role or BUILT_IN_ROLES.get(name)
         if role is None:
             raise _make_unknown_role_error(name)
         return _make_role_response(name, role)
@@ -240,22 +285,31 @@ class RolesApi:
         """Create or replace a role.
 
         Requires an administrator. The change takes effect on the next request. With `If-Match`, the role is
-        replaced only if its current ETag matches.
+        replaced only if its current ETag matches. To assign the built-in role `viewer` or `editor`, omit the
+        grants.
         """
         name, identity = values[ROLE], await authenticate_request(request)
         # Authorize first, so that an unauthorized client receives a permission error instead of a validation
         # error.
         self._role_service.check_can_manage_roles(identity)
         body = await read_json_body(request, RoleBody)
+        body.service_grants = body.service_grants or []
         check_role_limits(RoleRecord(**msgspec.structs.asdict(body)))
         wanted = msgspec.convert(msgspec.to_builtins(body), RoleRecord)
 
         def replace(current: RoleRecord | None) -> RoleRecord:
-            _check_if_match(request, current)
-            return wanted
+            _check_if_match(request, current or BUILT_IN_ROLES.get(name))
+            if not wanted.grants and not wanted.service_grants and roles.is_built_in(name, current):
+                return msgspec.structs.replace(wanted, grants=BUILT_IN_ROLES[name].grants)
+            known = current or RoleRecord()
+            return msgspec.structs.replace(
+                wanted,
+                grants=_keep_resources(wanted.grants, known.grants),
+                service_grants=_keep_resources(wanted.service_grants, known.service_grants),
+            )
 
-        await self._role_service.update_role(name, replace, by=identity)
-        return _make_role_response(name, wanted)
+        stored = await self._role_service.update_role(name, replace, by=identity)
+        return _make_role_response(name, stored or wanted)
 
     async def delete_role(self, request: web.Request, values: ParameterValues) -> web.Response:
         """Delete a role and its grants.
@@ -273,7 +327,7 @@ class RolesApi:
         return web.Response(status=204)
 
     async def show_permissions(self, request: web.Request, values: ParameterValues) -> web.Response:
-        """Get a client's effective permissions on configurations.
+        """Get a client's effective permissions on configurations and services.
 
         Each grant includes its source. The response describes the caller unless an administrator names
         another client.
@@ -284,10 +338,26 @@ class RolesApi:
             self._role_service.check_can_manage_roles(identity)
             identity = self._make_account_identity(client) if "/" in client else self._find_user(client)
         grants = [
-            GrantShown(**msgspec.structs.asdict(grant), source=source)
-            for grant, source in self._access.list_grants(identity)
+            GrantShown(
+                access=g.access, namespace=g.namespace, group=g.group, data_id=g.data_id, source=source
+            )
+            for g, source in self._access.list_grants(identity)
         ]
-        return make_json_response(PermissionsShown(client=identity.name, configs=grants))
+        services = [
+            ServiceGrantShown(
+                access=g.access, namespace=g.namespace, group=g.group, service=g.data_id, source=source
+            )
+            for g, source in self._access.services.list_grants(identity)
+        ]
+        return make_json_response(
+            PermissionsShown(
+                client=identity.name,
+                configs=grants,
+                services=services,
+                services_enforced=self._access.services.is_enforced,
+                **self._warning,
+            )
+        )
 
     def _find_user(self, name: str) -> ClientIdentity:
         user = self._records.users.get(name)
@@ -302,8 +372,20 @@ class RolesApi:
         return ClientIdentity(Role.ADMINISTRATOR if is_administrator else Role.POD, account)
 
 
+def _keep_resources(wanted: tuple[AnyGrant, ...], known: tuple[AnyGrant, ...]) -> tuple[AnyGrant, ...]:
+    """Keep the Nacos spelling of the grants that have not changed, because the native API does not show it."""
+    spelled: defaultdict[AnyGrant, list[AnyGrant]] = defaultdict(list)
+    for grant in known:
+        spelled[roles.strip_resource(grant)].append(grant)
+    return tuple(spelled[grant].pop(0) if spelled[grant] else grant for grant in wanted)
+
+
 def _show_role(name: str, role: RoleRecord) -> RoleShown:
     fields = msgspec.to_builtins(role)
+    for grant in (*fields.get("grants", ()), *fields.get("service_grants", ())):
+        grant.pop("resource", None)
+    if roles.is_built_in(name, role):
+        fields["built_in"] = True
     return msgspec.convert({**fields, "role": name}, RoleShown)
 
 

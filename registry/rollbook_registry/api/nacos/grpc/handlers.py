@@ -18,7 +18,8 @@ from rollbook_registry.api.nacos.grpc import messages
 from rollbook_registry.api.nacos.grpc.service_watches import ServiceWatches
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.auth import permissions
-from rollbook_registry.pacing import paced, run_paced
+from rollbook_registry.auth.config_access import READ, WRITE
+from rollbook_registry.pacing import paced, run_paced, select_paced
 from rollbook_registry.steps import sort_in_steps
 
 if TYPE_CHECKING:
@@ -49,6 +50,7 @@ class NamingRequestHandlers:
 
     def __init__(self, context: NacosContext) -> None:
         self._context = context
+        self._access = context.configs.access.services
         settings = context.registry.settings
         self._namespace_rules = settings.namespace_rules if settings.needs_identity else NO_NAMESPACE_RULES
         self.handlers: dict[str, tuple[type[messages.NacosRequest], RequestHandler]] = {
@@ -68,7 +70,8 @@ class NamingRequestHandlers:
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.InstanceRequest
     ) -> messages.NacosResponse:
         permissions.check_can_act_for_owner(identity, "")
-        key = self._read_allowed_service(identity, request)
+        # A deregistration affects only the connection's own instances, so it needs no role.
+        key = self._read_allowed_service(identity, request, needs_role=request.type != DEREGISTER)
         _check_instance_type(request)
         entries = []
         if request.type == REGISTER:
@@ -125,11 +128,12 @@ class NamingRequestHandlers:
         return messages.BatchInstanceResponse(type=request.type)
 
     async def handle_service_query(
-        self, connection: NacosConnection, _: ClientIdentity, request: messages.ServiceQueryRequest
+        self, connection: NacosConnection, identity: ClientIdentity, request: messages.ServiceQueryRequest
     ) -> messages.NacosResponse:
         healthy_only = bool(request.healthy_only or request.health_only)
         query = ServiceInfoQuery(NacosTransport.GRPC, request.cluster or "", healthy_only)
         key, lists = _read_service(request), self._context.service_info_cache
+        self._access.check_access(identity, key, READ)
         data = lists.find_encoded_list(key, query)
         if data is None:
             # Encode one large list at a time, so that a client's concurrent queries do not each hold a copy.
@@ -141,23 +145,27 @@ class NamingRequestHandlers:
         return messages.QueryServiceResponse(service_info=msgspec.Raw(data))
 
     async def handle_service_list(
-        self, _: NacosConnection, __: ClientIdentity, request: messages.ServiceListRequest
+        self, _: NacosConnection, identity: ClientIdentity, request: messages.ServiceListRequest
     ) -> messages.NacosResponse:
         """Return one page of the service names in a group."""
+        can_read = self._access.authorize_listing(identity)
         wanted = service_names.parse_service_key("-", request.group_name or "", request.namespace or "")
         services = self._context.registry.catalog.services.services_in(wanted.namespace)
-        names = await run_paced(sort_in_steps([s.key.name for s in services if s.key.group == wanted.group]))
+        found = await select_paced(services, lambda s: s.key.group == wanted.group and can_read(s.key))
+        names = await run_paced(sort_in_steps([s.key.name for s in found]))
         page = page_slice(request.page_no or 1, request.page_size or 0)
         return messages.ServiceListResponse(count=len(names), service_names=names[page])
 
     async def handle_subscribe_request(
-        self, connection: NacosConnection, _: ClientIdentity, request: messages.SubscribeRequest
+        self, connection: NacosConnection, identity: ClientIdentity, request: messages.SubscribeRequest
     ) -> messages.NacosResponse:
         key, clusters = _read_service(request), request.clusters or ""
         if request.subscribe:
+            self._access.check_access(identity, key, READ)
             connection.subscribe_to_service(key, clusters)
         else:
             connection.unsubscribe_from_service(key, clusters)
+            self._access.check_access(identity, key, READ)  # the response contains the list
         query = ServiceInfoQuery(NacosTransport.GRPC, clusters)
         return messages.SubscribeServiceResponse(
             message="success", service_info=self._encode_list(key, query)
@@ -166,8 +174,12 @@ class NamingRequestHandlers:
     def _encode_list(self, key: ServiceKey, query: ServiceInfoQuery) -> msgspec.Raw:
         return msgspec.Raw(self._context.service_info_cache.get_encoded_list(key, query))
 
-    def _read_allowed_service(self, identity: ClientIdentity, request: messages.NamingRequest) -> ServiceKey:
+    def _read_allowed_service(
+        self, identity: ClientIdentity, request: messages.NamingRequest, *, needs_role: bool = True
+    ) -> ServiceKey:
         key = _read_service(request)
+        if needs_role:
+            self._access.check_access(identity, key, WRITE)
         permissions.check_can_register_in_service(identity, key, self._namespace_rules)
         return key
 

@@ -35,6 +35,7 @@ from rollbook_registry.api.nacos.service_names import (
     parse_cluster_name,
     parse_service_key,
 )
+from rollbook_registry.auth.config_access import READ
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.naming.services import metadata_size
 
@@ -111,6 +112,7 @@ class InstanceHandlers:
         self._service_persistence = context.service_persistence
         self._record_writer = context.record_writer
         self._instance_overrides = instance_overrides
+        self._access = context.configs.access.services
         self._switches = switches
         self._udp_subscribers = udp_subscribers
         self._heartbeat_counts = context.registry.metrics.heartbeats.counts
@@ -324,7 +326,9 @@ class InstanceHandlers:
 
     def list_instance_statuses(self, request: RequestContext) -> dict[str, Any]:
         namespace, _, name = request.parameters.require_text("key").rpartition("##")
-        service = self._registry.catalog.get_service(parse_service_key(name, "", namespace))
+        key = parse_service_key(name, "", namespace)
+        self._access.check_access(request.identity, key, READ)
+        service = self._registry.catalog.get_service(key)
         instances = service.instances.values() if service is not None else ()
         return {"ips": [f"{i.ip}:{i.port}_{str(i.healthy).lower()}" for i in instances]}
 

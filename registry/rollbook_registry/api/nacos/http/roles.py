@@ -1,4 +1,4 @@
-"""Handlers for the Nacos role and permission endpoints. Only configuration permissions are supported.
+"""Handlers for the Nacos role and permission endpoints.
 
 Nacos stores two kinds of bindings: users to roles, and roles to permissions. A permission consists of an
 action and a resource, such as ``shop:*:config/orders-*``. Rollbook keeps both kinds in a single role record,
@@ -18,7 +18,18 @@ from rollbook.patterns import WILDCARD, compile_wildcards
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.users import make_page, make_success, translate_login_problems
 from rollbook_registry.pacing import paced
-from rollbook_registry.records.roles import READ, WRITE, WRITE_ONLY, Grant, RoleRecord, check_grant
+from rollbook_registry.records.roles import (
+    BUILT_IN_ROLES,
+    READ,
+    WRITE,
+    WRITE_ONLY,
+    Grant,
+    RoleRecord,
+    ServiceGrant,
+    check_grant,
+    is_built_in,
+    strip_resource,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -30,15 +41,21 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.roles import RoleService
 
 T = TypeVar("T")
+_Permission = Grant | ServiceGrant
 
 ADMINISTRATOR_ROLE: Final = "ROLE_ADMIN"
 """A virtual role with no record of its own. Its members are the users who have the administrator flag."""
 
-ACCEPTED_RESOURCE: Final = "of the form NAMESPACE:GROUP:config/DATAID, such as shop:*:config/orders-*"
+ACCEPTED_RESOURCE: Final = (
+    "of the form NAMESPACE:GROUP:config/DATAID, NAMESPACE:GROUP:naming/SERVICE, or NAMESPACE:GROUP:*, "
+    "such as shop:*:config/orders-*"
+)
 
 _ACCESS_BY_ACTION: Final = {"r": READ, "w": WRITE_ONLY, "rw": WRITE}
 _ACTIONS: Final = {access: action for action, access in _ACCESS_BY_ACTION.items()}
 _CONFIG_TYPE: Final = ":config/"
+_SERVICE_TYPE: Final = ":naming/"
+_ALL_TYPES: Final = ":*"
 
 
 class RoleHandlers:
@@ -79,7 +96,7 @@ class RoleHandlers:
         username = request.codec.require(request.parameters, "username")
 
         def add_user(role: RoleRecord | None) -> RoleRecord:
-            role = role or RoleRecord()
+            role = role or BUILT_IN_ROLES.get(name) or RoleRecord()
             if username in role.users:
                 raise Problem("conflict", f"user '{username}' already bound to the role '{name}'!")
             return msgspec.structs.replace(role, users=(*role.users, username))
@@ -127,7 +144,7 @@ class RoleHandlers:
         matches = _make_filter(request, "role")
         return await _send_page(
             request,
-            [(name, role.grants) for name, role in roles.items() if matches(name)],
+            [(name, _list_grants(role)) for name, role in roles.items() if matches(name)],
             lambda name, grant: {
                 "role": name,
                 "resource": _format_resource(grant),
@@ -140,24 +157,34 @@ class RoleHandlers:
         with translate_login_problems():
             role = (await self._roles.list_roles(by=request.identity)).get(name)
         both = msgspec.structs.replace(grant, access=WRITE)
-        return role is not None and not {grant, both}.isdisjoint(role.grants)
+        return role is not None and not {grant, both}.isdisjoint(_list_grants(role))
 
     async def add_nacos_permission(self, request: RequestContext) -> Any:
-        def add_grant(grants: tuple[Grant, ...], grant: Grant) -> tuple[Grant, ...]:
+        def add_grant(name: str, role: RoleRecord, grant: _Permission) -> Sequence[_Permission]:
+            # A script that defines its own `viewer` or `editor` binds a user first and adds the permissions
+            # afterward. It must end up with only the permissions that it asked for.
+            grants = () if is_built_in(name, role) else _list_grants(role)
             return grants if grant in grants else (*grants, grant)
 
         await self._update_grants(request, add_grant)
         return make_success(request, "add permission ok!")
 
     async def delete_nacos_permission(self, request: RequestContext) -> Any:
-        def remove_grant(grants: tuple[Grant, ...], grant: Grant) -> tuple[Grant, ...]:
-            return tuple(one for one in grants if one != grant)
+        def remove_grant(_: str, role: RoleRecord, grant: _Permission) -> Sequence[_Permission]:
+            grants = _list_grants(role)
+            if grant in grants:
+                return [one for one in grants if one != grant]
+            # Accept another spelling, and the configuration grant that older versions stored for `shop:*:*`.
+            similar = [strip_resource(grant)]
+            if isinstance(grant, Grant):
+                similar.append(msgspec.structs.replace(grant, resource="", services=False))
+            return [one for one in grants if strip_resource(one) not in similar]
 
         await self._update_grants(request, remove_grant)
         return make_success(request, "delete permission ok!")
 
     async def _update_grants(
-        self, request: RequestContext, update: Callable[[tuple[Grant, ...], Grant], tuple[Grant, ...]]
+        self, request: RequestContext, update: Callable[[str, RoleRecord, _Permission], Sequence[_Permission]]
     ) -> None:
         with translate_login_problems():
             self._roles.check_can_manage_roles(request.identity)
@@ -166,13 +193,16 @@ class RoleHandlers:
         def update_role(role: RoleRecord | None) -> RoleRecord | None:
             if role is None:
                 raise Problem("not_found", f"role {name} not found!")
-            return _drop_if_empty(msgspec.structs.replace(role, grants=update(role.grants, grant)))
+            grants = update(name, role, grant)
+            configs = tuple(one for one in grants if isinstance(one, Grant))
+            services = tuple(one for one in grants if isinstance(one, ServiceGrant))
+            return _drop_if_empty(msgspec.structs.replace(role, grants=configs, service_grants=services))
 
         with translate_login_problems():
             await self._roles.update_role(name, update_role, by=request.identity)
 
 
-def _read_permission(request: RequestContext) -> tuple[str, Grant]:
+def _read_permission(request: RequestContext) -> tuple[str, _Permission]:
     """Parse a role name and a grant, rejecting permissions that would have no effect."""
     parameters, codec = request.parameters, request.codec
     name = codec.require(parameters, "role")
@@ -185,28 +215,39 @@ def _read_permission(request: RequestContext) -> tuple[str, Grant]:
     return name, _parse_resource(resource, access)
 
 
-def _parse_resource(resource: str, access: str) -> Grant:
+def _parse_resource(resource: str, access: str) -> _Permission:
     namespace, _, rest = resource.partition(":")
-    group, separator, data_id = rest.partition(_CONFIG_TYPE)
-    if not separator:
-        # A resource such as `shop:*:*` covers every type, but only configurations have permissions.
-        group, data_id = rest.removesuffix(f":{WILDCARD}"), WILDCARD
-        if group == rest != WILDCARD:
-            raise _refuse(
-                f"invalid resource {resource!r}: must be {ACCEPTED_RESOURCE}; permissions apply only to "
-                "configurations, and every user can modify services",
-            )
-    fields = {"namespace": namespace or DEFAULT_NAMESPACE, "group": group, "data_id": data_id}
+    fields: dict[str, Any] = {"access": access, "namespace": namespace or DEFAULT_NAMESPACE}
+    grant: _Permission
+    if _CONFIG_TYPE in rest:
+        group, _, name = rest.partition(_CONFIG_TYPE)
+        grant = Grant(group=group, data_id=name, **fields)
+    elif _SERVICE_TYPE in rest:
+        group, _, name = rest.partition(_SERVICE_TYPE)
+        grant = ServiceGrant(group=group, service=name, **fields)
+    elif rest == WILDCARD or rest.endswith(_ALL_TYPES):
+        grant = Grant(group=rest.removesuffix(_ALL_TYPES), services=True, **fields)
+    else:
+        raise _refuse(f"invalid resource {resource!r}: must be {ACCEPTED_RESOURCE}")
     try:
-        return check_grant(msgspec.convert({"access": access, **fields}, Grant))
+        check_grant(grant)
     except Problem as problem:
         raise _refuse(
             f"invalid resource {resource!r} ({problem.detail}): must be {ACCEPTED_RESOURCE}"
         ) from None
+    return grant if _format_resource(grant) == resource else msgspec.structs.replace(grant, resource=resource)
 
 
-def _format_resource(grant: Grant) -> str:
-    return f"{grant.namespace}:{grant.group}{_CONFIG_TYPE}{grant.data_id}"
+def _format_resource(grant: _Permission) -> str:
+    if isinstance(grant, ServiceGrant):
+        name = _SERVICE_TYPE + grant.service
+    else:
+        name = f":{grant.data_id}" if grant.services else _CONFIG_TYPE + grant.data_id
+    return grant.resource or f"{grant.namespace}:{grant.group}{name}"
+
+
+def _list_grants(role: RoleRecord) -> tuple[_Permission, ...]:
+    return (*role.grants, *role.service_grants)
 
 
 def _refuse(text: str) -> NacosError:

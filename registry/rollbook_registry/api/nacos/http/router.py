@@ -42,6 +42,7 @@ from rollbook_registry.api.nacos.http.services import ServiceHandlers
 from rollbook_registry.api.nacos.http.users import UserHandlers
 from rollbook_registry.api.nacos.service_names import grouped_service_name
 from rollbook_registry.auth import permissions
+from rollbook_registry.auth.config_access import READ, WRITE
 from rollbook_registry.auth.identity import (
     ANONYMOUS_NACOS_CLIENT,
     CURRENT_IDENTITY,
@@ -103,7 +104,11 @@ class NacosHttpApi:
         self._refusals = context.registry.metrics.refusals
         self._logins = logins if logins.login_required else None
         self._namespace_rules = settings.namespace_rules if settings.needs_identity else NO_NAMESPACE_RULES
-        self._is_open = self._logins is None and not self._namespace_rules.rules
+        self._access = context.configs.access.services
+        self._is_open = self._logins is None and not (self._namespace_rules.rules or self._access.is_enforced)
+        self._admit = (
+            self._authenticate_and_authorize if self._access.is_enforced else self._authenticate_with_token
+        )
         context.subscription_sources.append(udp_subscribers.iter_subscriptions)
         self.instance_overrides = InstanceOverrides(context, max_overrides=settings.max_nacos_updates)
         switches = NacosSwitches(settings)
@@ -173,6 +178,8 @@ class NacosHttpApi:
                 request,
                 _read_server_address(request),
             )
+            if self._access.is_enforced:
+                self._authorize(call, method, context.parameters, identity)
             result: object = None
             if call.prepare is not None:
                 result = call.prepare(context.parameters, codec)(client_ip, context.user_agent, identity)
@@ -287,6 +294,22 @@ class NacosHttpApi:
             raise AccessDenied(format_nacos_auth_error(problem)) from None
         return _check_admin_only(call, login.identity)
 
+    def _authorize(
+        self, call: NacosCall, method: str, parameters: Parameters, identity: ClientIdentity
+    ) -> None:
+        """Authorize any call that names a service. Calls that list services filter their own results."""
+        if not call.is_public and parameters.get_text("serviceName"):
+            self._access.check_access(
+                identity, parameters.get_target_service(), READ if method == "GET" else WRITE
+            )
+
+    def _authenticate_and_authorize(
+        self, call: NacosCall, method: str, parameters: Parameters, headers: Mapping[str, str]
+    ) -> ClientIdentity:
+        identity = self._authenticate_with_token(call, method, parameters, headers)
+        self._authorize(call, method, parameters, identity)
+        return identity
+
     # --- the fast path ---------------------------------------------------------------------------------
 
     def handle_uncached_request(self, request: FastPathRequest) -> FastPathReply:
@@ -330,10 +353,8 @@ class NacosHttpApi:
         self, call: NacosCall, service: ServiceKey, common: Parameters, head: FastPathHead
     ) -> bool:
         try:
-            self._authenticate_with_token(
-                call, "POST", _with_service(common, service), head.get_credential_headers()
-            )
-        except AccessDenied:
+            self._admit(call, "POST", _with_service(common, service), head.get_credential_headers())
+        except (NacosError, AccessDenied):
             return False
         return True
 
@@ -347,7 +368,7 @@ class NacosHttpApi:
         if prepare is None:
             return None
         method = method_and_path.partition(" ")[0]
-        authenticate = self._authenticate_with_token
+        authenticate = self._admit
         is_open = self._is_open
         takes_forms = method in _METHODS_WITH_BODY
         try:

@@ -27,6 +27,7 @@ from rollbook_registry.api.nacos.http.codecs import V1
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.parameters import parse_nacos_boolean
 from rollbook_registry.api.nacos.service_names import grouped_service_name, parse_cluster_name
+from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.pacing import select_paced
 
 if TYPE_CHECKING:
@@ -65,6 +66,7 @@ class ServiceHandlers:
         self._context = context
         self._registry = context.registry
         self._record_writer = context.record_writer
+        self._access = context.configs.access.services
 
     # --- writing ---------------------------------------------------------------------------------------
 
@@ -281,29 +283,33 @@ class ServiceHandlers:
         request.parameters.require_text("pageNo")
         request.parameters.require_text("pageSize")
         page = request.parameters.get_page(1)
-        names = self._find_service_names(request.parameters)
+        names = self._find_service_names(request)
         return await request.codec.encode_large_result({"count": len(names), "doms": iter(names[page])})
 
     async def list_service_names_v2(self, request: RequestContext) -> web.Response:
         page = request.parameters.get_page(20)
-        names = self._find_service_names(request.parameters)
+        names = self._find_service_names(request)
         return await request.codec.encode_large_result({"count": len(names), "services": iter(names[page])})
 
-    def _find_service_names(self, parameters: Parameters) -> list[str]:
-        group = identifiers.check_group(parameters.get_text("groupName") or DEFAULT_GROUP, "groupName")
-        return [s.key.name for s in self._iter_namespace_services(parameters) if s.key.group == group]
-
-    def _iter_namespace_services(self, parameters: Parameters) -> Iterator[Service]:
-        namespace = identifiers.check_namespace(
-            parameters.get_namespace_id() or DEFAULT_NAMESPACE, "namespaceId"
+    def _find_service_names(self, request: RequestContext) -> list[str]:
+        group = identifiers.check_group(
+            request.parameters.get_text("groupName") or DEFAULT_GROUP, "groupName"
         )
-        return self._registry.catalog.services.services_in(namespace)
+        return [s.key.name for s in self._iter_namespace_services(request) if s.key.group == group]
+
+    def _iter_namespace_services(self, request: RequestContext) -> Iterator[Service]:
+        can_read = self._access.authorize_listing(request.identity)
+        namespace = identifiers.check_namespace(
+            request.parameters.get_namespace_id() or DEFAULT_NAMESPACE, "namespaceId"
+        )
+        found = self._registry.catalog.services.services_in(namespace)
+        return found if can_read is any_service else (s for s in found if can_read(s.key))
 
     async def list_service_catalog(self, request: RequestContext) -> web.Response:
         parameters, encode = request.parameters, request.codec.encode_large_result
         group, name = parameters.get_text("groupNameParam"), parameters.get_text("serviceNameParam")
         found = await select_paced(
-            self._iter_namespace_services(parameters), lambda s: group in s.key.group and name in s.key.name
+            self._iter_namespace_services(request), lambda s: group in s.key.group and name in s.key.name
         )
         if parameters.get_boolean("withInstances", default=False):
             return await encode(map(self._describe_with_instances, found[parameters.get_page(20)]))
@@ -379,13 +385,14 @@ class ServiceHandlers:
 
     def list_subscribers(self, request: RequestContext) -> dict[str, Any]:
         """List the distinct subscribers of all services whose names contain the requested name."""
-        wanted = request.parameters.get_target_service()
+        wanted, can_read = request.parameters.get_target_service(), self._access.make_filter(request.identity)
         found = {
             s._replace(client_id=""): None
             for s in self._context.iter_subscriptions()
             if s.service.namespace == wanted.namespace
             and wanted.name in s.service.name
             and wanted.group in s.service.group
+            and can_read(s.service)
         }
         return {
             "subscribers": [
@@ -412,12 +419,15 @@ class ServiceHandlers:
         The request fails during initial sync, so that Prometheus keeps its previous targets instead of
         switching to an incomplete list.
         """
+        can_read = self._access.authorize_listing(request.identity)
         if not self._registry.subscriptions.initial_sync_complete:
             raise Problem("not_ready", "the registry has not finished its initial sync; try again shortly")
         namespace, name = request.parameters.get_namespace_id(), request.parameters.get_text("service")
         services = self._registry.catalog.services
         found = services.services_in(namespace) if namespace else services
-        keys = [s.key for s in found if name in {"", s.key.name}]
+        keys = await select_paced(
+            (s.key for s in found), lambda key: name in {"", key.name} and can_read(key)
+        )
         return await V1.encode_large_result(self._iter_target_groups(keys))
 
     def _iter_target_groups(self, keys: list[ServiceKey]) -> Iterator[TargetGroup]:

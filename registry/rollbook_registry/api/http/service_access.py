@@ -1,0 +1,68 @@
+"""Applies service permissions to the routes of the native API, including those that the console calls.
+
+A route that names a service in its path is authorized before its handler runs. A route that lists services
+passes them through the filter from `find_service_filter`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from typing import TYPE_CHECKING, Final
+
+from aiohttp import web
+
+from rollbook_registry.api.http.parameters import build_service_key
+from rollbook_registry.api.http.requests import authenticate_request
+from rollbook_registry.auth.config_access import READ, WRITE, ServiceAccess
+from rollbook_registry.naming.service_filter import any_service
+
+if TYPE_CHECKING:
+    from rollbook._shared.net.http_fast_path import FastPathRequest
+    from rollbook_registry.api.http.routes import FastPathReply, ImmediateHandler, ParameterValues, Route
+    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.naming.service_filter import ServiceFilter
+
+_ACCESS_KEY: Final = web.RequestKey("service_access", ServiceAccess)
+
+
+def protect_routes(routes: list[Route], access: ServiceAccess) -> list[Route]:
+    """Add the permission checks to routes. Without ``--service-roles``, the routes are returned unchanged."""
+    return [_protect_route(route, access) for route in routes] if access.is_enforced else routes
+
+
+async def find_service_filter(request: web.Request) -> ServiceFilter:
+    """Return the filter for the services that the caller can read."""
+    access = request.get(_ACCESS_KEY)
+    return any_service if access is None else access.authorize_listing(await authenticate_request(request))
+
+
+def _protect_route(route: Route, access: ServiceAccess) -> Route:
+    names_service = "{service}" in route.path
+    needed = READ if route.method == "GET" else WRITE
+    make_handler = route.make_fast_path_handler
+
+    @functools.wraps(route.handler)
+    async def handle(request: web.Request, values: ParameterValues) -> web.StreamResponse:
+        request[_ACCESS_KEY] = access
+        if not names_service:
+            return await route.handler(request, values)
+        identity, key = await authenticate_request(request), build_service_key(values)
+        access.check_access(identity, key, needed)
+        response = await route.handler(request, values)
+        if needed == READ:
+            access.check_access(identity, key, READ)  # a role may have changed during a long poll
+        return response
+
+    if not names_service or make_handler is None:
+        return dataclasses.replace(route, handler=handle)
+
+    def make_checked_handler(values: ParameterValues) -> ImmediateHandler:
+        key, handler = build_service_key(values), make_handler(values)
+
+        def handle_if_allowed(request: FastPathRequest, identity: ClientIdentity) -> FastPathReply:
+            return handler(request, identity) if access.can_access(identity, key, needed) else None
+
+        return handle_if_allowed
+
+    return dataclasses.replace(route, handler=handle, make_fast_path_handler=make_checked_handler)
