@@ -16,10 +16,12 @@ from typing import TYPE_CHECKING, Final, Generic, NamedTuple, NoReturn, TypeVar
 
 import msgspec
 
+from rollbook._shared.configs.models import ConfigKey
 from rollbook._shared.kubernetes.namespace_rules import SAME_NAMESPACE
-from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
+from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE, ServiceKey
 from rollbook.errors import Problem
 from rollbook.patterns import WILDCARD, compile_wildcards, matches_wildcards
+from rollbook_registry.auth import permissions
 from rollbook_registry.auth.identity import ANONYMOUS_ROLES, ClientIdentity, Role
 from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.records import roles
@@ -29,7 +31,6 @@ from rollbook_registry.records.users import UserChange
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
-    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.records.record_kind import RecordChange
     from rollbook_registry.settings import RegistrySettings
@@ -291,7 +292,7 @@ class _Access(Generic[Key]):
         raise NotImplementedError
 
 
-class ConfigAccess(_Access["ConfigKey"]):
+class ConfigAccess(_Access[ConfigKey]):
     """Evaluates access to configurations.
 
     Attributes:
@@ -368,11 +369,11 @@ class ConfigAccess(_Access["ConfigKey"]):
         )
 
 
-class ServiceAccess(_Access["ServiceKey"]):
+class ServiceAccess(_Access[ServiceKey]):
     """Evaluates access to services. In its grants, ``data_id`` is the pattern for the service name.
 
-    These checks apply in addition to those in `permissions`, so a role never lets a client do more than its
-    type of identity allows.
+    These checks apply in addition to those in `permissions`, so a role never lets a client change the
+    instances of another pod or the records of an administrator.
 
     Attributes:
         is_enforced: Whether roles restrict access. If not, every check passes, but `list_grants` still
@@ -396,16 +397,29 @@ class ServiceAccess(_Access["ServiceKey"]):
         if self.is_enforced and not self.can_access(identity, key, access):
             self._refuse(identity, access, f"service {key}")
 
+    def check_can_write_record(
+        self, identity: ClientIdentity, key: ServiceKey, action: str, owner: str = ""
+    ) -> None:
+        """Authorize a native API write to a service's settings, persistent instances, or overrides.
+
+        This takes an administrator, unless an enforced role grants a user write access to the service.
+        """
+        if self.is_enforced and identity.role is Role.USER:
+            self.check_access(identity, key, WRITE)
+            permissions.check_can_write_record(identity, action, owner)
+        else:
+            permissions.check_is_administrator(identity, action)
+
     def make_live_filter(self, identity: ClientIdentity) -> ServiceFilter:
         """Return a filter for a subscription, which follows later changes to the client's roles."""
         return functools.partial(self.can_read, identity) if self.is_enforced else any_service
 
     def make_filter(self, identity: ClientIdentity) -> ServiceFilter:
-        """Return a filter for a single response."""
+        """Return a filter for a single response. It caches its results."""
         if not self.is_enforced or READ in self._find_rights(identity).unlimited:
             return any_service
         self._check_records_known()
-        return self.make_live_filter(identity)
+        return functools.cache(self.make_live_filter(identity))
 
     def authorize_listing(self, identity: ClientIdentity) -> ServiceFilter:
         """Return `make_filter`, but ask an anonymous client without any grants to log in instead."""

@@ -45,5 +45,6 @@ class ClientPages:
             ip,
             reports,
             can_read=lambda key: configs.access.can_read(request.viewer, key),
+            can_read_service=request.can_read,
         )
         return self._renderer.render_page("client.html", view, viewer=request.viewer, path=request.http.path)

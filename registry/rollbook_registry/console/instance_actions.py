@@ -16,7 +16,9 @@ from rollbook._shared.model.identifiers import (
 from rollbook.errors import Problem
 from rollbook.model import EntryRef
 from rollbook_registry.auth import permissions
-from rollbook_registry.console.action_pages import Action, compute_version, require_administrator
+from rollbook_registry.auth.config_access import WRITE
+from rollbook_registry.auth.identity import Role
+from rollbook_registry.console.action_pages import Action, compute_version
 from rollbook_registry.console.api_calls import make_service_call
 from rollbook_registry.console.forms import (
     FormField,
@@ -33,6 +35,7 @@ from rollbook_registry.records.kinds import Override
 if TYPE_CHECKING:
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
+    from rollbook_registry.auth.config_access import ServiceAccess
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.console.action_pages import ActionPages
     from rollbook_registry.console.api_calls import ApiCall
@@ -50,7 +53,8 @@ _REASON = FormField(
 
 
 class InstanceActions:
-    def __init__(self, registry: Registry) -> None:
+    def __init__(self, registry: Registry, access: ServiceAccess) -> None:
+        self._access = access
         self._registry = registry
         self._records = registry.catalog.durable_records
 
@@ -83,7 +87,9 @@ class InstanceActions:
             button="Take offline",
             fields=(_REASON,),
             make_call=make_call,
-            check_permission=require_administrator("take an instance offline"),
+            check_permission=lambda viewer: self._access.check_can_write_record(
+                viewer, service, "take an instance offline", ref.owner
+            ),
             result=f"{_format_address(ref)} is now offline in {service.name} and receives no new requests.",
             back=make_instance_url(service, ref.key),
         )
@@ -102,7 +108,9 @@ class InstanceActions:
             ),
             button="Bring online",
             make_call=lambda _: make_service_call("online", service, instance=ref.key),
-            check_permission=require_administrator("bring an instance online"),
+            check_permission=lambda viewer: self._access.check_can_write_record(
+                viewer, service, "bring an instance online", ref.owner
+            ),
             result=f"{_format_address(ref)} is back online in {service.name}.",
             back=make_instance_url(service, ref.key),
         )
@@ -149,7 +157,9 @@ class InstanceActions:
             button="Save override",
             fields=(weight, metadata, dataclasses.replace(_REASON, value=override.reason)),
             make_call=make_call,
-            check_permission=require_administrator("override an instance"),
+            check_permission=lambda viewer: self._access.check_can_write_record(
+                viewer, service, "override an instance", ref.owner
+            ),
             result=f"Override saved for {_format_address(ref)}.",
             back=make_instance_url(service, ref.key),
             version=compute_version(override),
@@ -168,7 +178,9 @@ class InstanceActions:
             ),
             button="Delete override",
             make_call=lambda _: make_service_call("delete_override", service, instance=ref.key),
-            check_permission=require_administrator("delete an override"),
+            check_permission=lambda viewer: self._access.check_can_write_record(
+                viewer, service, "delete an override", ref.owner
+            ),
             result=f"Override deleted for {_format_address(ref)}.",
             back=make_instance_url(service, ref.key),
             is_destructive=True,
@@ -191,8 +203,9 @@ class InstanceActions:
 
         def check_permission(viewer: ClientIdentity) -> None:
             permissions.check_can_act_for_owner(viewer, ref.owner)
+            self._access.check_access(viewer, service, WRITE)
             if not instance.ephemeral:
-                permissions.check_is_administrator(viewer, "delete a persistent instance")
+                self._access.check_can_write_record(viewer, service, "delete a persistent instance")
 
         return Action(
             title=f"Remove {_format_address(ref)}",
@@ -258,10 +271,15 @@ class InstanceActions:
                 *make_check_fields(None),
             ),
             make_call=make_call,
-            check_permission=require_administrator("register a persistent instance"),
+            check_permission=self._check_can_register,
             result="Instance registered. The first health check may take a few seconds.",
             back=lambda values: make_service_url(_read_service(values)),
         )
+
+    def _check_can_register(self, viewer: ClientIdentity) -> None:
+        # A user's roles can be checked only once the form names the service.
+        if not (self._access.is_enforced and viewer.role is Role.USER):
+            permissions.check_is_administrator(viewer, "register a persistent instance")
 
     def _find_instance(self, ref: EntryRef) -> Instance:
         instance = find_listed_instance(self._registry.catalog, ref)

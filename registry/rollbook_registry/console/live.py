@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook_registry.console.entrance import ConsoleContext
     from rollbook_registry.console.page import PageRequest
+    from rollbook_registry.naming.service_filter import ServiceFilter
 
 KEEPALIVE_SECONDS: Final = 15.0
 """Interval between keepalive comments. Proxies often close idle connections within a minute."""
@@ -46,7 +47,8 @@ _WATCHED_EVENTS: Final = (ServiceChanged, ServiceRemoved, EntryEvent)
 class _Watcher:
     """An open page that watches one service, one configuration, or all services if both are ``None``."""
 
-    def __init__(self, service: ServiceKey | None, config: ConfigKey | None = None) -> None:
+    def __init__(self, service: ServiceKey | None, config: ConfigKey | None, can_read: ServiceFilter) -> None:
+        self.can_read = can_read
         self.service = service
         self.config = config
         self.changed = asyncio.Event()
@@ -84,12 +86,15 @@ class LiveUpdates:
                 check_group(request.get_text("group")),
                 check_service(request.get_text("service")),
             )
+            self._configs.access.services.check_access(request.viewer, service, READ)
             interval = MIN_INTERVAL
         response = web.StreamResponse(
             headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"}
         )
-        watcher = _Watcher(service, config)
+        access = self._configs.access.services
+        watcher = _Watcher(service, config, access.make_live_filter(request.viewer))
         self._add_watcher(watcher)
+        access.change_listeners.append(watcher.changed.set)
         try:
             await response.prepare(request.http)
             await response.write(b"retry: 1000\n\n")
@@ -105,6 +110,7 @@ class LiveUpdates:
             # Either the page was closed, or the long-poll limit was reached and the browser will retry.
             pass
         finally:
+            access.change_listeners.remove(watcher.changed.set)
             self._remove_watcher(watcher)
         return response
 
@@ -141,6 +147,8 @@ class LiveUpdates:
 
     def _notify_watchers(self, event: ServiceChanged | ServiceRemoved | EntryEvent) -> None:
         for watcher in self._watchers:
+            if not watcher.can_read(event.service):
+                continue
             if watcher.service is None:
                 watcher.changed.set()
             elif watcher.service == event.service:

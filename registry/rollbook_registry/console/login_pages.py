@@ -55,6 +55,8 @@ class AccountView(NamedTuple):
     """The data for the account page. ``grants`` lists the viewer's configuration permissions."""
 
     grants: list[dict[str, Any]]
+    service_grants: list[dict[str, Any]]
+    services_enforced: bool
     is_user: bool
     needs_no_login: bool
     form_token: str
@@ -125,6 +127,8 @@ class LoginPages:
         permissions = await self._api.call_api(request.http, ApiCall("permissions", {}), viewer)
         view = AccountView(
             grants=permissions.value["configs"],
+            service_grants=permissions.value["services"],
+            services_enforced=permissions.value["services_enforced"],
             is_user=viewer.role in {Role.USER, Role.ADMINISTRATOR} and "/" not in viewer.name,
             needs_no_login=viewer.role is Role.UNRESTRICTED,
             form_token=self._sessions.make_form_token(request.http),

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.naming.service_filter import ServiceFilter
 
 _PATH_PARAMETER: Final = re.compile(r"\{(\w+)\}")
 
@@ -30,11 +31,13 @@ class PageRequest:
         http: The underlying aiohttp request.
         path: The URL-decoded path parameters.
         viewer: The identity of the person viewing the page.
+        can_read: The filter for the services that the viewer can read.
     """
 
     http: web.Request
     path: Mapping[str, str]
     viewer: ClientIdentity
+    can_read: ServiceFilter
 
     def get_text(self, name: str, default: str = "") -> str:
         """Return a query parameter with surrounding whitespace removed."""

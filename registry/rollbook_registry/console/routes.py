@@ -13,6 +13,7 @@ from aiohttp import web
 from rollbook.errors import Problem
 from rollbook_registry.api.http.requests import AUTHENTICATOR_KEY, IDENTITY_KEY, authenticate_request
 from rollbook_registry.auth import permissions
+from rollbook_registry.auth.config_access import READ
 from rollbook_registry.auth.identity import ANONYMOUS_CLIENT
 from rollbook_registry.console.action_pages import ActionPages
 from rollbook_registry.console.api_calls import ApiCaller
@@ -29,7 +30,7 @@ from rollbook_registry.console.namespace_pages import NamespacePages
 from rollbook_registry.console.page import Page, PageRequest
 from rollbook_registry.console.rendering import PAGE_NOTICE, REGISTRY_URL, SECURITY_HEADERS, Renderer
 from rollbook_registry.console.role_pages import RolePages
-from rollbook_registry.console.service_pages import ServicePages
+from rollbook_registry.console.service_pages import ServicePages, get_service_key
 from rollbook_registry.console.service_settings import SettingsActions
 from rollbook_registry.console.sessions import COOKIE_PATH, BrowserSessions, get_scheme
 from rollbook_registry.console.user_pages import UserPages
@@ -38,6 +39,7 @@ from rollbook_registry.dashboard_links import parse_dashboard_links
 if TYPE_CHECKING:
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.console.entrance import ConsoleContext
+    from rollbook_registry.naming.service_filter import ServiceFilter
 
 
 class Console:
@@ -49,6 +51,7 @@ class Console:
 
     def __init__(self, context: ConsoleContext) -> None:
         registry, logins = context.registry, context.logins
+        self._access = context.configs.access.services
         self._sessions = sessions = BrowserSessions(logins, registry.settings)
         self._renderer = renderer = Renderer(
             login_kinds=sessions.login_kinds,
@@ -69,11 +72,11 @@ class Console:
             *ConfigActions(context.configs).make_pages(actions),
             *LiveUpdates(context).pages(),
             *LoginPages(renderer, sessions, api, audience=registry.settings.audience).make_pages(),
-            *InstanceActions(registry).make_pages(actions),
-            *SettingsActions(registry).make_pages(actions),
+            *InstanceActions(registry, self._access).make_pages(actions),
+            *SettingsActions(registry, self._access).make_pages(actions),
             *NamespacePages(registry, context.configs, renderer).make_pages(actions),
             *UserPages(logins, registry.catalog.durable_records, renderer).make_pages(actions),
-            *RolePages(context.roles, renderer).make_pages(actions),
+            *RolePages(context.roles, renderer, is_enforced=self._access.is_enforced).make_pages(actions),
             Page("GET", "/console/static/{name}", self._send_static_file, open_to_all=True),
         ]
 
@@ -92,12 +95,22 @@ class Console:
         authenticator = request.app[AUTHENTICATOR_KEY]
         if not page.open_to_all and authenticator is not None and authenticator.reads_need_login:
             permissions.check_can_read(viewer)
-        response = await page.handler(PageRequest(http=request, path=path, viewer=viewer))
+        asked = PageRequest(http=request, path=path, viewer=viewer, can_read=self._find_filter(page, viewer))
+        if "service" in path:
+            self._access.check_access(viewer, get_service_key(asked), READ)
+        response = await page.handler(asked)
         if not response.prepared:
             sessions.remember_form_secret(request, response)
             if notice and response.content_type == "text/html":
                 sessions.forget_notice(response)
         return response
+
+    def _find_filter(self, page: Page, viewer: ClientIdentity) -> ServiceFilter:
+        if page.open_to_all:
+            return self._access.make_live_filter(viewer)  # logging in must not wait for the roles to load
+        if page.path in {"/", "/console", "/console/services"}:
+            return self._access.authorize_listing(viewer)
+        return self._access.make_filter(viewer)
 
     def _find_page(self, request: web.Request) -> tuple[Page, dict[str, str]]:
         method = "GET" if request.method == "HEAD" else request.method

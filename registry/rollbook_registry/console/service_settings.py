@@ -10,7 +10,7 @@ from rollbook._shared.model.balancing_settings import Balancing
 from rollbook._shared.model.identifiers import check_cluster, make_service_key
 from rollbook._shared.model.record_models import Check, ClusterSettings, ServiceSettings
 from rollbook.balance.strategies import DEFAULT_STRATEGY, STRATEGIES
-from rollbook_registry.console.action_pages import Action, compute_version, require_administrator
+from rollbook_registry.console.action_pages import Action, compute_version
 from rollbook_registry.console.api_calls import make_service_call
 from rollbook_registry.console.forms import (
     FormField,
@@ -23,6 +23,7 @@ from rollbook_registry.console.rendering import make_service_url
 
 if TYPE_CHECKING:
     from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook_registry.auth.config_access import ServiceAccess
     from rollbook_registry.console.action_pages import ActionPages
     from rollbook_registry.console.api_calls import ApiCall
     from rollbook_registry.console.page import Page, PageRequest
@@ -95,7 +96,8 @@ def read_service(request: PageRequest) -> ServiceKey:
 
 
 class SettingsActions:
-    def __init__(self, registry: Registry) -> None:
+    def __init__(self, registry: Registry, access: ServiceAccess) -> None:
+        self._access = access
         self._records = registry.catalog.durable_records
 
     def make_pages(self, actions: ActionPages) -> list[Page]:
@@ -135,7 +137,7 @@ class SettingsActions:
             button="Save settings",
             fields=self._make_fields(settings),
             make_call=make_call,
-            check_permission=require_administrator(_CHANGE),
+            check_permission=lambda viewer: self._access.check_can_write_record(viewer, service, _CHANGE),
             result=f"Settings saved for {service.name}.",
             back=make_service_url(service),
             version=compute_version(settings),
@@ -165,7 +167,7 @@ class SettingsActions:
             button="Save settings",
             fields=(*make_check_fields(cluster.check), _make_metadata_field(cluster.metadata)),
             make_call=make_call,
-            check_permission=require_administrator(_CHANGE),
+            check_permission=lambda viewer: self._access.check_can_write_record(viewer, service, _CHANGE),
             result=f"Settings saved for instance cluster {name}.",
             back=make_service_url(service),
             version=compute_version(settings),
@@ -226,7 +228,7 @@ class SettingsActions:
             ),
             button="Delete settings",
             make_call=lambda _: make_service_call("delete_settings", service),
-            check_permission=require_administrator(_CHANGE),
+            check_permission=lambda viewer: self._access.check_can_write_record(viewer, service, _CHANGE),
             result=f"Settings deleted for {service.name}.",
             back=make_service_url(service),
             is_destructive=True,

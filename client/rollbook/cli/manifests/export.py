@@ -17,7 +17,7 @@ from rollbook._shared.model.record_models import NACOS_OVERRIDE_REASON
 from rollbook.cli.api_client import RefusedError, is_unknown_parameter
 from rollbook.cli.command import api_command
 from rollbook.cli.manifests.inventory import is_inventory
-from rollbook.cli.manifests.records import can_read_all_configs, fetch_records
+from rollbook.cli.manifests.records import can_read_all_configs, can_read_all_services, fetch_records
 from rollbook.cli.manifests.schema import (
     CONFIG_KINDS,
     KINDS,
@@ -87,9 +87,14 @@ async def export_manifests(
         raise click.UsageError(problem.detail) from None
     records, gaps = await _fetch_exported(api, chosen, namespace, is_explicit=bool(kinds))
     gaps += _find_invalid(records)
+    where = f"namespace {namespace}" if namespace else "all namespaces"
+    has_services = any(kind not in CONFIG_KINDS and kind not in NAMED_KINDS for kind in chosen)
+    if has_services and not await can_read_all_services(api, namespace or WILDCARD):
+        gaps.append(
+            f"service records may be missing: you do not have permission to read everything in {where}"
+        )
     has_configs = any(kind in CONFIG_KINDS for kind in chosen)
     if has_configs and not await can_read_all_configs(api, namespace=namespace or WILDCARD, group=WILDCARD):
-        where = f"namespace {namespace}" if namespace else "all namespaces"
         gaps.append(
             f"configurations may be missing: you do not have permission to read everything in {where}"
         )

@@ -28,7 +28,7 @@ from rollbook._shared.model.record_models import (
 from rollbook._shared.model.record_specs import parse_instance_spec
 from rollbook._shared.net.http_client import config_url_path, instance_url_path, service_url_path
 from rollbook.cli.admin.namespaces import fetch_namespaces, namespace_url_path
-from rollbook.cli.admin.roles import fetch_roles, role_url_path
+from rollbook.cli.admin.roles import ServiceGrant, fetch_roles, role_url_path
 from rollbook.cli.api_client import RefusedError
 from rollbook.cli.configs.commands import fetch_formal_text, write_config
 from rollbook.cli.manifests.schema import (
@@ -43,6 +43,7 @@ from rollbook.cli.manifests.schema import (
     Namespace,
     Record,
     Role,
+    ServiceGrantSpec,
     ServicePolicy,
     make_settings,
     make_spec,
@@ -91,6 +92,8 @@ class _Grant(msgspec.Struct):
 
 class _Permissions(msgspec.Struct):
     configs: list[_Grant]
+    services: list[ServiceGrant] = []
+    services_enforced: bool = False
 
 
 class _GrayRule(msgspec.Struct):
@@ -119,6 +122,20 @@ async def map_in_parallel(function: Callable[[T], Awaitable[R]], items: Sequence
         for worker in workers:
             worker.cancel()
     return [results[n] for n in range(len(items))]
+
+
+async def can_read_all_services(api: ApiClient, namespace: str) -> bool:
+    """Return whether lists of service records are complete for this client. ``*`` means all namespaces."""
+    try:
+        found = await api.get("/permissions", _Permissions)
+    except RefusedError:
+        return True  # this registry predates roles
+    return not found.services_enforced or any(
+        grant.access != "write-only"
+        and matches_wildcards(grant.namespace, namespace)
+        and grant.group == grant.service == WILDCARD
+        for grant in found.services
+    )
 
 
 async def can_read_all_configs(api: ApiClient, *, namespace: str, group: str) -> bool:
@@ -233,16 +250,33 @@ async def _fetch_namespaces(api: ApiClient) -> AsyncIterator[StoredRecord]:
             )
 
 
+def _drop_unset(fields: dict[str, Any], name: str) -> dict[str, Any]:
+    """Omit a field that is not in use, because older registries reject it."""
+    return {key: value for key, value in fields.items() if value or key != name}
+
+
 async def _fetch_roles(api: ApiClient) -> AsyncIterator[StoredRecord]:
     for role in await fetch_roles(api):
         fields = msgspec.structs.asdict(role) | {
             "grants": [
                 GrantSpec(
-                    access=cast("Any", g.access), namespace=g.namespace, group=g.group, data_id=g.data_id
+                    access=cast("Any", g.access),
+                    namespace=g.namespace,
+                    group=g.group,
+                    data_id=g.data_id,
+                    services=bool(g.services),
                 )
                 for g in role.grants
-            ]
+                if not role.built_in  # a manifest lists only the members of a built-in role
+            ],
+            "service_grants": [
+                ServiceGrantSpec(
+                    access=cast("Any", g.access), namespace=g.namespace, group=g.group, service=g.service
+                )
+                for g in role.service_grants or ()
+            ],
         }
+        del fields["built_in"]
         yield StoredRecord(Role(name=str(fields.pop("role")), **fields))
 
 
@@ -351,9 +385,11 @@ async def write_record(api: ApiClient, record: Record, present: StoredRecord | N
             )
         case Role():
             fields = msgspec.structs.asdict(record) | {
-                "grants": [msgspec.structs.asdict(grant) for grant in record.grants]
+                "grants": [_drop_unset(msgspec.structs.asdict(grant), "services") for grant in record.grants],
+                "service_grants": [msgspec.structs.asdict(grant) for grant in record.service_grants],
             }
             del fields["name"]
+            fields = _drop_unset(fields, "service_grants")
             await api.write("PUT", role_url_path(record.name), fields, {})
         case Configuration():
             await write_config(

@@ -164,6 +164,14 @@ class GrantSpec(_Spec, frozen=True, kw_only=True):
     namespace: str = DEFAULT_NAMESPACE
     group: str = "*"
     data_id: str = "*"
+    services: bool = False
+
+
+class ServiceGrantSpec(_Spec, frozen=True, kw_only=True):
+    access: Literal["read", "write", "write-only"]
+    namespace: str = DEFAULT_NAMESPACE
+    group: str = "*"
+    service: str = "*"
 
 
 class Role(_Spec, frozen=True, kw_only=True):
@@ -174,6 +182,7 @@ class Role(_Spec, frozen=True, kw_only=True):
     kubernetes_namespaces: list[str] = []
     anonymous: bool = False
     grants: list[GrantSpec] = []
+    service_grants: list[ServiceGrantSpec] = []
 
     @property
     def identity(self) -> str:

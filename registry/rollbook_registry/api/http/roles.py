@@ -373,7 +373,7 @@ class RolesApi:
 
 
 def _keep_resources(wanted: tuple[AnyGrant, ...], known: tuple[AnyGrant, ...]) -> tuple[AnyGrant, ...]:
-    """Keep the Nacos spelling of the grants that have not changed, because the native API does not show it."""
+    """Keep the Nacos spelling of unchanged grants, which the native API does not show."""
     spelled: defaultdict[AnyGrant, list[AnyGrant]] = defaultdict(list)
     for grant in known:
         spelled[roles.strip_resource(grant)].append(grant)

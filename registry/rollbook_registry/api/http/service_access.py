@@ -16,12 +16,16 @@ from rollbook_registry.api.http.parameters import build_service_key
 from rollbook_registry.api.http.requests import authenticate_request
 from rollbook_registry.auth.config_access import READ, WRITE, ServiceAccess
 from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.pacing import paced
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from rollbook._shared.net.http_fast_path import FastPathRequest
     from rollbook_registry.api.http.routes import FastPathReply, ImmediateHandler, ParameterValues, Route
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.services import Service
 
 _ACCESS_KEY: Final = web.RequestKey("service_access", ServiceAccess)
 
@@ -35,6 +39,14 @@ async def find_service_filter(request: web.Request) -> ServiceFilter:
     """Return the filter for the services that the caller can read."""
     access = request.get(_ACCESS_KEY)
     return any_service if access is None else access.authorize_listing(await authenticate_request(request))
+
+
+async def prepare_filter(can_read: ServiceFilter, services: Iterable[Service]) -> ServiceFilter:
+    """Fill a filter's cache in small steps, so that a scan which cannot pause does not match any patterns."""
+    if can_read is not any_service:
+        async for service in paced(list(services)):
+            can_read(service.key)
+    return can_read
 
 
 def _protect_route(route: Route, access: ServiceAccess) -> Route:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from rollbook._shared.configs.delivery import DELIVERED
 from rollbook_registry.configs.records import VersionKey
+from rollbook_registry.naming.service_filter import any_service
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from rollbook.model import Instance
     from rollbook_registry.configs.catalog import ConfigCatalog
     from rollbook_registry.configs.listening import ConfigClientState
+    from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.state import CatalogState
     from rollbook_registry.replication.client_reports import ClientReport
     from rollbook_registry.subscriptions.progress import ClientSubscription
@@ -57,6 +59,7 @@ def build_client_view(
     reports: Mapping[int, ClientReport | None],
     *,
     can_read: Callable[[ConfigKey], bool],
+    can_read_service: ServiceFilter = any_service,
 ) -> ClientView:
     """Merge the replicas' reports and add the instances registered at the address.
 
@@ -70,7 +73,7 @@ def build_client_view(
         record = configs.find_record(VersionKey(listened.config, listened.client.gray))
         md5 = record.md5 if record is not None else ""
         rows.append(ClientConfigRow(listened.config, listened.client, listened.client.find_state(md5)))
-    subscriptions = [subscription for report in answered for subscription in report.services]
+    subscriptions = [s for report in answered for s in report.services if can_read_service(s.service)]
     names = {row.client.name for row in rows} | {s.progress.name for s in subscriptions}
     groups = map(catalog.groups.get, catalog.groups.groups_at_address(ip))
     instances = [
@@ -78,7 +81,7 @@ def build_client_view(
         for group in groups
         if group is not None
         for one in group.listed
-        if one.instance.ip == ip
+        if one.instance.ip == ip and can_read_service(one.service)
     ]
     return ClientView(
         ip=ip,

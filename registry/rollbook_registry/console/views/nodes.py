@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook_registry.console.views.publishers import Publisher, describe_publisher, find_operator_entry
 from rollbook_registry.console.views.search import INSTANCES_PER_STEP
 from rollbook_registry.console.views.service_list import paginate
+from rollbook_registry.naming.service_filter import any_service
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
     from rollbook_registry.console.views.service_list import PageNumbers
+    from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.state import CatalogState
 
 INSTANCES_PER_PAGE: Final = 100
@@ -66,11 +68,11 @@ class NodeScan:
         self._places: dict[str, _PodPlace] = {}
         self._found: list[tuple[ServiceKey, Instance]] = []
 
-    def scan_steps(self, catalog: CatalogState) -> Iterator[None]:
+    def scan_steps(self, catalog: CatalogState, can_read: ServiceFilter = any_service) -> Iterator[None]:
         """Scan all instances, yielding after each batch so that the caller can let other tasks run."""
         scanned = 0
         for service in list(catalog.services):
-            for instance in list(service.instances.values()):
+            for instance in list(service.instances.values()) if can_read(service.key) else ():
                 entry = find_operator_entry(catalog, instance)
                 if entry is None:
                     continue

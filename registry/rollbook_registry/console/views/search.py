@@ -9,11 +9,13 @@ import ipaddress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_registry.console.views.publishers import find_operator_entry
+from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.steps import sort_in_steps
 
 if TYPE_CHECKING:
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
+    from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.state import CatalogState
     from rollbook_registry.steps import Steps
 
@@ -44,13 +46,16 @@ class Findings:
         self.more_services = 0
         self.more_instances = 0
 
-    def search_steps(self, catalog: CatalogState) -> Steps[None]:
+    def search_steps(self, catalog: CatalogState, can_read: ServiceFilter = any_service) -> Steps[None]:
         """Scan the catalog, yielding after each item so that the caller can let other tasks run."""
         wanted = self.text.lower()
         if not wanted:
             return
         services = []
         for service in list(catalog.services):
+            if not can_read(service.key):
+                yield
+                continue
             if wanted in service.key.name.lower():
                 services.append(service.key)
             for instance in list(service.instances.values()):

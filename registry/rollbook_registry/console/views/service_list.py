@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.model import is_protected
 from rollbook.patterns import compile_wildcards
 from rollbook_registry.configs.search import make_name_pattern
+from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.steps import finish_steps, sort_in_steps
 
 if TYPE_CHECKING:
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
 
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
+    from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.services import Service
     from rollbook_registry.naming.state import CatalogState
     from rollbook_registry.records.durable_records import DurableRecords
@@ -100,7 +102,9 @@ def make_service_row(service: Service, records: DurableRecords) -> ServiceRow:
     return ServiceRow(service.key, len(service.instances), healthy, protected, offline)
 
 
-def find_services(catalog: CatalogState, query: ServiceQuery) -> Steps[list[Service]]:
+def find_services(
+    catalog: CatalogState, query: ServiceQuery, can_read: ServiceFilter = any_service
+) -> Steps[list[Service]]:
     """Return the services that match a query, in its sort order."""
     index = catalog.services
     matches_name = compile_wildcards(make_name_pattern(query.text).lower())
@@ -108,7 +112,8 @@ def find_services(catalog: CatalogState, query: ServiceQuery) -> Steps[list[Serv
     found = []
     for service in list(index.services_in(query.namespace) if query.namespace else index):
         if (
-            (not query.text or matches_name(service.key.name.lower()))
+            can_read(service.key)
+            and (not query.text or matches_name(service.key.name.lower()))
             and (not query.group or matches_group(service.key.group.lower()))
             and (not query.health or _has_health(service, query.health))
             and (not query.kind or any(_has_kind(i, query.kind) for i in service.instances.values()))

@@ -178,8 +178,7 @@ class NacosHttpApi:
                 request,
                 _read_server_address(request),
             )
-            if self._access.is_enforced:
-                self._authorize(call, method, context.parameters, identity)
+            self._authorize(call, method, context.parameters, identity)
             result: object = None
             if call.prepare is not None:
                 result = call.prepare(context.parameters, codec)(client_ip, context.user_agent, identity)
@@ -298,7 +297,7 @@ class NacosHttpApi:
         self, call: NacosCall, method: str, parameters: Parameters, identity: ClientIdentity
     ) -> None:
         """Authorize any call that names a service. Calls that list services filter their own results."""
-        if not call.is_public and parameters.get_text("serviceName"):
+        if self._access.is_enforced and not call.is_public and parameters.get_text("serviceName"):
             self._access.check_access(
                 identity, parameters.get_target_service(), READ if method == "GET" else WRITE
             )

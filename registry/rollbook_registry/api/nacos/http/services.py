@@ -31,7 +31,7 @@ from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.pacing import select_paced
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from aiohttp import web
 
@@ -283,33 +283,33 @@ class ServiceHandlers:
         request.parameters.require_text("pageNo")
         request.parameters.require_text("pageSize")
         page = request.parameters.get_page(1)
-        names = self._find_service_names(request)
+        names = await self._find_service_names(request)
         return await request.codec.encode_large_result({"count": len(names), "doms": iter(names[page])})
 
     async def list_service_names_v2(self, request: RequestContext) -> web.Response:
         page = request.parameters.get_page(20)
-        names = self._find_service_names(request)
+        names = await self._find_service_names(request)
         return await request.codec.encode_large_result({"count": len(names), "services": iter(names[page])})
 
-    def _find_service_names(self, request: RequestContext) -> list[str]:
+    async def _find_service_names(self, request: RequestContext) -> list[str]:
         group = identifiers.check_group(
             request.parameters.get_text("groupName") or DEFAULT_GROUP, "groupName"
         )
-        return [s.key.name for s in self._iter_namespace_services(request) if s.key.group == group]
+        return [s.key.name for s in await self._find_readable_services(request) if s.key.group == group]
 
-    def _iter_namespace_services(self, request: RequestContext) -> Iterator[Service]:
+    async def _find_readable_services(self, request: RequestContext) -> Iterable[Service]:
         can_read = self._access.authorize_listing(request.identity)
         namespace = identifiers.check_namespace(
             request.parameters.get_namespace_id() or DEFAULT_NAMESPACE, "namespaceId"
         )
         found = self._registry.catalog.services.services_in(namespace)
-        return found if can_read is any_service else (s for s in found if can_read(s.key))
+        return found if can_read is any_service else await select_paced(found, lambda s: can_read(s.key))
 
     async def list_service_catalog(self, request: RequestContext) -> web.Response:
         parameters, encode = request.parameters, request.codec.encode_large_result
         group, name = parameters.get_text("groupNameParam"), parameters.get_text("serviceNameParam")
         found = await select_paced(
-            self._iter_namespace_services(request), lambda s: group in s.key.group and name in s.key.name
+            await self._find_readable_services(request), lambda s: group in s.key.group and name in s.key.name
         )
         if parameters.get_boolean("withInstances", default=False):
             return await encode(map(self._describe_with_instances, found[parameters.get_page(20)]))

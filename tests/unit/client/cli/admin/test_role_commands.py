@@ -27,13 +27,13 @@ async def run(start, tmp_path):
         await logins.create_user("root", PASSWORD, by=UNRESTRICTED_CLIENT, admin=True)
         await logins.create_user("ann", PASSWORD, by=UNRESTRICTED_CLIENT)
 
-        async def run(*arguments, user="root"):
+        async def run(*arguments, user="root", warnings=False):
             login = tmp_path / user
             login.write_text(f"{user}:{PASSWORD}")
             arguments = ("roles", *arguments, "--at", registry.url, "--token-file", str(login))
             result = await asyncio.to_thread(CliRunner().invoke, main, arguments)
             assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
-            return result.exit_code, result.output
+            return result.exit_code, result.stderr if result.exit_code or warnings else result.stdout
 
         yield run
 
@@ -76,6 +76,19 @@ async def test_errors_name_the_argument(run, arguments, status, reason):
     found, output = await run(*arguments)
     assert found == status
     assert reason in output
+
+
+async def test_commands_warn_that_service_permissions_are_not_enforced(run):
+    for arguments in (
+        ("set", "viewer", "--user", "ann"),
+        ("get",),
+        ("check", "ann"),
+        ("check", "--service", "a"),
+    ):
+        status, warning = await run(*arguments, warnings=True)
+        assert status == 0
+        assert "not enforced" in warning
+        assert "--service-roles" in warning
 
 
 async def test_only_administrators_may(run):

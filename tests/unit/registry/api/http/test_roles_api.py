@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+from unittest.mock import ANY
 
 import pytest
 
@@ -55,7 +56,7 @@ async def test_a_role_counts_at_once_until_it_is_deleted(registry):
     assert not may(registry, "write")
     found = await registry.request("GET", "/roles/readers", headers=login())
     assert (found[1], found[2]["ETag"]) == (whole, headers["ETag"])
-    assert (await registry.request("GET", "/roles", headers=login()))[1] == {"roles": [whole]}
+    assert (await registry.request("GET", "/roles", headers=login()))[1]["roles"] == [whole]
 
     assert (await registry.request("DELETE", "/roles/readers", headers=login()))[0] == 204
     assert not may(registry, "read")
@@ -127,6 +128,9 @@ async def test_each_client_sees_what_it_may_do_itself(registry):
         "configs": [
             {"access": "read", "namespace": "shop", "group": "*", "data_id": "orders-*", "source": "role a"}
         ],
+        "services": [],
+        "services_enforced": False,
+        "warning": ANY,
     }
     assert (await registry.request("GET", "/permissions", headers=login("ann")))[1] == expected
     assert (await registry.request("GET", "/permissions?client=ann", headers=login()))[1] == expected
@@ -308,10 +312,9 @@ async def test_nacos_3_has_the_same_calls_in_an_envelope(registry, nacos):
     await nacos("POST", "/auth/permission", version="v3", **permission)
     assert may(registry, "write")
     assert await nacos("GET", "/auth/permission", version="v3", **permission) == {**ok, "data": True}
-    shown = {**permission, "resource": "shop:*:config/*"}
     page = {"pageNo": 1, "pageSize": 9}
     found = await nacos("GET", "/auth/permission/list", version="v3", **page)
-    assert found == {**ok, "data": make_page(shown)}
+    assert found == {**ok, "data": make_page(permission)}
     found = await nacos("GET", "/auth/role/list", version="v3", role="dev", **page)
     assert found == {**ok, "data": make_page({"role": "dev", "username": "ann"})}
     await nacos("DELETE", "/auth/role", version="v3", role="dev")
@@ -332,7 +335,7 @@ async def test_resources_of_nacos(registry, nacos, resource, namespace, group, d
     await nacos("POST", "/auth/roles", role="dev", username="ann")
     await nacos("POST", "/auth/permissions", role="dev", resource=resource, action="rw")
     (grant,) = registry.catalog.durable_records.roles["dev"].grants
-    assert grant == Grant(access="write", namespace=namespace, group=group, data_id=data_id)
+    assert (grant.access, grant.namespace, grant.group, grant.data_id) == ("write", namespace, group, data_id)
     await nacos("DELETE", "/auth/permissions", role="dev", resource=resource, action="rw")
     assert not registry.catalog.durable_records.roles["dev"].grants
 
@@ -340,8 +343,8 @@ async def test_resources_of_nacos(registry, nacos, resource, namespace, group, d
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        ({"resource": "shop:*:naming/orders"}, "permissions apply only to configurations"),
-        ({"resource": "console/users"}, "permissions apply only to configurations"),
+        ({"resource": "shop:*:naming/a b"}, "invalid service"),
+        ({"resource": "console/users"}, "must be of the form"),
         ({"resource": "shop:*:config/a b"}, "data_id"),
         ({"action": "x"}, "must be one of r, w, rw"),
         ({"role": "ROLE_ADMIN"}, "no effect"),
