@@ -6,9 +6,13 @@ import random
 
 from playwright.async_api import expect
 
-from loginkit import CHEAP
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
+from loginkit import CHEAP, start_with_users
+from rollbook.model import Entry
+from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT, make_user_identity
 from rollbook_registry.auth.password_check import PasswordHasher
+from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.records.roles import Grant, RoleRecord
+from serverkit import until
 
 PASSWORD = "correct horse"
 
@@ -49,3 +53,34 @@ async def test_other_sites_cannot_use_a_login(registry, page):
     assert [cookie["name"] for cookie in cookies] == ["rollbook-form"]
     assert all(cookie["httpOnly"] and cookie["sameSite"] == "Strict" for cookie in cookies)
     assert all(cookie["path"] == "/console" for cookie in cookies)
+
+
+async def test_a_read_only_user_sees_only_the_services_of_their_role(start, page):
+    registry = await start_with_users(lambda **settings: start(service_roles=True, **settings))
+    for namespace, service in (("dev", "orders"), ("prod", "payments")):
+        entry = Entry(namespace=namespace, service=service, ip="10.0.0.7", port=80)
+        registry.core.register_http_instance(http_lease_id(entry), entry)
+
+    async def allow_reading(namespace):
+        role = RoleRecord(users=("ann",), grants=(Grant(access="read", namespace=namespace, services=True),))
+        await registry.server.roles.update_role(
+            "team", lambda _: role, by=make_user_identity("root", admin=True)
+        )
+
+    await allow_reading("dev")
+    await page.goto(f"{registry.url}/console/services")
+    await page.get_by_label("Username").fill("ann")
+    await page.get_by_label("Password").fill(PASSWORD)
+    await page.keyboard.press("Enter")
+    await expect(page.get_by_role("link", name="orders")).to_be_visible()
+    await expect(page.get_by_role("link", name="payments")).to_have_count(0)
+
+    await until(lambda: registry.server.long_polls.count)
+    await allow_reading("prod")
+    await expect(page.get_by_role("link", name="payments")).to_be_visible()
+    await expect(page.get_by_role("link", name="orders")).to_have_count(0)
+
+    await page.goto(
+        f"{registry.url}/console/services/prod/DEFAULT_GROUP/payments/instances/10.0.0.7:80/remove"
+    )
+    await expect(page.get_by_text("ann is not allowed to write service")).to_be_visible()

@@ -1,0 +1,546 @@
+"""With ``--service-roles``, roles decide who can read and write services, in every API.
+
+The matrices enumerate the real route, call, and page tables, so a new entry point is tested automatically.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import socket
+from urllib.parse import urlencode
+
+import msgspec
+import pytest
+
+from apiserverkit import ApiServer, Key
+from grpckit import an_instance, connected, ports
+from loginkit import SECRET, start_with_users
+from manifestkit import Cli
+from rollbook._session import protocol
+from rollbook._shared.model.identifiers import ServiceKey
+from rollbook._shared.model.record_models import PersistentInstance, ServiceSettings
+from rollbook.errors import Problem
+from rollbook.model import Entry
+from rollbook_registry.api.nacos.grpc.payload import Payload, encode_payload
+from rollbook_registry.auth.api_server_client import ApiServerClient
+from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT, make_user_identity
+from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.records.codec import decode_record, encode_record
+from rollbook_registry.records.kinds import Override
+from rollbook_registry.records.roles import Grant, RoleChange, RoleRecord, ServiceGrant
+from rollbook_registry.records.stores.interface import KeyChange
+from rollbook_registry.settings import RegistrySettings
+from serverkit import until
+from visitorkit import visitor
+
+ORDERS = ServiceKey("dev", "DEFAULT_GROUP", "orders")
+PAYMENTS = ServiceKey("prod", "DEFAULT_GROUP", "payments")
+ADDRESSES = {ORDERS: "10.1.1.1", PAYMENTS: "10.9.9.9"}
+DENIED = "(--service-roles)"
+
+ROLES = {
+    "viewer": {},
+    "editor": {},
+    "dev-reader": {"grants": [{"access": "read", "namespace": "dev", "services": True}]},
+    "orders-writer": {"service_grants": [{"access": "write", "namespace": "*", "service": "ord*"}]},
+    "prod-publisher": {"service_grants": [{"access": "write-only", "namespace": "prod"}]},
+    "configs-only": {"grants": [{"access": "write", "namespace": "*"}]},
+}
+ALLOWED = {
+    "root": {ORDERS: "rw", PAYMENTS: "rw"},
+    "viewer": {ORDERS: "r", PAYMENTS: "r"},
+    "editor": {ORDERS: "rw", PAYMENTS: "rw"},
+    "dev-reader": {ORDERS: "r", PAYMENTS: ""},
+    "orders-writer": {ORDERS: "rw", PAYMENTS: ""},
+    "prod-publisher": {ORDERS: "", PAYMENTS: "w"},
+    "configs-only": {ORDERS: "", PAYMENTS: ""},
+    "ann": {ORDERS: "", PAYMENTS: ""},
+}
+"""Each user except ``root`` and ``ann`` has the role of the same name."""
+every_user = pytest.mark.parametrize("user", ALLOWED)
+
+
+def make_entry(key, port=80):
+    return Entry(namespace=key.namespace, service=key.name, ip=ADDRESSES[key], port=port)
+
+
+def make_scope(key):
+    return {"namespace": key.namespace, "group": key.group, "service": key.name}
+
+
+class World:
+    """A registry with the users and services above."""
+
+    def __init__(self, registry):
+        self.registry = registry
+        self.server = registry.server
+        self.tokens = {}
+
+    def register(self, key, port=80):
+        entry = make_entry(key, port)
+        self.registry.core.register_http_instance(http_lease_id(entry), entry)
+
+    async def send(self, user, method, target, body=None, **headers):
+        headers["Authorization"] = f"Bearer {self.tokens[user]}"
+        data = None if body is None else json.dumps(body)
+        status, content, _ = await self.registry.exchange(method, target, data=data, headers=headers)
+        return status, content.decode(errors="replace")
+
+    async def put_role(self, name, **fields):
+        status, text = await self.send("root", "PUT", f"/roles/{name}", fields)
+        assert status == 200, text
+        return json.loads(text)
+
+    async def let_ann_read(self, *namespaces):
+        grants = [{"access": "read", "namespace": namespace} for namespace in namespaces]
+        await self.put_role("team", users=["ann"], service_grants=grants)
+
+    async def call_nacos(self, method, path, **query):
+        status, text = await self.send("root", method, f"/nacos/v1/auth/{path}?{urlencode(query)}")
+        assert status == 200, text
+        return json.loads(text)
+
+    async def list_permissions(self, role):
+        page = await self.call_nacos("GET", "permissions", role=role, pageNo=1, pageSize=99)
+        return [(item["resource"], item["action"]) for item in page["pageItems"]]
+
+    async def ask_grpc(self, raw, user, kind, key, **body):
+        body |= {"namespace": key.namespace, "groupName": key.group, "serviceName": key.name}
+        headers = {"accessToken": self.tokens[user]}
+        _, reply = await raw.send(encode_payload(Payload(kind, json.dumps(body).encode(), headers=headers)))
+        return json.dumps(reply)
+
+
+async def make_world(start, **settings):
+    world = World(await start_with_users(lambda **more: start(check_type="none", **settings, **more)))
+    logins, writer = world.server.logins, world.server.record_writer
+    for name in ALLOWED:
+        if name in ROLES:
+            await logins.create_user(name, SECRET, by=UNRESTRICTED_CLIENT)
+        world.tokens[name] = (await logins.log_in(name, SECRET, peer="127.0.0.1")).access_token
+    for name, grants in ROLES.items():
+        await world.put_role(name, users=[name], **grants)
+    for key in ADDRESSES:
+        world.register(key)
+        persistent = msgspec.structs.replace(make_entry(key, 5432), ephemeral=False)
+        await writer.write_persistent_instance(PersistentInstance(entry=persistent))
+        await writer.write_override(persistent.ref, Override(weight=2.0))
+        await writer.write_service_settings(key, ServiceSettings(protect_threshold=0.5))
+    world.registry.core.complete_initial_sync()
+    return world
+
+
+@pytest.fixture
+async def world(start):
+    return await make_world(start, service_roles=True, nacos_grpc=True, grpc_port=0)
+
+
+def fill_path(path, key):
+    values = make_scope(key) | {"namespaceId": key.namespace, "key": f"{ADDRESSES[key]}:80"}
+    values |= {"ip": ADDRESSES[key]}
+    return re.sub(r"\{(\w+)\}|\(\?P<(\w+)>[^)]*\)", lambda m: values.get(m[1] or m[2], "1"), path)
+
+
+def assert_hides_unreadable(user, request, text):
+    """Check that a response mentions no unreadable service or address that the request did not contain."""
+    for key, address in ADDRESSES.items():
+        if "r" not in ALLOWED[user][key]:
+            assert [word for word in (key.name, address) if word in text and word not in request] == [], (
+                request
+            )
+
+
+# --- the matrices ------------------------------------------------------------------------------------------
+
+
+@every_user
+async def test_native_routes(world, user):
+    routes = [route for route in world.server.routes() if route.path != "/openapi.json"]
+    assert sum("{service}" in route.path for route in routes) > 15
+    for route, key in ((route, key) for route in routes for key in ADDRESSES):
+        names_service = "{service}" in route.path
+        if route.method != "GET" and not names_service:
+            continue
+        takes_namespace = any(p.name == "namespace" and p.location == "query" for p in route.parameters)
+        target = fill_path(route.path, key) + f"?namespace={key.namespace}" * takes_namespace
+        body = {"ip": ADDRESSES[key], "port": 80} if route.body else None
+        status, text = await world.send(user, route.method, target, body)
+        needed = "r" if route.method == "GET" else "w"
+        is_denied = names_service and needed not in ALLOWED[user][key]
+        assert (status == 403 and DENIED in text) == is_denied, (route.method, target, text)
+        assert_hides_unreadable(user, f"{target} {body}", text)
+
+
+@every_user
+async def test_nacos_http_calls(world, user):
+    api = world.server.nacos_http
+    calls = api._calls | {pattern.pattern: call for pattern, call in api._patterns}
+    assert sum("/ns/" in line for line in calls) > 50
+    for line, key in ((line, key) for line in calls for key in ADDRESSES):
+        (method, path), call = line.split(" "), calls[line]
+        path = f"/nacos{fill_path(path, key)}"
+        query = {"namespaceId": key.namespace, "pageNo": 1, "pageSize": 10}
+        if method == "GET":
+            target = f"{path}?{urlencode(query | {'key': f'{key.namespace}##{key.name}'})}"
+            assert_hides_unreadable(user, target, (await world.send(user, method, target))[1])
+            target = f"{path}?{urlencode(query | {'withInstances': 'true'})}"
+            assert_hides_unreadable(user, target, (await world.send(user, method, target))[1])
+        if "/ns/" not in path or call.is_public:
+            continue
+        query |= {"serviceName": f"{key.group}@@{key.name}", "ip": ADDRESSES[key], "port": 80}
+        status, text = await world.send(user, method, f"{path}?{urlencode(query)}")
+        is_denied = ("r" if method == "GET" else "w") not in ALLOWED[user][key]
+        if call.admin_only:
+            assert (status == 403) == (user != "root"), (line, text)
+        else:
+            assert (status == 403 and DENIED in text) == is_denied, (line, key, text)
+
+
+@every_user
+async def test_nacos_grpc_requests(world, user):
+    needs = {
+        "InstanceRequest": "w",
+        "PersistentInstanceRequest": "w",
+        "BatchInstanceRequest": "w",
+        "ServiceQueryRequest": "r",
+        "SubscribeServiceRequest": "r",
+        "ServiceListRequest": "",
+        "NamingFuzzyWatchRequest": "",
+    }
+    kinds = [kind for kind in world.server.nacos_grpc._request_handlers if not kind.startswith("Config")]
+    async with connected(world.server.grpc_port) as raw:
+        for kind, key in ((kind, key) for kind in kinds for key in ADDRESSES):
+            for subscribe in (True, False):
+                body = {"type": "registerInstance", "instance": an_instance(), "subscribe": subscribe}
+                text = await world.ask_grpc(raw, user, kind, key, pageSize=10, **body)
+                assert (DENIED in text) == (needs[kind] not in ALLOWED[user][key]), (kind, key, text)
+                assert_hides_unreadable(user, key.name if needs[kind] else "", text)
+
+
+@every_user
+async def test_console_pages(world, user):
+    routes = world.server.application.router.routes()
+    entrance = next(r for r in routes if r.resource.canonical == "/console").handler.__self__
+    paths = [p.path for p in entrance._load_console()._pages if p.method == "GET" and "live" not in p.path]
+    targets = {
+        fill_path(path, key): key if "{service}" in path else None for path in paths for key in ADDRESSES
+    }
+    targets |= dict.fromkeys(("/console/search?q=s", "/console/search?q=10."))
+    for target, key in targets.items():
+        status, text = await world.send(user, "GET", target, Accept="text/html")
+        assert status < 500, target
+        if key is not None:
+            assert (status == 403) == ("r" not in ALLOWED[user][key]), target
+        assert_hides_unreadable(user, target, re.sub(r'placeholder="[^"]*"|(?s:<pre.*?</pre>)', "", text))
+
+
+@every_user
+async def test_sessions(world, user):
+    for key, allowed in ALLOWED[user].items():
+        session = await world.registry.speaker(token=world.tokens[user])
+        await session.attach(key.name)
+        reply = await session.ask(protocol.Register(id=1, entries=[make_entry(key, 81)]))
+        assert isinstance(reply, protocol.Done if "w" in allowed else protocol.Refused)
+        reply = await session.ask(protocol.Subscribe(id=2, **make_scope(key)))
+        assert isinstance(reply, protocol.Snapshot if "r" in allowed else protocol.Refused)
+        reply = await session.ask(
+            protocol.Follow(id=3, namespace=key.namespace, pattern="*"), protocol.Followed
+        )
+        assert [name for _, name in reply.services] == [key.name] * ("r" in allowed)
+
+
+async def test_lists_and_counts_contain_exactly_the_readable_services(world):
+    hidden = Entry(namespace="dev", service="billing", ip="10.2.2.2", port=80)
+    world.registry.core.register_http_instance(http_lease_id(hidden), hidden)
+    for path in (
+        *("/services", "/instances", "/prometheus/sd", "/settings", "/overrides", "/persistent-instances"),
+        *("/console/services", "/nacos/v2/ns/service/list", "/nacos/v1/ns/catalog/services"),
+    ):
+        name = "namespaceId" if "nacos" in path else "namespace"
+        _, text = await world.send("orders-writer", "GET", f"{path}?{name}=dev")
+        assert ("orders" in text, "billing" in text) == (True, False), path
+    _, text = await world.send("orders-writer", "GET", "/namespaces")
+    assert [(n["namespace"], n["services"], n["instances"]) for n in json.loads(text)["namespaces"]] == [
+        ("dev", 1, 2)
+    ]
+
+
+async def test_the_console_explains_a_denial_and_editors_cannot_manage_users(world):
+    path = "/console/services/dev/DEFAULT_GROUP/orders/instances/10.1.1.1:80:DEFAULT/remove"
+    assert DENIED in (await world.send("viewer", "GET", path))[1]
+    assert DENIED not in (await world.send("editor", "GET", path))[1]
+    assert (await world.send("editor", "GET", "/roles"))[0] == 403
+    assert (await world.send("editor", "GET", "/users"))[0] == 403
+
+
+async def test_an_editor_changes_records_except_those_of_pods_and_administrators(world):
+    instance = "/services/orders/instances/10.1.1.1:80"
+    persistent = {"ip": "10.1.1.2", "port": 80, "ephemeral": False}
+    for user, method, path, body, status in (
+        ("viewer", "POST", f"{instance}/offline", None, 403),
+        ("editor", "POST", f"{instance}/offline", None, 200),
+        ("editor", "POST", f"{instance}/online", None, 204),
+        ("editor", "POST", f"{instance}:DEFAULT:pod-1/offline", None, 403),
+        ("editor", "PUT", "/services/a/settings", {}, 200),
+        ("root", "PUT", "/services/a/settings", {}, 200),
+        ("editor", "DELETE", "/services/a/settings", None, 403),
+        ("editor", "POST", "/services/a/instances", persistent, 201),
+        ("root", "POST", "/services/a/instances", persistent, 201),
+        ("editor", "PUT", "/services/a/instances/10.1.1.2:80/override", {"weight": 2}, 403),
+        ("editor", "DELETE", "/services/a/instances/10.1.1.2:80", None, 403),
+    ):
+        found, text = await world.send(user, method, f"{path}?namespace=dev", body)
+        assert found == status, (user, method, path, text)
+
+
+async def test_roles_are_managed_with_the_cli_and_with_manifests(world, tmp_path):
+    cli = Cli.as_user(world.registry, "root", tmp_path)
+    await cli.run("roles", "set", "team", "--user", "ann", "--read-services", "dev/*/ord*")
+    found = await cli.run("roles", "check", "ann", "--service", "dev/DEFAULT_GROUP/orders")
+    assert "read    dev/*/ord*  role team" in found.output
+    await cli.run("roles", "check", "ann", "--service", "orders", "--namespace", "prod", status=1)
+    await cli.run("roles", "delete", "viewer")
+    assert "*/*/*" in (await cli.run("roles", "get", "viewer")).output
+    await cli.run("roles", "set", "viewer", "--user", "ann")
+    await cli.run("roles", "check", "ann", "--service", "orders", "--namespace", "prod")
+
+    roles = world.registry.catalog.durable_records.roles
+    before, exported = dict(roles), [one for one in await cli.export() if one["kind"] == "Role"]
+    for name in before:
+        await cli.run("roles", "delete", name)
+    await cli.apply(exported)
+    assert roles == before
+    assert [one for one in await cli.export() if one["kind"] == "Role"] == exported
+
+
+async def test_an_export_warns_if_it_omits_unreadable_services(world, tmp_path):
+    cli = Cli.as_user(world.registry, "dev-reader", tmp_path)
+    assert "may be missing" not in (await cli.run("export", "--namespace", "dev")).output
+    output = (await cli.run("export", "-A")).output
+    assert "service records may be missing" in output
+    assert ("orders" in output, "payments" in output) == (True, False)
+
+
+# --- changes to roles --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("by_pattern", [False, True])
+async def test_a_session_subscription_pauses_while_access_is_lost(world, by_pattern):
+    await world.let_ann_read("dev")
+    session = await world.registry.speaker(token=world.tokens["ann"])
+    if by_pattern:
+        await session.ask(protocol.Follow(id=1, namespace="dev", pattern="*"), protocol.Followed)
+    else:
+        await session.say(protocol.Subscribe(id=1, **make_scope(ORDERS)))
+    first = await session.hear(protocol.Snapshot)
+    await session.say(protocol.Ack(revision=first.revision, **make_scope(ORDERS)))
+    await session.ask(protocol.Ping(n=0), protocol.Pong)
+    await world.let_ann_read("prod")
+    assert (await session.hear(protocol.Omitted)).problem.code == "forbidden"
+    world.register(ORDERS, 81)
+    created = Entry(namespace="dev", service="new", ip="10.2.2.2", port=80)
+    world.registry.core.register_http_instance(http_lease_id(created), created)
+    await session.ask(protocol.Ping(n=1), protocol.Pong)
+    assert world.registry.core.subscriptions.subscription_count == 0
+    await world.let_ann_read("dev")
+    lists = [await session.hear(protocol.Snapshot) for _ in range(1 + by_pattern)]
+    assert {one.service: len(one.instances) for one in lists} == {"orders": 3} | (
+        {"new": 1} if by_pattern else {}
+    )
+
+
+async def test_a_rejected_subscription_starts_when_access_is_granted(world):
+    session = await world.registry.speaker(token=world.tokens["ann"])
+    assert (await session.refused(protocol.Subscribe(id=1, **make_scope(ORDERS)))).code == "forbidden"
+    await world.let_ann_read("dev")
+    await session.hear(protocol.Snapshot)
+
+
+async def test_a_reconnecting_client_cannot_claim_lists_that_it_cannot_read(world):
+    session = await world.registry.speaker(token=world.tokens["ann"])
+    held = [protocol.HeldList(group=ORDERS.group, service="orders", revision="", digest="")]
+    await session.ask(protocol.Follow(id=1, namespace="dev", pattern="*", held=held), protocol.Followed)
+    await session.hear(protocol.Omitted)
+    await session.ask(protocol.Subscribe(id=2, named=False, **make_scope(ORDERS)), protocol.Vanished)
+
+
+async def test_a_grpc_subscription_pauses_while_access_is_lost(world):
+    await world.let_ann_read("dev")
+    async with connected(world.server.grpc_port) as raw:
+        await world.ask_grpc(raw, "ann", "SubscribeServiceRequest", ORDERS, subscribe=True)
+        await raw.pushed()
+        await world.let_ann_read()
+        world.register(ORDERS, 81)
+        assert world.registry.core.subscriptions.subscription_count == 0
+        world.register(ORDERS, 82)
+        await world.let_ann_read("dev")
+        assert sorted(ports(await raw.pushed())) == [80, 81, 82, 5432]
+
+
+async def test_a_udp_subscription_ends_when_access_is_lost(world):
+    await world.let_ann_read("dev")
+    with socket.socket(type=socket.SOCK_DGRAM) as udp:
+        udp.bind(("127.0.0.1", 0))
+        target = (
+            f"/nacos/v1/ns/instance/list?namespaceId=dev&serviceName=orders&udpPort={udp.getsockname()[1]}"
+        )
+        for namespace, count in (("prod", 0), ("dev", 1)):
+            await world.send("ann", "GET", target, **{"User-Agent": "Nacos-Java-Client:v1.4.8"})
+            await world.let_ann_read(namespace)
+            await world.send("ann", "GET", target, **{"User-Agent": "Nacos-Java-Client:v1.4.8"})
+            assert len(list(world.server.nacos_context.iter_subscriptions())) == count
+
+
+async def test_a_long_poll_is_authorized_again_before_it_responds(world):
+    await world.let_ann_read("dev")
+    target = "/services/orders?namespace=dev"
+    revision = json.loads((await world.send("ann", "GET", target))[1])["revision"]
+    poll = asyncio.create_task(world.send("ann", "GET", f"{target}&wait=20&revision={revision}"))
+    await until(lambda: world.server.long_polls.count)
+    await world.let_ann_read()
+    world.register(ORDERS, 81)
+    assert (await poll)[0] == 403
+
+
+async def test_live_updates_of_an_unreadable_service_are_denied(world):
+    status, _ = await world.send("dev-reader", "GET", f"/console/live?{urlencode(make_scope(PAYMENTS))}")
+    assert status == 403
+
+
+async def test_a_session_keeps_its_instances_until_it_registers_them_again(world):
+    session = await world.registry.speaker(token=world.tokens["orders-writer"])
+    await session.attach()
+    await session.register(make_entry(ORDERS, 81))
+    await world.put_role("orders-writer")
+    instances = world.registry.catalog.get_service(ORDERS).instances
+    assert len(instances) == 3
+    await session.refused(protocol.Register(id=2, entries=[make_entry(ORDERS, 81)]))
+    assert len(instances) == 2
+
+
+# --- other identities and settings -------------------------------------------------------------------------
+
+
+async def test_pods_keep_their_access_and_anonymous_clients_need_a_role(start):
+    key = Key("k1")
+    async with ApiServer(key).server as server:
+        api = ApiServerClient(str(server.make_url("")).rstrip("/"), ssl_context=None, token="own")
+        registry = await start(
+            api, auth="kubernetes", service_roles=True, operator_account="rollbook/operator"
+        )
+        pod, operator = key.token(uid="u1"), key.token(account="rollbook/operator")
+
+        async def set_role(name, **fields):
+            role, root = RoleRecord(**fields), make_user_identity("root", admin=True)
+            await registry.server.roles.update_role(name, lambda _: role, by=root)
+
+        async def get(path, token=None):
+            headers = {"Authorization": f"Bearer {token}"} if token else {}
+            return (await registry.exchange("GET", path, headers=headers))[0]
+
+        await set_role("pods", kubernetes_namespaces=("*",), grants=(Grant(access="read", namespace="."),))
+        assert await get("/services/a?namespace=prod", pod) == 200
+        assert await get("/services/a?namespace=prod", key.token(uid="")) == 200
+        await set_role("pods", kubernetes_namespaces=("*",), service_grants=(ServiceGrant(access="read"),))
+        assert [await get("/services/a", pod), await get("/services/a?namespace=prod", pod)] == [200, 403]
+        assert await get("/services/a?namespace=prod", operator) == 200
+        session = await registry.speaker(token=pod)
+        await session.attach()
+        await session.register(msgspec.structs.replace(make_entry(PAYMENTS), owner="u1"))
+
+        paths = ("/services", "/services/a", "/nacos/v1/ns/instance/list?serviceName=a")
+        assert [await get(path) for path in paths] == [401, 401, 403]
+        await set_role("open", anonymous=True, service_grants=(ServiceGrant(access="read"),))
+        assert [await get(path) for path in paths] == [200, 200, 200]
+        write = await registry.exchange("POST", "/nacos/v1/ns/instance?serviceName=a&ip=10.0.0.1&port=80")
+        assert write[0] == 403
+
+
+async def test_without_the_setting_nothing_is_enforced_and_every_display_says_so(start):
+    world = await make_world(start)
+    body = {"ip": "10.0.0.1", "port": 80}
+    assert (await world.send("dev-reader", "POST", "/services/a/instances?namespace=prod", body))[0] == 201
+    for path in ("/roles", "/permissions", "/console/roles", "/console/roles/viewer", "/console/account"):
+        _, text = await world.send("root", "GET", path)
+        assert "not enforced" in text, path
+        assert "--service-roles" in text, path
+
+
+def test_the_setting_requires_authentication():
+    with pytest.raises(Problem, match="--service-roles"):
+        RegistrySettings(auth="none", service_roles=True)
+
+
+# --- stored roles ------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("action", ["r", "w", "rw"])
+async def test_nacos_permissions_read_back_as_given(start, action):
+    world = await make_world(start)
+    resources = [
+        "shop:*:*",
+        "shop:*:config/*",
+        ":*:*",
+        "public:*:*",
+        "shop:*",
+        ":g:naming/a:*",
+        "shop:*:naming/*",
+    ]
+    await world.call_nacos("POST", "roles", role="team", username="ann")
+    for resource in resources:
+        await world.call_nacos("POST", "permissions", role="team", resource=resource, action=action)
+    role = json.loads((await world.send("root", "GET", "/roles/team"))[1])
+    del role["role"]
+    await world.put_role("team", **role)
+    for n, resource in enumerate(resources):
+        assert await world.list_permissions("team") == [(one, action) for one in resources[n:]]
+        await world.call_nacos("DELETE", "permissions", role="team", resource=resource, action=action)
+
+
+@pytest.mark.parametrize(
+    ("resource", "service", "config"),
+    [("dev:*:*", 200, 404), ("dev:*:naming/ord*", 200, 403), ("dev:*:config/*", 403, 404)],
+)
+async def test_a_nacos_resource_covers_its_types(world, resource, service, config):
+    await world.call_nacos("POST", "roles", role="team", username="ann")
+    await world.call_nacos("POST", "permissions", role="team", resource=resource, action="r")
+    assert (await world.send("ann", "GET", "/services/orders?namespace=dev"))[0] == service
+    assert (await world.send("ann", "GET", "/configs/orders?namespace=dev"))[0] == config
+
+
+def test_stored_roles_are_compatible_with_older_versions():
+    old = b'{"users":["ann"],"grants":[{"access":"read","namespace":"dev"}]}'
+    assert encode_record(decode_record(KeyChange("role/team", old))).value == old
+    role = RoleRecord(service_grants=(ServiceGrant(access="write"),))
+    assert "grants" not in json.loads(encode_record(RoleChange("team", role)).value)
+
+
+async def test_a_built_in_role_is_assigned_through_the_nacos_api(world):
+    await world.send("root", "DELETE", "/roles/viewer")
+    await world.call_nacos("POST", "roles", role="viewer", username="ann")
+    assert await world.list_permissions("viewer") == [("*:*:*", "r")]
+    assert (await world.send("ann", "GET", "/services/payments?namespace=prod"))[0] == 200
+    await world.call_nacos("POST", "permissions", role="viewer", resource="dev:*:*", action="r")
+    assert await world.list_permissions("viewer") == [("dev:*:*", "r")]
+
+
+async def test_a_custom_role_with_a_built_in_name_keeps_its_meaning(world):
+    await world.put_role("editor", grants=[{"access": "read", "namespace": "dev"}])
+    await world.call_nacos("POST", "roles", role="editor", username="ann")
+    assert await world.list_permissions("editor") == [("dev:*:config/*", "r")]
+    assert (await world.put_role("editor", users=["ann"]))["grants"] == []
+
+
+async def test_role_forms_keep_every_kind_of_grant(world):
+    roles = world.registry.catalog.durable_records.roles
+    before = dict(roles)
+    await world.send("root", "DELETE", "/roles/viewer")
+    async with visitor(world.registry) as browser:
+        await browser.open("/console/login")
+        await browser.log_in("root", SECRET)
+        for name in ROLES:
+            await browser.open(f"/console/roles/{name}")
+            await browser.submit(description="saved", users=name)
+            assert roles[name] == msgspec.structs.replace(before[name], description="saved")
