@@ -31,6 +31,7 @@ from rollbook_registry.api.http.quota_check import QuotaCheckApi
 from rollbook_registry.api.http.records import RecordsApi
 from rollbook_registry.api.http.requests import ERROR_ENCODERS_KEY, Availability, make_application
 from rollbook_registry.api.http.roles import RolesApi
+from rollbook_registry.api.http.service_access import protect_routes
 from rollbook_registry.api.http.users import UsersApi
 from rollbook_registry.api.nacos.common import NacosContext
 from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
@@ -113,6 +114,7 @@ class RegistryServer:
             wall=time.time,
             metrics=metrics.registry,
         )
+        self.configs.access.services.change_listeners.append(self.registry.subscriptions.recheck_access)
         self.long_polls = LongPolls(settings.max_long_polls)
         self.sessions = SessionServer(self.registry, self.configs)
         self.instance_checks = InstanceChecks(self.registry)
@@ -276,7 +278,7 @@ class RegistryServer:
         monitoring = MonitoringApi(
             self.registry.metrics, self.availability, self.replication, is_healthy=self.is_healthy
         )
-        return add_openapi_route(
+        routes = add_openapi_route(
             [
                 *InstancesApi(self.registry, records, self.long_polls).routes(),
                 *records.routes(),
@@ -298,6 +300,7 @@ class RegistryServer:
                 *monitoring.routes(),
             ]
         )
+        return protect_routes(routes, self.configs.access.services)
 
     async def _restore_snapshot(self) -> None:
         settings, registry = self.settings, self.registry
@@ -542,6 +545,7 @@ class RegistryServer:
         registry.listeners[ServiceChanged].append(
             lambda event: push.subscriptions.schedule_service_pushes(event.service)
         )
+        self.configs.access.services.change_listeners.append(push.subscriptions.remove_denied)
         self.udp_port = push.port
         subscribers = NacosUdpSubscribers(push.subscriptions, registry.metrics)
         registry.subscriptions.describe_udp_subscriptions = subscribers.describe_subscriptions

@@ -7,11 +7,12 @@ from urllib.parse import quote
 
 from rollbook._shared.model.identifiers import check_namespace
 from rollbook._shared.program.wording import format_count
+from rollbook_registry.api.http.service_access import prepare_filter
 from rollbook_registry.console.action_pages import Action, compute_version, require_administrator
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.forms import FormField, FormValues, drop_empty, format_number_field
 from rollbook_registry.console.page import Page
-from rollbook_registry.naming.namespaces import find_namespaces
+from rollbook_registry.naming.namespaces import count_readable_usage, find_namespaces
 from rollbook_registry.records.kinds import Namespace
 
 if TYPE_CHECKING:
@@ -55,9 +56,10 @@ class NamespacePages:
 
     async def show_namespaces(self, request: PageRequest) -> web.Response:
         rows = []
+        await prepare_filter(request.can_read, self._catalog.services)
         config_counts = await self._configs.count_readable(request.viewer)
-        for name in sorted(find_namespaces(self._catalog, config_counts)):
-            usage = self._catalog.services.namespace_usage(name)
+        for name in sorted(find_namespaces(self._catalog, config_counts, request.can_read)):
+            usage = count_readable_usage(self._catalog, name, request.can_read)
             rows.append(
                 NamespaceRow(
                     name,

@@ -24,6 +24,7 @@ from rollbook._shared.model.identifiers import (
 from rollbook.model import EntryRef
 from rollbook.selector import parse_selector
 from rollbook_registry.api.http.diagnostics import collect_rejections
+from rollbook_registry.api.http.service_access import prepare_filter
 from rollbook_registry.configs.search import ConfigFilter, make_name_pattern
 from rollbook_registry.console.page import Page
 from rollbook_registry.console.rendering import make_service_url
@@ -89,8 +90,11 @@ class ServicePages:
 
     async def show_overview(self, request: PageRequest) -> web.Response:
         rejected = await collect_rejections(self._registry, self._replication, request.viewer)
+        await prepare_filter(request.can_read, self._registry.catalog.services)
         cluster = self._replication.describe_cluster() if self._replication is not None else None
-        view = build_overview(self._registry, cluster, self._registry.now(), rejected.rejections)
+        view = build_overview(
+            self._registry, cluster, self._registry.now(), request.can_read, rejected.rejections
+        )
         view = view._replace(namespaces=len(await self._find_namespaces(request)))
         return self._renderer.render_page("overview.html", view, viewer=request.viewer, path="/")
 
@@ -105,14 +109,17 @@ class ServicePages:
             page=request.get_page_number(),
         )
         catalog = self._registry.catalog
-        view = list_services(catalog, query, await run_paced(find_services(catalog, query)))
+        view = list_services(catalog, query, await run_paced(find_services(catalog, query, request.can_read)))
         view = view._replace(namespaces=sorted(await self._find_namespaces(request)))
         return self._renderer.render_page(
             "services.html", view, viewer=request.viewer, path="/console/services"
         )
 
     async def _find_namespaces(self, request: PageRequest) -> set[str]:
-        return find_namespaces(self._registry.catalog, await self._configs.count_readable(request.viewer))
+        await prepare_filter(request.can_read, self._registry.catalog.services)
+        return find_namespaces(
+            self._registry.catalog, await self._configs.count_readable(request.viewer), request.can_read
+        )
 
     async def name_service(self, request: PageRequest) -> web.Response:
         """Prompt for the name of a new service, then redirect to its settings form."""
@@ -139,6 +146,8 @@ class ServicePages:
             zone=request.get_text("zone"),
             wanted=_read_instance_search(request),
         )
+        callers = [caller for caller in view.subscribers.callers if request.can_read(caller.service)]
+        view = view._replace(subscribers=view.subscribers._replace(callers=callers))
         return self._renderer.render_page("service.html", view, viewer=request.viewer, path=request.http.path)
 
     async def _describe_subscribers(self, key: ServiceKey) -> dict[int, SubscriberReport | None]:
@@ -165,23 +174,24 @@ class ServicePages:
         )
 
     async def show_nodes(self, request: PageRequest) -> web.Response:
-        view = (await self._scan_nodes()).list_nodes()
+        view = (await self._scan_nodes(request)).list_nodes()
         return self._renderer.render_page("nodes.html", view, viewer=request.viewer, path="/console/services")
 
     async def show_node(self, request: PageRequest) -> web.Response:
-        scan = await self._scan_nodes(request.path["node"])
+        scan = await self._scan_nodes(request, request.path["node"])
         view = scan.describe_node(self._registry.catalog, request.get_page_number())
         return self._renderer.render_page("node.html", view, viewer=request.viewer, path="/console/services")
 
-    async def _scan_nodes(self, node: str = "") -> NodeScan:
+    async def _scan_nodes(self, request: PageRequest, node: str = "") -> NodeScan:
+        await prepare_filter(request.can_read, self._registry.catalog.services)
         scan = NodeScan(node)
-        for _ in scan.scan_steps(self._registry.catalog):
+        for _ in scan.scan_steps(self._registry.catalog, request.can_read):
             await asyncio.sleep(0)
         return scan
 
     async def show_search(self, request: PageRequest) -> web.Response:
         found = Findings(request.get_text("q"))
-        await run_paced(found.search_steps(self._registry.catalog))
+        await run_paced(found.search_steps(self._registry.catalog, request.can_read))
         configs: list[tuple[ConfigKey, bool]] = []
         if found.text:
             wanted = ConfigFilter(data_id=make_name_pattern(found.text))

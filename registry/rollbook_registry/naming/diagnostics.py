@@ -33,6 +33,7 @@ from rollbook_registry.naming.merge import (
     is_pod_exclusion,
     newest_check_result,
 )
+from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.records.authorship import describe_override_creator
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.events import EntryEvent, InstanceRegistered
     from rollbook_registry.naming.leases import LeaseEntry
     from rollbook_registry.naming.merge import MergeDecision
+    from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.state import CatalogState
     from rollbook_registry.records.kinds import Override
 
@@ -255,11 +257,15 @@ def count_drifting_pods(catalog: CatalogState, now: float, *, stuck_after: float
     return counts
 
 
-def find_drifting_pods(catalog: CatalogState, now: float, *, stuck_after: float) -> Iterator[DriftingPod]:
+def find_drifting_pods(
+    catalog: CatalogState, now: float, *, stuck_after: float, can_read: ServiceFilter = any_service
+) -> Iterator[DriftingPod]:
     """Yield the pods that are drifting when iteration starts. The catalog can change in the meantime."""
     for kind, uid, seconds in list(_iterate_drift(catalog, now, stuck_after)):
         group = catalog.groups.get(uid)
-        entries = [e.entry for e in group.entries] if group is not None else []
+        entries = [e.entry for e in group.entries if can_read(e.ref.service_key)] if group is not None else []
+        if not entries and can_read is not any_service:
+            continue
         yield DriftingPod(
             kind=kind.value,
             owner=uid,

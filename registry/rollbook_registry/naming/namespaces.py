@@ -4,14 +4,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.naming.services import NamespaceUsage
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.state import CatalogState
 
 
-def find_namespaces(catalog: CatalogState, with_configs: Iterable[str]) -> set[str]:
-    """Return the namespaces that have a record or contain anything.
+def find_namespaces(
+    catalog: CatalogState, with_configs: Iterable[str], can_read: ServiceFilter = any_service
+) -> set[str]:
+    """Return the namespaces that have a record or contain anything that the client can read.
 
     Service settings and persistent instances keep their service in the index, but an override can outlive its
     service.
@@ -20,5 +26,21 @@ def find_namespaces(catalog: CatalogState, with_configs: Iterable[str]) -> set[s
         with_configs: The namespaces in which the client can read at least one configuration.
     """
     records = catalog.durable_records
-    with_overrides = {ref.namespace for ref in records.overrides}
-    return {*records.namespaces, *catalog.services.namespaces(), *with_overrides, *with_configs}
+    with_overrides = {
+        ref.namespace for ref in records.overrides if can_read is any_service or can_read(ref.service_key)
+    }
+    index = catalog.services
+    with_services = (
+        n
+        for n in index.namespaces()
+        if can_read is any_service or any(can_read(s.key) for s in index.services_in(n))
+    )
+    return {*records.namespaces, *with_services, *with_overrides, *with_configs}
+
+
+def count_readable_usage(catalog: CatalogState, namespace: str, can_read: ServiceFilter) -> NamespaceUsage:
+    """Count the services in a namespace that the client can read, and their instances."""
+    if can_read is any_service:
+        return catalog.services.namespace_usage(namespace)
+    sizes = [len(s.instances) for s in catalog.services.services_in(namespace) if can_read(s.key)]
+    return NamespaceUsage(sum(sizes), len(sizes))

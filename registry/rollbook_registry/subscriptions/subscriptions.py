@@ -9,6 +9,9 @@ all subsequent changes as a single delta, or the full list if it is too far behi
 A **notice** is a frame queued for one particular subscriber, such as its initial list. Subscribing to a
 **pattern** creates a subscription for every matching service, including services that are created later.
 ``PatternWork`` spreads the matching over several event loop iterations if there is a lot of it.
+
+A subscription exists only while the subscriber can read the service. Denied names and patterns are
+remembered, so that ``recheck_access`` can start their subscriptions when access is granted.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from rollbook._session import protocol
 from rollbook._session.digest import format_digest
 from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem
+from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.records.durable_records import DEFAULT_SUBSCRIBER_SETTINGS
 from rollbook_registry.steps import finish_steps, sort_in_steps
 from rollbook_registry.subscriptions.list_frames import NO_VERSION, EncodedList, ListFrames
@@ -40,6 +44,7 @@ if TYPE_CHECKING:
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.patterns import Pattern
     from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
+    from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.services import Service
     from rollbook_registry.records.durable_records import SubscriberSettings
     from rollbook_registry.steps import Steps
@@ -61,13 +66,22 @@ SUBSCRIPTIONS_STARTED_AT_ONCE = 1000
 
 
 class Subscriber:
-    """Base class for clients that receive frames through ``send_frame`` while they are not ``blocked``."""
+    """Base class for clients that receive frames through ``send_frame`` while they are not ``blocked``.
+
+    Attributes:
+        can_read: Returns whether the client can currently read a service.
+        denied_names: The services that the client has subscribed to by name but cannot read.
+        has_denied_matches: Whether a pattern has matched a service that the client cannot read.
+    """
 
     transport = "session"
 
     __slots__ = (
         "blocked",
+        "can_read",
+        "denied_names",
         "encoding",
+        "has_denied_matches",
         "has_omitted_services",
         "max_patterns",
         "max_subscriptions",
@@ -85,6 +99,9 @@ class Subscriber:
         self.subscriptions: dict[ServiceKey, _Subscription] = {}
         self.patterns: tuple[Pattern, ...] = ()
         self.has_omitted_services = False
+        self.can_read: ServiceFilter = any_service
+        self.denied_names: dict[ServiceKey, None] | None = None
+        self.has_denied_matches = False
 
     def send_frame(self, data: bytes) -> None:
         raise NotImplementedError
@@ -107,6 +124,13 @@ class Subscriber:
 
     def matches_any_pattern(self, key: ServiceKey) -> bool:
         return any(pattern.matches(key) for pattern in self.patterns)
+
+    def admit_match(self, key: ServiceKey) -> bool:
+        """Return whether the client can read a service that matches one of its patterns."""
+        if self.can_read is any_service or self.can_read(key):
+            return True
+        self.has_denied_matches = True
+        return False
 
     def check_room_for_pattern(self, pattern: Pattern) -> None:
         if len(self.patterns) >= self.max_patterns and pattern not in self.patterns:
@@ -177,6 +201,8 @@ class _Notice(enum.Enum):
     """Report that a service that was subscribed only through a pattern no longer exists."""
     OMITTED = enum.auto()
     """Report that a service matches a pattern, but the subscriber has reached its subscription limit."""
+    DENIED = enum.auto()
+    """Report that the subscriber can no longer read a service."""
 
 
 class Subscriptions(ListFrames):
@@ -228,6 +254,8 @@ class Subscriptions(ListFrames):
         """The namespace of each running scan, and the services that it has yet to compare."""
         self._refilling: set[Subscriber] = set()
         """Subscribers for which a job is subscribing to omitted services."""
+        self._restricted: dict[Subscriber, None] = {}
+        """Subscribers whose access depends on roles."""
         self._barriers: VersionBarriers[_Subscription] = VersionBarriers()
         self._unacknowledged: dict[_Subscription, float] = {}
         """The send time of each unacknowledged frame, oldest first."""
@@ -253,7 +281,47 @@ class Subscriptions(ListFrames):
         """
         if not subscriber.has_room_for(key):
             raise _subscription_limit_error(subscriber, f"cannot subscribe to {key}")
+        if subscriber.can_read is not any_service:
+            self._restricted[subscriber] = None
         self._start_subscription(subscriber, key, KnownList(revision, digest)).by_name = True
+
+    def remember_denied(self, subscriber: Subscriber, key: ServiceKey) -> None:
+        """Subscribe to a service by name as soon as the subscriber can read it."""
+        denied = subscriber.denied_names = subscriber.denied_names or {}
+        if len(denied) < subscriber.max_subscriptions:
+            denied[key] = None
+            self._restricted[subscriber] = None
+
+    def recheck_access(self) -> None:
+        """End the subscriptions that are no longer allowed, and start the ones that are allowed again."""
+        self._pattern_work.cancel_jobs(self._restricted)
+        self._pattern_work.start_job(self._restricted, self._recheck_subscribers())
+
+    def _recheck_subscribers(self) -> Steps[None]:
+        for subscriber in list(self._restricted):
+            for key in [*subscriber.subscriptions, *(subscriber.denied_names or ())]:
+                self._recheck_service(subscriber, key)
+                if self._pattern_work.spend(SUBSCRIPTION_COST):
+                    yield
+            if subscriber.has_denied_matches and subscriber in self._restricted:
+                subscriber.has_denied_matches, subscriber.has_omitted_services = False, True
+                self._subscribe_omitted(subscriber)
+            if self._pattern_work.spend(SUBSCRIPTION_COST):
+                yield
+
+    def _recheck_service(self, subscriber: Subscriber, key: ServiceKey) -> None:
+        subscription, denied = subscriber.subscriptions.get(key), subscriber.denied_names
+        if subscriber.can_read(key):
+            if denied and key in denied and subscriber.has_room_for(key):
+                del denied[key]
+                self._start_subscription(subscriber, key, _NO_LIST).by_name = True
+        elif subscription is not None:
+            self._end_subscription(subscription)
+            subscriber.has_denied_matches = bool(subscriber.patterns)
+            if subscription.by_name:
+                self.remember_denied(subscriber, key)
+            if subscriber.transport == "session":  # the Nacos protocol has no such message
+                self._queue_notice(subscriber, key, _Notice.DENIED)
 
     def renew_pattern_match(
         self, subscriber: Subscriber, key: ServiceKey, *, revision: str, digest: str
@@ -363,6 +431,8 @@ class Subscriptions(ListFrames):
             subscriber.patterns = (*subscriber.patterns, pattern)
             self._patterns.setdefault(pattern.namespace, {}).setdefault(pattern, {})[subscriber] = None
             self.pattern_count += 1
+            if subscriber.can_read is not any_service:
+                self._restricted[subscriber] = None
         if matching is None:
             matching = finish_steps(self.find_matching_services(pattern))
         subscribed = subscriber.subscriptions
@@ -372,7 +442,7 @@ class Subscriptions(ListFrames):
         for key in matching:
             if key in subscribed:
                 found.append(key)
-            elif key in known_lists:
+            elif key in known_lists or not subscriber.admit_match(key):
                 continue
             elif started < room:
                 if postponed is None or started < SUBSCRIPTIONS_STARTED_AT_ONCE:
@@ -396,7 +466,9 @@ class Subscriptions(ListFrames):
         """Subscribe to the lists that the subscriber already has, and return how many had to be omitted."""
         omitted = 0
         for key, known_list in known_lists.items():
-            if subscriber.has_room_for(key):
+            if not subscriber.admit_match(key):
+                self._queue_notice(subscriber, key, _Notice.DENIED)
+            elif subscriber.has_room_for(key):
                 self._end_if_service_removed(self._start_subscription(subscriber, key, known_list))
             else:
                 omitted += 1
@@ -412,7 +484,9 @@ class Subscriptions(ListFrames):
         for key in keys:
             if self._pattern_work.spend(SUBSCRIPTION_COST):
                 yield
-            if not subscriber.has_room_for(key):
+            if not subscriber.admit_match(key):
+                self._queue_notice(subscriber, key, _Notice.DENIED)
+            elif not subscriber.has_room_for(key):
                 self._omit_service(subscriber, key)
             elif key not in subscriber.subscriptions:
                 self._start_subscription(subscriber, key, _NO_LIST)
@@ -450,6 +524,8 @@ class Subscriptions(ListFrames):
                 yield
             if subscriber not in self._patterns.get(pattern.namespace, {}).get(pattern, ()):
                 return
+            if not subscriber.admit_match(key):
+                continue
             if not subscriber.has_room_for(key):
                 subscriber.has_omitted_services = True
                 return
@@ -497,6 +573,8 @@ class Subscriptions(ListFrames):
 
     def unsubscribe_service(self, subscriber: Subscriber, key: ServiceKey) -> None:
         """Cancel an explicit subscription. The service stays subscribed if it also matches a pattern."""
+        if subscriber.denied_names:
+            subscriber.denied_names.pop(key, None)
         subscription = subscriber.subscriptions.get(key)
         if subscription is None:
             return
@@ -522,6 +600,8 @@ class Subscriptions(ListFrames):
 
     def remove_subscriber(self, subscriber: Subscriber) -> None:
         self._pattern_work.cancel_jobs(subscriber)
+        self._restricted.pop(subscriber, None)
+        subscriber.denied_names = None
         for pattern in subscriber.patterns:
             self._remove_pattern(subscriber, pattern)
         for subscription in list(subscriber.subscriptions.values()):
@@ -662,7 +742,11 @@ class Subscriptions(ListFrames):
             for subscriber in list(patterns.get(pattern, ())) if pattern.matches(key) else ():
                 if spend(SUBSCRIPTION_COST):
                     yield
-                if subscriber not in patterns.get(pattern, ()) or self._get_service(key) is None:
+                if (
+                    subscriber not in patterns.get(pattern, ())
+                    or self._get_service(key) is None
+                    or not subscriber.admit_match(key)
+                ):
                     continue
                 if not subscriber.has_room_for(key):
                     self._omit_service(subscriber, key)
@@ -858,7 +942,12 @@ def _unsubscribed_frame(
 ) -> protocol.Vanished | protocol.Omitted:
     if notice is _Notice.REMOVED:
         return protocol.Vanished(namespace=key.namespace, group=key.group, service=key.name)
-    problem = _subscription_limit_error(subscriber, f"cannot subscribe to {key}, which matches a pattern")
+    if notice is _Notice.DENIED:
+        problem = Problem(
+            "forbidden", f"the client is no longer allowed to read service {key} (--service-roles)"
+        )
+    else:
+        problem = _subscription_limit_error(subscriber, f"cannot subscribe to {key}, which matches a pattern")
     return protocol.Omitted(
         namespace=key.namespace, group=key.group, service=key.name, problem=problem.details()
     )

@@ -20,11 +20,13 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from rollbook.errors import Problem, bad_value
+from rollbook_registry.naming.service_filter import any_service
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook_registry.naming.service_filter import ServiceFilter
 
 MAX_DATAGRAM_BYTES: Final = 65_507
 """Maximum UDP payload: 65,535 bytes minus the IPv4 and UDP headers."""
@@ -113,6 +115,7 @@ class UdpSubscription:
     port: int
     feed: PushFeed
     client_details: object = None
+    can_read: ServiceFilter = any_service
     unanswered_pushes: int = 0
     tokens: dict[int, None] = field(default_factory=dict)
     changed_at: float = 0.0
@@ -184,6 +187,7 @@ class UdpSubscriptions:
         *,
         clusters: str = "",
         client_details: object = None,
+        can_read: ServiceFilter = any_service,
     ) -> None:
         """Create or renew the subscription for the source address of an HTTP request.
 
@@ -199,11 +203,16 @@ class UdpSubscriptions:
                 feed = self._feeds.setdefault(service, feeds)[clusters] = PushFeed(service, clusters)
             subscription = feed.subscriptions[address, port] = UdpSubscription(address, port, feed)
             self._by_address[address] = self._by_address.get(address, 0) + 1
-        subscription.client_details = client_details
+        subscription.client_details, subscription.can_read = client_details, can_read
         self._last_requested_at.pop(subscription, None)
         self._last_requested_at[subscription] = self._clock()
         if len(self._last_requested_at) == 1:
             self._schedule_send()
+
+    def remove_denied(self) -> None:
+        """End the subscriptions that are no longer allowed. A client's next successful poll restores them."""
+        for subscription in [s for s in self if not s.can_read(s.feed.service)]:
+            self._remove_subscription(subscription)
 
     def _check_push_address(self, text: str, port: int) -> str:
         if not MIN_PORT <= port <= MAX_PORT:

@@ -103,9 +103,8 @@ def plan_signal(main: Process, number: int, *, changed_at: float, now: float) ->
     if programs and not outdated:
         # These programs have read the new files, but they may be only short-lived commands of a script.
         return SignalPlan(is_starting=all(now - process.start < SETTLING_TIME for process in programs))
-    if now - main.start < STARTUP_TIME:
-        return SignalPlan(is_starting=True)
-    return SignalPlan(unhandled=outdated[0] if outdated else main)
+    is_starting = now - main.start < STARTUP_TIME
+    return SignalPlan(is_starting=is_starting, unhandled=None if is_starting else (*outdated, main)[0])
 
 
 def _has_trap(process: Process, number: int) -> bool:

@@ -123,5 +123,7 @@ def test_settings_made_in_code_are_checked_alike():
 def test_every_setting_says_what_it_is_for():
     for setting in list_settings(RegistrySettings):
         assert setting.meta.help.endswith(".")
-        # Kubernetes sets ROLLBOOK_PORT, ROLLBOOK_SERVICE_... and the like for Services of these names.
-        assert not setting.variable.startswith(("ROLLBOOK_PORT", "ROLLBOOK_SERVICE_", "ROLLBOOK_REGISTRY_"))
+        # Kubernetes sets ROLLBOOK_PORT, ROLLBOOK_SERVICE_HOST and the like for Services of these names.
+        assert not setting.variable.startswith(
+            ("ROLLBOOK_PORT", "ROLLBOOK_SERVICE_HOST", "ROLLBOOK_SERVICE_PORT", "ROLLBOOK_REGISTRY_")
+        )

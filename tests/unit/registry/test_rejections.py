@@ -95,7 +95,7 @@ def test_input_that_looks_like_a_flag_is_not_reported():
     assert rejections.list_rejections() == []
 
 
-@pytest.mark.parametrize("flag", sorted(SETTINGS.keys() - {"--service-roles"}))
+@pytest.mark.parametrize("flag", sorted(SETTINGS))
 def test_advice_names_an_existing_flag_and_chart_value(flag):
     assert flag[2:].replace("-", "_") in RegistryFlags.__dataclass_fields__
     chart = Path(__file__).parents[3] / "charts/rollbook/values.yaml"

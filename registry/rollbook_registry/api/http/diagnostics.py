@@ -15,6 +15,7 @@ from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.json_stream import make_list_response
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response
 from rollbook_registry.api.http.routes import ResponseSpec, Route
+from rollbook_registry.api.http.service_access import find_service_filter
 from rollbook_registry.auth.identity import Role
 from rollbook_registry.naming.diagnostics import MAX_EVENTS_PER_SERVICE, explain_instance, find_drifting_pods
 from rollbook_registry.pacing import paced
@@ -156,14 +157,14 @@ class DiagnosticsApi:
             )
         )
 
-    async def report_drift(self, _: web.Request, __: ParameterValues) -> web.Response:
+    async def report_drift(self, request: web.Request, _: ParameterValues) -> web.Response:
         """List pods whose state in the registry disagrees with Kubernetes.
 
         `/disagreements` is an older alias of `/drift`.
         """
-        registry = self._registry
+        registry, can_read = self._registry, await find_service_filter(request)
         found = find_drifting_pods(
-            registry.catalog, registry.now(), stuck_after=registry.settings.stuck_after
+            registry.catalog, registry.now(), stuck_after=registry.settings.stuck_after, can_read=can_read
         )
         return await make_list_response("disagreements", found)
 

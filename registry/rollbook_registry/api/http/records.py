@@ -1,7 +1,8 @@
 """Routes for persistent instances, overrides, service settings, and namespaces.
 
 These are durable records: reads are served from the replica's in-memory copy, and writes are acknowledged
-only after the store has committed them. Writes require an administrator and support dry runs.
+only after the store has committed them. Writes support dry runs. They require an administrator or, with
+``--service-roles``, write access to the service.
 """
 
 from __future__ import annotations
@@ -41,12 +42,13 @@ from rollbook_registry.api.http.dry_run import allow_dry_run
 from rollbook_registry.api.http.json_stream import make_list_response
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response, read_json_body
 from rollbook_registry.api.http.routes import RequestBody, ResponseSpec, Route
-from rollbook_registry.api.http.service_access import find_service_filter
+from rollbook_registry.api.http.service_access import find_service_filter, prepare_filter
 from rollbook_registry.auth import permissions
-from rollbook_registry.auth.identity import ANONYMOUS_CLIENT
+from rollbook_registry.auth.identity import ANONYMOUS_CLIENT, Role
 from rollbook_registry.naming.diagnostics import find_listed_instance
 from rollbook_registry.naming.events import EventReason
-from rollbook_registry.naming.namespaces import find_namespaces
+from rollbook_registry.naming.namespaces import count_readable_usage, find_namespaces
+from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.pacing import run_paced
 from rollbook_registry.records.kinds import (
     MAX_QUOTA,
@@ -64,7 +66,9 @@ if TYPE_CHECKING:
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import EntryRef
     from rollbook_registry.api.http.routes import ParameterValues, RouteParameter
+    from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
+    from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.records.record_kind import RecordChange
     from rollbook_registry.records.service import RecordService
     from rollbook_registry.records.writer import RecordWriter
@@ -292,6 +296,19 @@ class RecordsApi:
     async def _authorize(self, request: web.Request, action: str) -> None:
         permissions.check_is_administrator(await authenticate_request(request), action)
 
+    async def _authorize_service(
+        self, request: web.Request, action: str, key: ServiceKey, owner: str = ""
+    ) -> ClientIdentity:
+        identity = await authenticate_request(request)
+        if _is_operator_request(request):
+            permissions.check_is_administrator(identity, action)  # such a write can replace anyone's record
+        self._configs.access.services.check_can_write_record(identity, key, action, owner)
+        return identity
+
+    async def _authorize_override(self, request: web.Request, action: str, ref: EntryRef) -> None:
+        if (await self._authorize_service(request, action, ref.service_key, ref.owner)).role is Role.USER:
+            self._record_writer.check_may_override(ref)
+
     def _check_namespace_rules(self, request: web.Request, key: ServiceKey) -> None:
         """Apply the same namespace rules to a custom resource as to pods in its Kubernetes namespace."""
         kubernetes_namespace = request.headers.get(KUBERNETES_NAMESPACE_HEADER)
@@ -337,18 +354,18 @@ class RecordsApi:
     async def write_persistent_instance(
         self, request: web.Request, definition: PersistentInstance
     ) -> Instance:
-        await self._authorize(request, "register a persistent instance")
+        await self._authorize_service(request, "register a persistent instance", definition.entry.service_key)
         self._check_namespace_rules(request, definition.entry.service_key)
         return await self._record_writer.write_persistent_instance(definition)
 
     async def update_persistent_instance(
         self, request: web.Request, ref: EntryRef, update: Callable[[PersistentInstance], PersistentInstance]
     ) -> Instance:
-        await self._authorize(request, "change a persistent instance")
+        await self._authorize_service(request, "change a persistent instance", ref.service_key)
         return await self._record_writer.update_persistent_instance(ref, update)
 
     async def delete_persistent_instance(self, request: web.Request, ref: EntryRef) -> None:
-        await self._authorize(request, "delete a persistent instance")
+        await self._authorize_service(request, "delete a persistent instance", ref.service_key)
         await self._record_writer.delete_persistent_instance(ref)
 
     async def force_remove_instance(self, request: web.Request, ref: EntryRef) -> bool:
@@ -405,8 +422,8 @@ class RecordsApi:
 
         The instance does not have to be registered yet.
         """
-        await self._authorize(request, "override an instance")
         ref = parameters.build_instance_ref(values)
+        await self._authorize_override(request, "override an instance", ref)
         wanted = await read_json_body(request, OverrideBody)
         check_description("reason", wanted.reason)
         if wanted.weight is not None:
@@ -424,8 +441,8 @@ class RecordsApi:
 
     async def delete_override(self, request: web.Request, values: ParameterValues) -> web.Response:
         """Delete an instance's override."""
-        await self._authorize(request, "delete an override")
         ref = parameters.build_instance_ref(values)
+        await self._authorize_override(request, "delete an override", ref)
         self._record_service.check_records_known()
         self._check_override_exists(ref)
         await self._record_service.write_records(OverrideChange(ref, None))
@@ -437,8 +454,8 @@ class RecordsApi:
         Load balancers skip the instance until it is brought back online, even if it restarts or registers
         again.
         """
-        await self._authorize(request, "take an instance offline")
         ref = parameters.build_instance_ref(values)
+        await self._authorize_override(request, "take an instance offline", ref)
         reason = (await read_json_body(request, ReasonBody)).reason if request.can_read_body else ""
         check_description("reason", reason)
         await self._record_writer.update_override(
@@ -452,8 +469,8 @@ class RecordsApi:
         This undoes `offline`, so the instance's registered `enabled` value applies again. Overrides of its
         weight and metadata are kept.
         """
-        await self._authorize(request, "bring an instance online")
         ref = parameters.build_instance_ref(values)
+        await self._authorize_override(request, "bring an instance online", ref)
 
         def remove_enabled(stored: OverrideChange) -> OverrideChange | None:
             override = stored.override
@@ -516,8 +533,8 @@ class RecordsApi:
 
         A service that has settings exists even if it has no instances.
         """
-        await self._authorize(request, "change a service's settings")
         key = parameters.build_service_key(values)
+        await self._authorize_service(request, "change a service's settings", key)
         self._check_namespace_rules(request, key)
         wanted = await read_json_body(request, SettingsBody)
         threshold = wanted.protect_threshold
@@ -542,8 +559,8 @@ class RecordsApi:
 
     async def delete_settings(self, request: web.Request, values: ParameterValues) -> web.Response:
         """Delete a service's settings."""
-        await self._authorize(request, "change a service's settings")
         key = parameters.build_service_key(values)
+        await self._authorize_service(request, "change a service's settings", key)
         self._record_service.check_records_known()
         self._find_settings(key)
         if _is_operator_request(request):
@@ -572,9 +589,14 @@ class RecordsApi:
             # token must not hide what anonymous clients can see.
             identity = ANONYMOUS_CLIENT
         self._record_service.check_records_known()
-        found = find_namespaces(self._registry.catalog, await self._configs.count_readable(identity))
+        can_read = await prepare_filter(
+            self._configs.access.services.make_filter(identity), self._registry.catalog.services
+        )
+        found = find_namespaces(
+            self._registry.catalog, await self._configs.count_readable(identity), can_read
+        )
         names = await run_paced(sort_in_steps(list(found)))
-        return await make_list_response("namespaces", map(self._describe_namespace, names))
+        return await make_list_response("namespaces", (self._describe_namespace(n, can_read) for n in names))
 
     async def set_namespace(self, request: web.Request, values: ParameterValues) -> web.Response:
         """Set a namespace's description and quotas."""
@@ -601,8 +623,8 @@ class RecordsApi:
         await self._record_service.write_records(NamespaceChange(namespace, None))
         return web.Response(status=204)
 
-    def _describe_namespace(self, namespace: str) -> NamespaceShown:
-        usage = self._registry.catalog.services.namespace_usage(namespace)
+    def _describe_namespace(self, namespace: str, can_read: ServiceFilter = any_service) -> NamespaceShown:
+        usage = count_readable_usage(self._registry.catalog, namespace, can_read)
         return NamespaceShown(
             namespace=namespace,
             services=usage.services,

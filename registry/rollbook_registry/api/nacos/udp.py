@@ -19,6 +19,7 @@ from rollbook.errors import Problem
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.common import NacosSubscription
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
+from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.subscriptions.progress import ClientSubscription, SubscriberProgress
 
 if TYPE_CHECKING:
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook_registry.api.nacos.common import NacosContext
     from rollbook_registry.metrics import RegistryMetrics
+    from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.subscriptions.udp_push import UdpSubscriptions
 
 MIN_GZIP_BYTES: Final = 1024
@@ -105,7 +107,15 @@ class NacosUdpSubscribers:
         self._metrics = metrics
 
     def subscribe_http_client(
-        self, service: ServiceKey, clusters: str, client_ip: str, port: int, user_agent: str, app: str
+        self,
+        service: ServiceKey,
+        clusters: str,
+        client_ip: str,
+        port: int,
+        user_agent: str,
+        app: str,
+        *,
+        can_read: ServiceFilter = any_service,
     ) -> None:
         if not supports_udp_push(user_agent):
             return
@@ -113,7 +123,7 @@ class NacosUdpSubscribers:
         try:
             service_names.check_cluster_filter(clusters)
             self._subscriptions.add_udp_subscription(
-                service, client_ip, port, clusters=clusters, client_details=details
+                service, client_ip, port, clusters=clusters, client_details=details, can_read=can_read
             )
         except Problem as problem:
             # Do not fail the HTTP request, because the client can still poll for changes.

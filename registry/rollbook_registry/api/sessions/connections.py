@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook_registry.api.http.routes import ParameterValues
+    from rollbook_registry.auth.config_access import ServiceAccess
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.registry import Registry
@@ -91,6 +92,9 @@ SESSION_ENCODINGS: Final = {
 class SessionServer:
     def __init__(self, registry: Registry, configs: ConfigCenter | None = None) -> None:
         self._registry = registry
+        self._access = (
+            configs.access.services if configs is not None and configs.access.services.is_enforced else None
+        )
         self._config_requests: ConfigRequestQueue | None = None
         self._config_services: ConfigServices | None = None
         if configs is not None:
@@ -165,6 +169,7 @@ class SessionServer:
             identity,
             on_closed=self._remove_connection,
             config_services=self._config_services,
+            access=self._access,
         )
         self._connections[connection] = None
         self._schedule_session_check(connection)
@@ -305,6 +310,7 @@ class SessionConnection(SessionTransport):
         *,
         on_closed: Callable[[SessionConnection], None],
         config_services: ConfigServices | None = None,
+        access: ServiceAccess | None = None,
     ) -> None:
         encoding = SESSION_ENCODINGS[socket.subprotocol]
         super().__init__(
@@ -321,7 +327,12 @@ class SessionConnection(SessionTransport):
         self.token_expires = identity.expires or math.inf
         self.idle_since = -math.inf
         self.session = RegistrySession(
-            registry, identity, codec=encoding.codec, transport=self, config_services=config_services
+            registry,
+            identity,
+            codec=encoding.codec,
+            transport=self,
+            config_services=config_services,
+            access=access,
         )
 
     @property

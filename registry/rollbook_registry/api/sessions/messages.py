@@ -36,6 +36,7 @@ from rollbook_registry.api.sessions.frame_size import (
 )
 from rollbook_registry.api.sessions.held_requests import ORDERED_FRAMES, HeldRequests
 from rollbook_registry.auth import permissions
+from rollbook_registry.auth.config_access import READ, WRITE
 from rollbook_registry.auth.identity import Role
 from rollbook_registry.bulk_writes import (
     MAX_ENTRIES_AT_ONCE,
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     from rollbook.model import Entry, EntryRef
     from rollbook.patterns import Pattern
     from rollbook_registry.api.sessions.configs import ConfigServices
+    from rollbook_registry.auth.config_access import ServiceAccess
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.leases import Lease
@@ -115,6 +117,7 @@ class _PendingBarrier:
 
 class RegistrySession:
     __slots__ = (
+        "_access",
         "_backlog",
         "_barriers",
         "_codec",
@@ -140,7 +143,12 @@ class RegistrySession:
         codec: protocol.FrameCodec,
         transport: SessionTransport,
         config_services: ConfigServices | None = None,
+        access: ServiceAccess | None = None,
     ) -> None:
+        """``access`` is given only if service permissions are enforced."""
+        self._access = access
+        if access is not None:
+            transport.can_read = access.make_live_filter(identity)
         self._registry = registry
         self._identity = identity
         self._codec = codec
@@ -480,19 +488,25 @@ class RegistrySession:
         self._transport.send_response(protocol.Done(id=frame.id, term=term))
 
     def _deregister_forbidden(self, lease: LeaseId, entries: list[Entry]) -> None:
-        """Remove entries that were allowed when they were registered but now violate the namespace rules."""
+        """Remove entries that were allowed when they were registered, but no longer are."""
         known = self._registry.catalog.get_lease(lease)
         registered = known.entries if known is not None else {}
         forbidden = [
             entry.ref
             for entry in entries
-            if permissions.violates_namespace_rules(
-                self._identity,
-                entry,
-                operator=self._is_operator,
-                namespace_rules=self._registry.namespace_rules,
+            if entry.ref in registered
+            and (
+                permissions.violates_namespace_rules(
+                    self._identity,
+                    entry,
+                    operator=self._is_operator,
+                    namespace_rules=self._registry.namespace_rules,
+                )
+                or (
+                    self._access is not None
+                    and not self._access.can_access(self._identity, entry.service_key, WRITE)
+                )
             )
-            and entry.ref in registered
         ]
         if forbidden:
             self._registry.apply(lambda c, now: c.deregister_entries(lease, forbidden, now))
@@ -598,11 +612,17 @@ class RegistrySession:
             operator=self._is_operator,
             namespace_rules=self._registry.namespace_rules,
         )
+        if self._access is not None:
+            for entry in checked:
+                self._access.check_access(self._identity, entry.service_key, WRITE)
         return checked
 
     def _handle_subscribe(self, frame: protocol.Subscribe) -> None:
         key = _frame_service_key(frame)
         subscriptions = self._registry.subscriptions
+        if self._access is not None and frame.named and not self._transport.can_read(key):
+            subscriptions.remember_denied(self._transport, key)
+            self._access.check_access(self._identity, key, READ)
         subscribe = subscriptions.subscribe_service if frame.named else subscriptions.renew_pattern_match
         subscribe(self._transport, key, revision=frame.revision, digest=frame.digest)
         self._send_ended_pods()

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook_registry.console.views.event_texts import group_events
 from rollbook_registry.console.views.service_list import make_service_row
 from rollbook_registry.naming.diagnostics import find_drifting_pods
+from rollbook_registry.naming.service_filter import any_service
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from rollbook._shared.model.responses import DriftingPod
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.service_list import ServiceRow
+    from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.registry import Registry
 
 MAX_LISTED: Final = 20
@@ -64,20 +66,29 @@ class Overview(NamedTuple):
 
 
 def build_overview(
-    registry: Registry, cluster: ClusterView | None, now: float, rejections: Sequence[Rejection] = ()
+    registry: Registry,
+    cluster: ClusterView | None,
+    now: float,
+    can_read: ServiceFilter = any_service,
+    rejections: Sequence[Rejection] = (),
 ) -> Overview:
     """Build the data for the overview page. ``now`` is the current time on the catalog's clock."""
     catalog = registry.catalog
     index = catalog.services
-    healthy = 0
+    readable = index if can_read is any_service else [s for s in index if can_read(s.key)]
+    healthy = instances = 0
     partly = []
-    for service in index:
+    for service in readable:
+        instances += len(service.instances)
         healthy += service.healthy
         if service.healthy < len(service.instances):
             partly.append(service)
     partly.sort(key=lambda s: (s.healthy > 0, s.healthy / len(s.instances), s.key))
     drift = list(
-        islice(find_drifting_pods(catalog, now, stuck_after=registry.settings.stuck_after), MAX_LISTED)
+        islice(
+            find_drifting_pods(catalog, now, stuck_after=registry.settings.stuck_after, can_read=can_read),
+            MAX_LISTED,
+        )
     )
     replicas = _describe_replicas(cluster) if cluster is not None else []
     kept = registry.expiry.self_preservation.kept_count
@@ -85,23 +96,25 @@ def build_overview(
     down = sum(not s.healthy for s in partly)
     verdict, tone = _summarize(
         down=down,
-        unhealthy=index.instance_count - healthy,
+        unhealthy=instances - healthy,
         kept=kept,
         drift=len(drift),
         rejections=len(rejections),
         disagreeing=sum(not r.agrees for r in replicas),
-        instances=index.instance_count,
+        instances=instances,
         settled=settled,
     )
     return Overview(
         namespaces=sum(1 for _ in index.namespaces()),
-        services=len(index),
-        instances=index.instance_count,
+        services=len(readable),
+        instances=instances,
         healthy=healthy,
         settled=settled,
         unhealthy_services=[make_service_row(s, catalog.durable_records) for s in partly[:MAX_LISTED]],
         unhealthy_total=len(partly),
-        changes=group_events(reversed(registry.history.recent), MAX_LISTED),
+        changes=group_events(
+            (e for e in reversed(registry.history.recent) if can_read(e.service)), MAX_LISTED
+        ),
         kept_leases=kept,
         drift=drift,
         rejections=rejections,

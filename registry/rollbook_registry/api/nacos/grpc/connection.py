@@ -33,6 +33,7 @@ from rollbook_registry.bulk_writes import (
 )
 from rollbook_registry.configs.catalog import ANY_CLIENT
 from rollbook_registry.naming.leases import CONNECTION_LEASE_PREFIX, LeaseKind
+from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.pacing import run_paced
 from rollbook_registry.subscriptions.subscriptions import Subscriber
 
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.grpc.service_watches import ServiceWatcher
     from rollbook_registry.api.nacos.service_info import ServiceInfoCache
     from rollbook_registry.configs.catalog import ConfigClient
+    from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.steps import Steps
 
 log = structlog.get_logger("rollbook.nacos")
@@ -426,7 +428,9 @@ class NacosConnection:
 
     # --- subscriptions ---------------------------------------------------------------------------------
 
-    def subscribe_to_service(self, key: ServiceKey, clusters: str) -> None:
+    def subscribe_to_service(
+        self, key: ServiceKey, clusters: str, can_read: ServiceFilter = any_service
+    ) -> None:
         check_cluster_filter(clusters)
         registry = self._context.registry
         limit = registry.settings.max_subscriptions
@@ -448,6 +452,7 @@ class NacosConnection:
             encoding = GrpcPushEncoder(self._context.service_info_cache, clusters)
             subscriber = GrpcSubscriber(self, encoding, clusters, max_subscriptions=limit)
             self._subscribers[clusters] = subscriber
+        subscriber.can_read = can_read
         # As in Nacos, push the list even though the response also contains it. After reconnecting, the Java
         # client ignores the response and waits for a push.
         registry.subscriptions.subscribe_service(subscriber, key, revision="", digest="")
@@ -458,7 +463,7 @@ class NacosConnection:
         subscriptions = self._context.registry.subscriptions
         for subscriber in [named] if named is not None else list(self._subscribers.values()):
             subscriptions.unsubscribe_service(subscriber, key)
-            if not subscriber.subscriptions:
+            if not subscriber.subscriptions and not subscriber.denied_names:
                 subscriptions.remove_subscriber(subscriber)
                 del self._subscribers[subscriber.clusters]
 

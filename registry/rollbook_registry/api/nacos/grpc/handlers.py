@@ -162,7 +162,7 @@ class NamingRequestHandlers:
         key, clusters = _read_service(request), request.clusters or ""
         if request.subscribe:
             self._access.check_access(identity, key, READ)
-            connection.subscribe_to_service(key, clusters)
+            connection.subscribe_to_service(key, clusters, self._access.make_live_filter(identity))
         else:
             connection.unsubscribe_from_service(key, clusters)
             self._access.check_access(identity, key, READ)  # the response contains the list

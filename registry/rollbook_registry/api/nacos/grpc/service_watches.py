@@ -33,6 +33,8 @@ class ServiceWatches(FuzzyWatches[ServiceKey, Pattern]):
     def __init__(self, context: NacosContext) -> None:
         registry = self._registry = context.registry
         super().__init__(max_patterns=registry.settings.max_patterns)
+        self._access = context.configs.access.services
+        self._access.change_listeners.append(self.recheck_names)
         self._removed_during_sync: set[ServiceKey] = set()
         registry.listeners[ServiceChanged].append(self._note_new_service)
         registry.listeners[ServiceRemoved].append(self._note_removal)
@@ -49,6 +51,7 @@ class ServiceWatches(FuzzyWatches[ServiceKey, Pattern]):
         if request.watch_type == "CANCEL_WATCH":
             watcher.remove_pattern(pattern)
         elif request.watch_type == "WATCH":
+            self._access.authorize_listing(identity)
             received = request.received_group_keys or ()
             await self.watch_pattern(
                 watcher, identity, pattern, received, is_initial=bool(request.initializing)
@@ -72,7 +75,8 @@ class ServiceWatches(FuzzyWatches[ServiceKey, Pattern]):
         self._note_changes(set().union(*(watcher.known for watcher in self._watchers)))
 
     def can_see(self, identity: ClientIdentity, key: ServiceKey) -> bool:
-        del identity  # every authenticated client can read every service
+        if self._access.is_enforced and not self._access.can_read(identity, key):
+            return False
         service = self._registry.catalog.get_service(key)
         if service is not None and service.version:
             return True

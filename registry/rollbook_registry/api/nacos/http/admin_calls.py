@@ -90,7 +90,7 @@ class ServiceHandlersV3(ServiceHandlers):
         group, name = parameters.get_text("groupNameParam"), parameters.get_text("serviceNameParam")
         keeps_empty = not parameters.get_boolean("ignoreEmptyService", default=False)
         found = await select_paced(
-            self._iter_namespace_services(parameters),
+            await self._find_readable_services(request),
             lambda s: group in s.key.group and name in s.key.name and (keeps_empty or s.instances),
         )
         items = map(self._summarize_service, found[page.items])

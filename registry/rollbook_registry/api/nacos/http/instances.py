@@ -282,9 +282,12 @@ class InstanceHandlers:
         find, subscribers = self._service_info_cache.find_encoded_list, self._udp_subscribers
         wrap_json = codec.wrap_json
 
-        def answer(client_ip: str, user_agent: str, _: ClientIdentity) -> HttpReply | None:
+        def answer(client_ip: str, user_agent: str, identity: ClientIdentity) -> HttpReply | None:
             if port > 0:
-                subscribers.subscribe_http_client(key, query.clusters, client_ip, port, user_agent, app)
+                can_read = self._access.make_live_filter(identity)
+                subscribers.subscribe_http_client(
+                    key, query.clusters, client_ip, port, user_agent, app, can_read=can_read
+                )
             data = find(key, query)
             return None if data is None else wrap_json(data)
 

@@ -14,6 +14,7 @@ import msgspec
 from rollbook._shared.model import identifiers, limits
 from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.errors import Problem
+from rollbook_registry.api.http.service_access import prepare_filter
 from rollbook_registry.api.nacos.http.codecs import V1
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.auth import permissions
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 
     from rollbook_registry.api.nacos.common import NacosContext
     from rollbook_registry.api.nacos.http.codecs import RequestContext
+    from rollbook_registry.naming.service_filter import ServiceFilter
 
 MAX_NAMED_NAMESPACES: Final = 1000
 """Maximum number of namespace records, enforced here because this API can be open to any client."""
@@ -40,6 +42,7 @@ _MANAGE_ACTION: Final = "manage namespaces"
 
 class NamespaceHandlers:
     def __init__(self, context: NacosContext) -> None:
+        self._access = context.configs.access.services
         self._catalog = context.registry.catalog
         self._count_configs = context.configs.count_readable
         self._record_writer = context.record_writer
@@ -55,7 +58,9 @@ class NamespaceHandlers:
     async def list_nacos_namespaces(self, request: RequestContext) -> list[dict[str, Any]]:
         """List the namespaces that were created explicitly or that contain anything the client can read."""
         counts = await self._count_configs(request.identity)
-        others = find_namespaces(self._catalog, counts) - {DEFAULT_NAMESPACE}
+        others = find_namespaces(self._catalog, counts, await self._make_filter(request)) - {
+            DEFAULT_NAMESPACE
+        }
         return [self._describe_namespace(id_, counts) for id_ in ("", *sorted(others))]
 
     async def describe_nacos_namespace(self, request: RequestContext) -> dict[str, Any]:
@@ -84,7 +89,14 @@ class NamespaceHandlers:
         )
 
     async def _namespace_exists(self, request: RequestContext, id_: str) -> bool:
-        return id_ in find_namespaces(self._catalog, await self._count_configs(request.identity))
+        return id_ in find_namespaces(
+            self._catalog,
+            await self._count_configs(request.identity),
+            await self._make_filter(request),
+        )
+
+    async def _make_filter(self, request: RequestContext) -> ServiceFilter:
+        return await prepare_filter(self._access.make_filter(request.identity), self._catalog.services)
 
     def _describe_namespace(self, id_: str, config_counts: Counter[str]) -> dict[str, Any]:
         record = self._catalog.durable_records.namespaces.get(id_) or Namespace()

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from grpckit import connected
+from loginkit import SECRET, start_with_users
+from rollbook_registry.api.nacos.grpc.payload import Payload, encode_payload
+from rollbook_registry.records.roles import RoleChange, RoleRecord, ServiceGrant
 from serverkit import until
 
 FINISHED = ("FINISH_FUZZY_WATCH_INIT_NOTIFY", set())
@@ -64,6 +69,44 @@ async def test_missing_service_is_not_reported_as_deleted_during_the_initial_syn
     assert await hear_names(client) == ("DELETE_SERVICE", {"shop-gone"})
     await watch(client, known=["shop-late", "shop-older"], initializing=False)
     assert await hear_names(client) == ("DELETE_SERVICE", {"shop-older"})
+
+
+async def test_roles_limit_the_names_in_watches_and_lists(start):
+    registry = await start_with_users(
+        lambda **settings: start(nacos_grpc=True, grpc_port=0, service_roles=True, **settings)
+    )
+
+    async def call(method, target):
+        return (await registry.request(method, f"/nacos/v3/{target}"))[:2]
+
+    async def grant(pattern):
+        role = RoleRecord(users=("ann",), service_grants=(ServiceGrant(access="read", service=pattern),))
+        await registry.server.record_service.write_records(RoleChange("readers", role))
+
+    root, ann = [
+        (await call("POST", f"auth/user/login?username={name}&password={SECRET}"))[1]["accessToken"]
+        for name in ("root", "ann")
+    ]
+    register = "admin/ns/instance?ip=10.0.0.1&port=1&serviceName={}&accessToken={}".format
+    for name in ("a1", "b1"):
+        await call("POST", register(name, root))
+    await grant("a*")
+    assert (await call("POST", register("a1", ann)))[0] == 403
+    assert (await call("GET", register("b1", ann)))[0] == 403
+    _, page = await call("GET", f"admin/ns/service/list?accessToken={ann}")
+    assert [item["name"] for item in page["data"]["pageItems"]] == ["a1"]
+    async with connected(registry.server.grpc_port) as client:
+        body = json.dumps({"groupKeyPattern": "public>>*>>*", "watchType": "WATCH"}).encode()
+        await client.send(encode_payload(Payload("NamingFuzzyWatchRequest", body, {"accessToken": ann})))
+        assert await hear_names(client) == ("FUZZY_WATCH_DIFF_SYNC_NOTIFY", {"a1"})
+        for name in ("c1", "a2"):
+            await call("POST", register(name, root))
+        assert await hear_names(client) == ("ADD_SERVICE", {"a2"})
+        await grant("*2")
+        assert await hear_names(client) == ("DELETE_SERVICE", {"a1"})
+        await grant("b*")
+        changes = sorted([await hear_names(client), await hear_names(client)])
+        assert changes == [("ADD_SERVICE", {"b1"}), ("DELETE_SERVICE", {"a2"})]
 
 
 @pytest.mark.parametrize(
