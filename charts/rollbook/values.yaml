@@ -115,6 +115,8 @@ registry:
       existingSecret: ""
       # -- Key of the administrator password in the Secret.
       key: password
+  # -- Apply roles to services as well as configurations, so that users and anonymous clients can look up and change only the services that their roles cover. Pods, the operator, and administrators keep their access. Assign the roles before you enable this. See `docs/guides/access-control.md`.
+  serviceRoles: false
   # -- Interval at which sidecars and the operator send heartbeats.
   beatInterval: 5s
   # -- Time without a heartbeat after which an instance becomes unhealthy and stops receiving traffic. The recommended value is three times `beatInterval`.

@@ -9,6 +9,9 @@ to fix the problem.
 {{- if and (include "rollbook.replicated" .) (le (int .Values.registry.terminationGracePeriodSeconds) (int .Values.registry.drainSeconds)) -}}
 {{- fail "\n\nregistry.terminationGracePeriodSeconds must be greater than registry.drainSeconds. Otherwise, a terminating replica is killed before its clients have moved to another replica." -}}
 {{- end -}}
+{{- if and .Values.registry.serviceRoles (eq .Values.registry.auth "none") (not (and .Values.registry.nacos.enabled .Values.registry.nacos.auth)) -}}
+{{- fail "\n\nregistry.serviceRoles is true, but no client authenticates, so roles cannot apply. Set registry.auth=kubernetes or registry.nacos.auth=true." -}}
+{{- end -}}
 {{- $kept := or .Values.registry.persistence.enabled (include "rollbook.etcdEndpoints" . | fromJsonArray) -}}
 {{- if and .Values.registry.nacos.enabled .Values.registry.nacos.auth (not $kept) (not .Values.registry.nacos.adminPassword.existingSecret) -}}
 {{- fail "\n\nregistry.nacos.auth is true, but the registry has no persistent storage for users and no Secret for the administrator password. Every new registry pod would start without users, so any client could claim the administrator account. Set registry.persistence.enabled=true, etcd.enabled=true, or registry.nacos.adminPassword.existingSecret." -}}

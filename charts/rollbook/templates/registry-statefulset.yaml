@@ -103,6 +103,9 @@ spec:
             {{- if .Values.registry.nacos.adminPassword.existingSecret }}
             - --nacos-admin-password-file=/etc/rollbook/nacos/password
             {{- end }}
+            {{- if .Values.registry.serviceRoles }}
+            - --service-roles=true
+            {{- end }}
             - --configs={{ eq (include "rollbook.configs" .) "true" }}
             {{- if include "rollbook.configs" . }}
             - --anonymous-configs={{ .Values.configs.anonymousAccess }}

@@ -34,8 +34,10 @@ spec:
           trusted = ssl.create_default_context({{ if include "rollbook.tlsAuthority" . }}cafile="/etc/rollbook/tls/ca.crt"{{ end }})
           with urllib.request.urlopen(registry + "/readyz", timeout=10, context=trusted) as answer:
               print("registry: ready,", answer.status)
+          {{- if not .Values.registry.serviceRoles }}{{/* This pod has no credentials. */}}
           with urllib.request.urlopen(registry + "/services", timeout=10, context=trusted) as answer:
               print("registry: services:", json.load(answer)["total"])
+          {{- end }}
           {{- if .Values.webhook.enabled }}
           with socket.create_connection(("{{ include "rollbook.fullname" . }}-webhook", 443), timeout=10):
               print("webhook: listening")
