@@ -102,6 +102,11 @@ class ClientPool:
     async def __aexit__(self, *exc: object) -> None:
         await self._stack.aclose()
 
+    def require(self, *kinds: str) -> None:
+        """Skip or fail the test unless these clients were built."""
+        for kind in kinds:
+            _check(self._config, kind)
+
     async def fresh(self, kind: str, **options) -> Sdk:
         """Start a client that no other test uses."""
         _check(self._config, kind)

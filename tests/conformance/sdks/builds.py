@@ -141,10 +141,8 @@ def _make_java(source: str, *properties: str) -> Callable[[Path, Path], None]:
             home,
         )  # fmt: skip
         classes = home / "classes"
-        _make(
-            ["javac", "-parameters", "-d", str(classes), "-cp", f"{home / 'lib'}/*", str(sources / source)],
-            home,
-        )
+        paths = ["-d", str(classes), "-cp", f"{home / 'lib'}/*", "-sourcepath", str(sources / "src")]
+        _make(["javac", "-parameters", *paths, str(sources / source)], home)
 
     return make
 
@@ -186,6 +184,18 @@ def _spring(name: str, version: str) -> Build:
         command=_start_java("shop.Application"),
         options=lambda _: {},
         salt=version,
+    )
+
+
+def _application(name: str, *inputs: str) -> Build:
+    return Build(
+        name=name,
+        sources=name,
+        inputs=("pom.xml", "src/shop/Application.java", *inputs),
+        programs=("mvn", "java", "javac"),
+        make=_make_java("src/shop/Application.java"),
+        command=_start_java("shop.Application"),
+        options=lambda _: {},
     )
 
 
@@ -239,9 +249,12 @@ BUILDS = {
         ),
         _spring("spring", "2023.0.3.4"),
         _spring("spring1", "2023.0.1.0"),
+        _application("dubbo", "src/shop/Greeter.java"),
+        _application("gateway"),
     )
 }
 """Every client; ``java1`` is Java's client of Nacos 1, which uses HTTP, and ``java3`` that of Nacos 3;
 ``python1`` is Python's client of Nacos 1, whose calls block;
 ``spring`` is an application without a driver, and ``spring1`` the same with an older version of Spring Cloud
-Alibaba: later ones never read ``shared-configs`` and ``extension-configs``."""
+Alibaba: later ones never read ``shared-configs`` and ``extension-configs``;
+``dubbo`` is a Dubbo 3 provider or consumer, and ``gateway`` is a Spring Cloud Gateway."""

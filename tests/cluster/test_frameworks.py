@@ -1,0 +1,170 @@
+"""Dubbo, Spring Cloud Alibaba, and Spring Cloud Gateway work with the chart's values files for Nacos.
+
+The applications run on the node and connect to the registry's Service. Annotated pods serve as providers too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import shutil
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+from clusters import UnsupportedError
+from scenes import etcd
+from scenes.config_center import PASSWORD, InstalledRegistry
+from scenes.release import CHART, RELEASE_NAMESPACE, installed
+from scenes.stage import IMAGE, Stage
+from scenes.volumes import volumes
+from sdks import BUILDS, MissingError
+from sdks.frameworks import (
+    INTERFACE,
+    INTERFACE_LEVEL,
+    INTERFACE_SERVICE,
+    Applications,
+    check_denials,
+    check_dubbo,
+    check_gateway,
+    logged_errors,
+    wait_for_providers,
+)
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+
+
+@pytest.fixture
+def install(cluster, images, kubectl, helm):
+    """Return a function that installs the chart with values files and returns the registry's address."""
+    try:
+        for kind in ("dubbo", "gateway", "spring", "java", "go"):
+            BUILDS[kind].ready()
+    except MissingError as error:
+        raise UnsupportedError(str(error)) from None
+
+    def install(*files):
+        stack.enter_context(installed(helm, *(f"--values={CHART / name}" for name in files)))
+        registry = InstalledRegistry(kubectl)
+        registry.wait_until_ready()
+        return registry.address
+
+    with volumes(cluster, kubectl), contextlib.ExitStack() as stack:
+        yield install
+
+
+@pytest.fixture
+def admin_secret(kubectl):
+    kubectl.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": RELEASE_NAMESPACE}})
+    secret = ("rollbook-admin", f"--namespace={RELEASE_NAMESPACE}")
+    kubectl("create", "secret", "generic", *secret, f"--from-literal=password={PASSWORD}")
+    yield
+    kubectl("delete", "secret", *secret)
+
+
+async def check_frameworks(applications, stage):
+    await asyncio.to_thread(stage.orders, "orders", replicas=2)
+    provider, _ = await check_dubbo(applications)
+    await asyncio.to_thread(stage.rolled_out, "orders")
+    await check_gateway(applications, "orders", stage.ips("orders"))
+    # The provider has been idle throughout the gateway's checks.
+    assert logged_errors(provider) == []
+
+
+async def test_applications_need_only_the_address(install, kubectl, namespace, tmp_path):
+    async with Applications(install("values-nacos.yaml"), tmp_path) as applications:
+        await check_frameworks(applications, Stage(kubectl, namespace))
+
+
+@pytest.mark.thorough
+@pytest.mark.usefixtures("admin_secret")
+def test_helm_test_passes_although_anonymous_lookups_are_denied(install, helm):
+    address = install("values-nacos-auth.yaml")
+    with pytest.raises(urllib.error.HTTPError, match="401"):
+        urllib.request.urlopen(f"http://{address}/services", timeout=30)
+    helm("test", "rollbook", f"--namespace={RELEASE_NAMESPACE}")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("more", [(), ("values-ha.yaml",)], ids=["single", "replicated"])
+@pytest.mark.usefixtures("admin_secret")
+async def test_applications_work_with_least_privilege(cluster, install, kubectl, namespace, tmp_path, more):
+    if more:
+        etcd.lend_image(cluster)
+    async with Applications(install("values-nacos-auth.yaml", *more), tmp_path, PASSWORD) as applications:
+        applications.create_users()
+        await check_frameworks(applications, Stage(kubectl, namespace))
+        await check_denials(applications)
+
+
+def dubbo_pod(protocol, *, server, files):
+    """Return a Dubbo provider that leaves its registration to the pod's annotations."""
+    metadata = {"protocol": protocol, "path": INTERFACE, "interface": INTERFACE}
+    annotations = {
+        "rollbook.io/register": "true",
+        "rollbook.io/service": INTERFACE_SERVICE,
+        **{f"metadata.rollbook.io/{key}": value for key, value in metadata.items()},
+    }
+    properties = {
+        "dubbo.registry.register": "false",
+        "dubbo.protocol.name": protocol,
+        "dubbo.protocol.host": "0.0.0.0",
+        "dubbo.protocol.port": "20880",
+    }
+    options = {
+        "server": server,
+        "name": "greeter",
+        "role": "provider",
+        "id": protocol,
+        "properties": properties,
+    }
+    _, *arguments = BUILDS["dubbo"].command(Path("/files/dubbo"), Path("/tmp"))
+    container = {
+        "name": "app",
+        "image": IMAGE,
+        "command": ["/files/jdk/bin/java", *arguments, json.dumps(options)],
+        "stdin": True,  # The application exits when its input ends.
+        "ports": [{"containerPort": 20880}],
+        "readinessProbe": {"tcpSocket": {"port": 20880}, "periodSeconds": 1},
+        "volumeMounts": [{"name": "files", "mountPath": "/files", "readOnly": True}],
+    }
+    return {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": protocol, "annotations": annotations},
+        "spec": {"containers": [container], "volumes": [{"name": "files", "hostPath": {"path": str(files)}}]},
+    }
+
+
+@pytest.fixture
+def java_files(cluster, install, tmp_path):
+    """A directory with this machine's JDK and the Dubbo application, because the node has no Java image."""
+    if cluster.name != "testbed":
+        raise UnsupportedError("only the testbed's pods can mount this machine's JDK")
+    files = tmp_path / "files"
+    jdk = Path(shutil.which("java")).resolve().parents[1]
+    shutil.copytree(
+        jdk, files / "jdk", ignore=shutil.ignore_patterns("jmods", "src.zip", "docs", "man", "legal")
+    )
+    shutil.copytree(BUILDS["dubbo"].ready(), files / "dubbo")
+    yield files
+    shutil.rmtree(files)
+
+
+@pytest.mark.thorough
+async def test_annotated_pods_are_dubbo_providers(install, java_files, kubectl, namespace, tmp_path):
+    server = install("values-nacos.yaml")
+    stage = Stage(kubectl, namespace)
+    stage.apply(*(dubbo_pod(protocol, server=server, files=java_files) for protocol in ("dubbo", "tri")))
+    async with Applications(server, tmp_path) as applications:
+        await applications.provider()
+        kubectl("wait", "--for=condition=Ready", "pods", "--all", "--timeout=180s", namespace=namespace)
+        consumer = await applications.consumer(INTERFACE_LEVEL)
+        await wait_for_providers(consumer, "greeter", "dubbo", "tri")
+        await consumer.do("keep_calling")
+        await asyncio.to_thread(kubectl, "delete", "pods", "--all", namespace=namespace)
+        assert (await consumer.do("report"))["failures"] == {}
+        await wait_for_providers(consumer, "greeter")
