@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import json
 import shutil
 import urllib.error
@@ -23,6 +24,7 @@ from scenes.stage import IMAGE, Stage
 from scenes.volumes import volumes
 from sdks import BUILDS, MissingError
 from sdks.frameworks import (
+    APPLICATION_LEVEL,
     INTERFACE,
     INTERFACE_LEVEL,
     INTERFACE_SERVICE,
@@ -100,12 +102,11 @@ async def test_applications_work_with_least_privilege(cluster, install, kubectl,
         await check_denials(applications)
 
 
-def dubbo_pod(protocol, *, server, files):
+def dubbo_pod(name, protocol, service, metadata, *, server, files):
     """Return a Dubbo provider that leaves its registration to the pod's annotations."""
-    metadata = {"protocol": protocol, "path": INTERFACE, "interface": INTERFACE}
     annotations = {
         "rollbook.io/register": "true",
-        "rollbook.io/service": INTERFACE_SERVICE,
+        "rollbook.io/service": service,
         **{f"metadata.rollbook.io/{key}": value for key, value in metadata.items()},
     }
     properties = {
@@ -118,7 +119,7 @@ def dubbo_pod(protocol, *, server, files):
         "server": server,
         "name": "greeter",
         "role": "provider",
-        "id": protocol,
+        "id": name,
         "properties": properties,
     }
     _, *arguments = BUILDS["dubbo"].command(Path("/files/dubbo"), Path("/tmp"))
@@ -134,7 +135,7 @@ def dubbo_pod(protocol, *, server, files):
     return {
         "apiVersion": "v1",
         "kind": "Pod",
-        "metadata": {"name": protocol, "annotations": annotations},
+        "metadata": {"name": name, "annotations": annotations},
         "spec": {"containers": [container], "volumes": [{"name": "files", "hostPath": {"path": str(files)}}]},
     }
 
@@ -157,14 +158,36 @@ def java_files(cluster, install, tmp_path):
 @pytest.mark.thorough
 async def test_annotated_pods_are_dubbo_providers(install, java_files, kubectl, namespace, tmp_path):
     server = install("values-nacos.yaml")
-    stage = Stage(kubectl, namespace)
-    stage.apply(*(dubbo_pod(protocol, server=server, files=java_files) for protocol in ("dubbo", "tri")))
+    pod = functools.partial(dubbo_pod, server=server, files=java_files)
+    interface = {"path": INTERFACE, "interface": INTERFACE}
+    # A provider that does not register itself publishes no metadata, so application-level discovery needs a
+    # description of its interfaces in the configuration APPLICATION, with the revision as the group.
+    described = {"name": INTERFACE, "path": INTERFACE, "protocol": "tri", "port": 20880}
+    described["params"] = {"interface": INTERFACE, "side": "provider"}
+    description = {"app": "greeter", "revision": "v1", "services": {f"{INTERFACE}:tri": described}}
+    application = {
+        "dubbo.endpoints": '[{"port":20880,"protocol":"tri"}]',
+        "dubbo.metadata.storage-type": "remote",
+        "dubbo.metadata.revision": "v1",
+    }
+    Stage(kubectl, namespace).apply(
+        pod("dubbo", "dubbo", INTERFACE_SERVICE, interface | {"protocol": "dubbo"}),
+        pod("triple", "tri", INTERFACE_SERVICE, interface | {"protocol": "tri"}),
+        pod("application", "tri", "greeter", application),
+    )
     async with Applications(server, tmp_path) as applications:
+        admin = await applications.administrator()
+        await admin.publish_config("greeter", json.dumps(description), group="v1")
+        await admin.publish_config(INTERFACE, "greeter", group="mapping")
         await applications.provider()
         kubectl("wait", "--for=condition=Ready", "pods", "--all", "--timeout=180s", namespace=namespace)
-        consumer = await applications.consumer(INTERFACE_LEVEL)
-        await wait_for_providers(consumer, "greeter", "dubbo", "tri")
-        await consumer.do("keep_calling")
+        consumers = []
+        for level, pods in ((INTERFACE_LEVEL, ("dubbo", "triple")), (APPLICATION_LEVEL, ("application",))):
+            consumer = await applications.consumer(level)
+            await wait_for_providers(consumer, "greeter", *pods)
+            await consumer.do("keep_calling")
+            consumers.append(consumer)
         await asyncio.to_thread(kubectl, "delete", "pods", "--all", namespace=namespace)
-        assert (await consumer.do("report"))["failures"] == {}
-        await wait_for_providers(consumer, "greeter")
+        for consumer in consumers:
+            assert (await consumer.do("report"))["failures"] == {}
+            await wait_for_providers(consumer, "greeter")
