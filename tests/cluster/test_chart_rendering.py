@@ -443,6 +443,28 @@ def test_the_registry_accepts_the_operators_service_account(objects):
     assert found["Deployment/rollbook-operator"]["spec"]["template"]["spec"]["serviceAccountName"] == "boss"
 
 
+@pytest.mark.parametrize("more", [[], ["values-ha.yaml"]], ids=["single", "replicated"])
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("values-nacos.yaml", ["true", "write", "false", None]),
+        ("values-nacos-auth.yaml", ["true", "none", "true", "true"]),
+    ],
+)
+def test_the_values_for_replacing_nacos_need_no_other_values(objects, name, expected, more):
+    found = objects(more=[f"--values={CHART / file}" for file in (name, *more)])
+    flags = flags_of(found, "StatefulSet/rollbook-registry")
+    names = ("--configs", "--anonymous-configs", "--nacos-auth", "--service-roles")
+    assert [flags.get(flag) for flag in names] == expected
+
+
+def test_service_roles_are_optional_and_need_authentication(objects, render):
+    found = objects({"registry": {"serviceRoles": None}})
+    assert "--service-roles" not in flags_of(found, "StatefulSet/rollbook-registry")
+    done = render({"registry": {"serviceRoles": True, "auth": "none"}})
+    assert "registry.serviceRoles is true, but no client authenticates" in done.stderr
+
+
 def test_nacos_clients_need_no_login_by_default(objects):
     pod = objects()["StatefulSet/rollbook-registry"]["spec"]["template"]["spec"]
     (container,) = pod["containers"]

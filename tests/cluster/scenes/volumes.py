@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 
     from clusters import Cluster, Kubectl
 
-VOLUMES = 5
-"""Enough for three etcd members and two replacements."""
+VOLUMES = 6
+"""Enough for three etcd members, and for either their replacements or three registries."""
 
 UID = 65532
 
