@@ -39,6 +39,9 @@ class Talk(Subscriber):
     def send_response(self, frame):
         self.received.append(frame)
 
+    def record_rejection(self, problem):
+        pass
+
     def call_later(self, seconds, call):
         self.timers.append(Timer(self.harness.now + seconds, call))
         return self.timers[-1]
