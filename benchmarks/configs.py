@@ -29,8 +29,8 @@ from benchmarks.sample_instances import LONG
 from benchmarks.web_socket import WebSocket, connect, masked
 from rollbook._session import protocol
 from rollbook._shared.configs.models import compute_md5
+from rollbook._shared.nacos.payload import decode_payload
 from rollbook._shared.program.system_resources import raise_descriptor_limit
-from rollbook_registry.api.nacos.grpc.payload import decode_payload
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator

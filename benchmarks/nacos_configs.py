@@ -16,7 +16,7 @@ from benchmarks.nacos_grpc import AT_ONCE, PATIENCE, BareGrpc, GrpcRegistry, con
 from benchmarks.push_latency import percentile
 from benchmarks.report import Result, Row, Spread
 from rollbook._shared.configs.models import compute_md5
-from rollbook_registry.api.nacos.grpc import payload
+from rollbook._shared.nacos import payload
 
 if TYPE_CHECKING:
     from benchmarks.comparison import Options

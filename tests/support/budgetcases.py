@@ -19,8 +19,8 @@ import msgspec
 from budgetkit import MIB
 from grpckit import connected
 from rollbook._session import protocol
+from rollbook._shared.nacos.payload import Payload, encode_payload
 from rollbook.model import Entry
-from rollbook_registry.api.nacos.grpc.payload import Payload, encode_payload
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -11,10 +11,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 import structlog
 
-from rollbook.errors import Problem
-from rollbook_registry.transport.connection_limits import HttpPortKind
-from rollbook_registry.transport.grpc.backpressure import ResponseQueue, UploadQueue
-from rollbook_registry.transport.grpc.framing import (
+from rollbook._shared.grpc.framing import (
     CallCancelled,
     CallStarted,
     CallUnblocked,
@@ -24,15 +21,18 @@ from rollbook_registry.transport.grpc.framing import (
     MessageReceived,
     RequestEnded,
 )
-from rollbook_registry.transport.grpc.http2 import DEFAULT_WINDOW
-from rollbook_registry.transport.grpc.methods import GrpcStatus
+from rollbook._shared.grpc.http2 import DEFAULT_WINDOW
+from rollbook._shared.grpc.status import GrpcStatus
+from rollbook.errors import Problem
+from rollbook_registry.transport.connection_limits import HttpPortKind
+from rollbook_registry.transport.grpc.backpressure import ResponseQueue, UploadQueue
 from rollbook_registry.transport.monitored_connection import LINGER_TIMEOUT, MonitoredConnection
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from rollbook._shared.grpc.framing import GrpcEvent
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
-    from rollbook_registry.transport.grpc.framing import GrpcEvent
     from rollbook_registry.transport.grpc.port import GrpcPort
 
 log = structlog.get_logger("rollbook.connections")

@@ -5,22 +5,13 @@ This module must not import h2, which is loaded only when the first gRPC client 
 
 from __future__ import annotations
 
-import enum
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
+    from rollbook._shared.grpc.framing import GrpcCall
     from rollbook_registry.transport.grpc.connection import GrpcServerConnection
-    from rollbook_registry.transport.grpc.framing import GrpcCall
-
-
-class GrpcStatus(enum.IntEnum):
-    OK = 0
-    RESOURCE_EXHAUSTED = 8
-    UNIMPLEMENTED = 12
-    INTERNAL = 13
-    UNAVAILABLE = 14
 
 
 class StreamHandler(Protocol):

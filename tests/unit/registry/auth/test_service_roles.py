@@ -21,9 +21,9 @@ from manifestkit import Cli
 from rollbook._session import protocol
 from rollbook._shared.model.identifiers import ServiceKey
 from rollbook._shared.model.record_models import PersistentInstance, ServiceSettings
+from rollbook._shared.nacos.payload import Payload, encode_payload
 from rollbook.errors import Problem
 from rollbook.model import Entry
-from rollbook_registry.api.nacos.grpc.payload import Payload, encode_payload
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT, make_user_identity
 from rollbook_registry.naming.leases import http_lease_id

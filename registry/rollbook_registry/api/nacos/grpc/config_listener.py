@@ -18,8 +18,8 @@ import msgspec
 
 from rollbook._shared.configs.models import ConfigKey
 from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
+from rollbook._shared.nacos.messages import ConfigChangeNotify, encode_message
 from rollbook.errors import Problem
-from rollbook_registry.api.nacos.grpc.messages import ConfigChangeNotify, encode_message
 from rollbook_registry.configs.subscriptions import ConfigListener
 
 if TYPE_CHECKING:

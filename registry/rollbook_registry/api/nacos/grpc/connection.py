@@ -18,11 +18,11 @@ import structlog
 
 from rollbook._session import protocol
 from rollbook._shared.model.identifiers import LeaseId, ServiceKey
+from rollbook._shared.nacos.messages import NotifySubscriber, encode_message
 from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem
 from rollbook_registry.api.nacos.common import NacosSubscription
 from rollbook_registry.api.nacos.grpc.config_listener import GrpcConfigListener
-from rollbook_registry.api.nacos.grpc.messages import NotifySubscriber, encode_message
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.api.nacos.service_names import check_cluster_filter
 from rollbook_registry.bulk_writes import (

@@ -11,10 +11,10 @@ import msgspec
 
 from rollbook._shared.kubernetes.namespace_rules import NO_NAMESPACE_RULES
 from rollbook._shared.model.record_models import PersistentInstance
+from rollbook._shared.nacos import messages
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.api.nacos import service_names
-from rollbook_registry.api.nacos.common import page_slice
-from rollbook_registry.api.nacos.grpc import messages
+from rollbook_registry.api.nacos.common import InstanceInput, clamp_weight, page_slice
 from rollbook_registry.api.nacos.grpc.service_watches import ServiceWatches
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.auth import permissions
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 
 REGISTER: Final = "registerInstance"
 DEREGISTER: Final = "deregisterInstance"
-BATCH_REGISTER: Final = "batchRegisterInstance"
 
 
 class NamingRequestHandlers:
@@ -75,7 +74,7 @@ class NamingRequestHandlers:
         _check_instance_type(request)
         entries = []
         if request.type == REGISTER:
-            entries.append(_read_instance(request).to_instance_input(ephemeral=True).to_checked_entry(key))
+            entries.append(_to_instance_input(_read_instance(request), ephemeral=True).to_checked_entry(key))
             self._context.service_persistence.claim_service(key, ephemeral=True)
         await connection.publish_service_entries(key, entries)
         return messages.InstanceResponse(type=request.type or "")
@@ -85,7 +84,7 @@ class NamingRequestHandlers:
     ) -> messages.NacosResponse:
         permissions.check_can_write_record(identity, "write a persistent instance")
         key = self._read_allowed_service(identity, request)
-        entry = _read_instance(request).to_instance_input(ephemeral=False).to_checked_entry(key)
+        entry = _to_instance_input(_read_instance(request), ephemeral=False).to_checked_entry(key)
         _check_instance_type(request)
         if request.type == REGISTER:
             with self._context.service_persistence.persistent_registration(key):
@@ -111,15 +110,15 @@ class NamingRequestHandlers:
     ) -> messages.NacosResponse:
         permissions.check_can_act_for_owner(identity, "")
         key = self._read_allowed_service(identity, request)
-        if request.type != BATCH_REGISTER:
-            raise bad_value("type", request.type, BATCH_REGISTER)
+        if request.type != messages.BATCH_REGISTER:
+            raise bad_value("type", request.type, messages.BATCH_REGISTER)
         instances = request.instances or ()
         # Check the limit first to avoid validating every instance of an oversized batch.
         connection.check_entry_limit(key, len(instances))
         # If the batch contains the same instance twice, the last occurrence wins.
         by_ref = {}
         async for instance in paced(instances):
-            entry = instance.to_instance_input(ephemeral=True).to_checked_entry(key)
+            entry = _to_instance_input(instance, ephemeral=True).to_checked_entry(key)
             by_ref[entry.ref] = entry
         entries = [] if connection.is_closed else list(by_ref.values())
         if entries:
@@ -196,6 +195,22 @@ def _read_instance(request: messages.InstanceRequest) -> messages.GrpcInstance:
     if request.instance is None:
         raise Problem("bad_value", "instance is required", field="instance", accepted="an instance")
     return request.instance
+
+
+def _to_instance_input(instance: messages.GrpcInstance, *, ephemeral: bool) -> InstanceInput:
+    if not instance.ip:
+        raise Problem("bad_value", "instance.ip is required", field="instance.ip", accepted="an address")
+    return InstanceInput(
+        ip=instance.ip,
+        port=instance.port or 0,
+        cluster=instance.cluster_name or "",
+        weight=1.0 if instance.weight is None else clamp_weight(instance.weight),
+        enabled=instance.enabled is not False,
+        healthy=instance.healthy is not False,
+        ephemeral=ephemeral,
+        metadata={k: v for k, v in (instance.metadata or {}).items() if v is not None},
+        instance_id=instance.instance_id or "",
+    )
 
 
 def _check_instance_type(request: messages.InstanceRequest) -> None:

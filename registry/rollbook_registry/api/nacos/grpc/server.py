@@ -19,17 +19,19 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import structlog
 
+from rollbook._shared.grpc.status import GrpcStatus
+from rollbook._shared.nacos import messages
+from rollbook._shared.nacos.messages import ErrorCode
+from rollbook._shared.nacos.payload import PROTO_MODULE, InvalidPayload, Payload, decode_payload
 from rollbook.errors import Problem
 from rollbook_registry.api.json_size import MAX_JSON_VALUES, MAX_UNCHECKED_BYTES
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.common import ConnectedClient
 from rollbook_registry.api.nacos.config_parameters import make_config_client
-from rollbook_registry.api.nacos.grpc import messages
 from rollbook_registry.api.nacos.grpc.config_handlers import ConfigRequestHandlers
 from rollbook_registry.api.nacos.grpc.connection import GrpcPeer, NacosConnection
+from rollbook_registry.api.nacos.grpc.errors import make_error_response
 from rollbook_registry.api.nacos.grpc.handlers import NamingRequestHandlers
-from rollbook_registry.api.nacos.grpc.messages import ErrorCode
-from rollbook_registry.api.nacos.grpc.payload import PROTO_MODULE, InvalidPayload, Payload, decode_payload
 from rollbook_registry.api.nacos.grpc.shared_connections import (
     is_other_host,
     make_shared_connection_error,
@@ -39,17 +41,17 @@ from rollbook_registry.auth.identity import CURRENT_IDENTITY, Role
 from rollbook_registry.configs.center import make_configs_disabled_error
 from rollbook_registry.metrics import StaticCounter
 from rollbook_registry.pacing import run_paced
-from rollbook_registry.transport.grpc.methods import GrpcMethods, GrpcStatus
+from rollbook_registry.transport.grpc.methods import GrpcMethods
 from rollbook_registry.transport.grpc.port import GrpcPort
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
+    from rollbook._shared.grpc.framing import GrpcCall
     from rollbook_registry.api.nacos.common import NacosContext, NacosSubscription
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
     from rollbook_registry.transport.grpc.connection import GrpcServerConnection
-    from rollbook_registry.transport.grpc.framing import GrpcCall
     from rollbook_registry.transport.tls import ServerCertificateFiles
 
 log = structlog.get_logger("rollbook.nacos")
@@ -403,7 +405,7 @@ class NacosGrpcServer:
             return self._reject_request("not_set_up", ErrorCode.UNREGISTERED, "Connection is unregistered.")
         if is_other_host(stream.connection.peer, request.client_ip):
             problem = self._reject_second_client(transport, request.client_ip)
-            return messages.make_error_response(problem, None)
+            return make_error_response(problem, None)
         stream.connection.record_activity(self._clock())
         if request.type == "HealthCheckRequest":
             return messages.HealthCheckResponse()
@@ -488,7 +490,7 @@ class NacosGrpcServer:
             self._count_refusal(problem.code)
             agent = connection.peer.user_agent
             self._record_rejection(problem, connection.peer.ip, agent)
-            return messages.make_error_response(problem, request_id, request.type, agent)
+            return make_error_response(problem, request_id, request.type, agent)
         except Exception:
             self._request_counter.counts[request.type, "failed"] += 1
             log.exception("nacos_request_failed", type=request.type)

@@ -10,8 +10,8 @@ from google.protobuf import descriptor_pb2
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rollbook_registry.api.nacos.grpc import payload, proto
-from rollbook_registry.api.nacos.grpc.payload import InvalidPayload, Payload
+from rollbook._shared.nacos import payload, proto
+from rollbook._shared.nacos.payload import InvalidPayload, Payload
 
 PROTO = Path(payload.__file__).with_name("nacos.proto")
 

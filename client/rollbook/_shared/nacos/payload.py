@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-PROTO_MODULE: Final = "rollbook_registry.api.nacos.grpc.proto"
+PROTO_MODULE: Final = "rollbook._shared.nacos.proto"
 """Imported lazily, because protobuf adds 2 MiB to the memory footprint."""
 
 MAX_ENVELOPE_BYTES: Final = 64 * 1024

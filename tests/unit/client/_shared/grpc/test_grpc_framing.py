@@ -13,8 +13,8 @@ from h2.settings import SettingCodes
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rollbook_registry.transport.grpc import framing, http2
-from rollbook_registry.transport.grpc.framing import (
+from rollbook._shared.grpc import framing, http2
+from rollbook._shared.grpc.framing import (
     CallCancelled,
     CallStarted,
     CallUnblocked,
@@ -23,7 +23,7 @@ from rollbook_registry.transport.grpc.framing import (
     MessageReceived,
     RequestEnded,
 )
-from rollbook_registry.transport.grpc.methods import GrpcStatus
+from rollbook._shared.grpc.status import GrpcStatus
 
 HEADERS = [
     (":method", "POST"),

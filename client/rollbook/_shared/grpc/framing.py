@@ -24,13 +24,13 @@ from h2.events import (
 )
 from h2.exceptions import ProtocolError
 
-from rollbook_registry.transport.grpc.http2 import (
+from rollbook._shared.grpc.http2 import (
     DEFAULT_WINDOW,
     FRAME_HEAD_SIZE,
     Http2Connection,
     encode_window_update,
 )
-from rollbook_registry.transport.grpc.methods import GrpcStatus
+from rollbook._shared.grpc.status import GrpcStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable
