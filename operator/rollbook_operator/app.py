@@ -18,6 +18,7 @@ import structlog
 
 from rollbook import events
 from rollbook._shared.net.tls import make_tls_context_factory
+from rollbook._shared.program.health_server import create_health_app, serve_app
 from rollbook._shared.program.text_files import read_token_file
 from rollbook.client import Client
 from rollbook_operator import settings
@@ -25,7 +26,6 @@ from rollbook_operator.configs.delivery_events import DeliveryEvents
 from rollbook_operator.configs.publisher import ConfigPublisher
 from rollbook_operator.configs.watch import ConfigMapWatch, fetch_config_map
 from rollbook_operator.event_recorder import EventRecorder
-from rollbook_operator.health import create_health_app, serve_app
 from rollbook_operator.leader_election import LeaderElector, LeadershipLostError, OperatorSuperseded
 from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.pods.cluster_reader import ClusterReader

@@ -15,7 +15,7 @@ import msgspec
 import structlog
 
 from rollbook._shared.model.rejections import PROBE_SERVICE, Rejection
-from rollbook_registry.log_throttle import LogThrottle
+from rollbook._shared.program.log_throttle import LogThrottle
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from rollbook_operator import health
+from rollbook._shared.program import health_server
 from rollbook_operator.settings import read_pod_namespace
 from rollbook_operator.webhook import certificates, server
 from rollbook_operator.webhook.certificate_rotation import CertificateManager
@@ -72,7 +72,7 @@ class WebhookApp:
             self.policies.get_policies,
         )
         self.metrics.expiry.set_function(self._certificate_expiry)
-        probes = health.create_health_app(
+        probes = health_server.create_health_app(
             self.metrics.collector,
             health_details=dict,
             readiness_conditions=lambda: {
@@ -81,9 +81,9 @@ class WebhookApp:
             },
         )
         async with (
-            health.serve_app(probes, port=chosen.health_port, host=self._host) as self.health_port,
+            health_server.serve_app(probes, port=chosen.health_port, host=self._host) as self.health_port,
             # The port opens immediately, but TLS handshakes fail until a certificate has been loaded.
-            health.serve_app(
+            health_server.serve_app(
                 app, port=chosen.https_port, host=self._host, ssl_context=self.certificate_manager.context
             ) as self.port,
         ):

@@ -20,8 +20,8 @@ from prometheus_client.registry import Collector
 from rollbook._shared.configs.responses import PodDeliveries
 from rollbook._shared.model.cluster_view import ClusterView, MemberView, StreamView
 from rollbook._shared.model.rejections import Rejection, RejectionReport
+from rollbook._shared.program.log_throttle import LogThrottle
 from rollbook_registry.configs.listening import ListeningReport
-from rollbook_registry.log_throttle import LogThrottle
 from rollbook_registry.metrics import StaticCounter
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded
 from rollbook_registry.replication.client_reports import ClientReport

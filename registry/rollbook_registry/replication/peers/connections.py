@@ -22,8 +22,8 @@ import structlog
 from aiohttp import WSMsgType, web
 
 from rollbook._shared.model.identifiers import format_url_host
+from rollbook._shared.program.log_throttle import LogThrottle
 from rollbook.errors import Problem
-from rollbook_registry.log_throttle import LogThrottle
 from rollbook_registry.replication.messages import RefusalReason
 from rollbook_registry.replication.peers import handshake
 from rollbook_registry.replication.peers.handshake import (

@@ -15,9 +15,9 @@ from registrykit import ORDERS, a_ref, an_entry
 from replicakit import replicas
 from rollbook._session import protocol
 from rollbook._shared.model.cluster_view import ClusterView
+from rollbook._shared.program import log_throttle
+from rollbook._shared.program.log_throttle import LogThrottle
 from rollbook.client import Client
-from rollbook_registry import log_throttle
-from rollbook_registry.log_throttle import LogThrottle
 from rollbook_registry.naming.leases import PodRecord
 from rollbook_registry.replication.outbox import ClusterEvent
 from rollbook_registry.replication.peers import handshake

@@ -7,8 +7,8 @@ import pytest
 from prometheus_client import CollectorRegistry, Counter
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
+from rollbook._shared.program.health_server import create_health_app, serve_app
 from rollbook._shared.program.metrics_format import encode_metrics
-from rollbook_operator.health import create_health_app, serve_app
 
 OPEN = "application/openmetrics-text"
 PLAIN = "text/plain; version=0.0.4"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rollbook_registry.log_throttle import MAX_MESSAGES_PER_INTERVAL, REPEAT_INTERVAL, LogThrottle
+from rollbook._shared.program.log_throttle import MAX_MESSAGES_PER_INTERVAL, REPEAT_INTERVAL, LogThrottle
 
 
 def test_equal_lines_are_logged_once_a_minute_and_others_are_limited():

@@ -1,4 +1,4 @@
-"""HTTP server for ``/healthz``, ``/readyz``, and ``/metrics``, used by the operator and the webhook."""
+"""HTTP server for ``/healthz``, ``/readyz``, and ``/metrics``, used by the operator, webhook, and bridge."""
 
 from __future__ import annotations
 
