@@ -1,0 +1,5 @@
+"""Runs the bridge as ``python -m rollbook_bridge``."""
+
+from rollbook_bridge.cli import main
+
+main()
