@@ -140,8 +140,9 @@ class BridgeSettings:
     dry_run: bool = setting(
         default=False, help="List what would be synchronized or skipped, and exit without writing anything."
     )
+    host: str = setting("", "Address on which --port listens. Defaults to all addresses.")
     port: int = setting(
-        8080,
+        8851,
         "Port for /healthz, /readyz, /metrics, and /status. Use 0 to pick a free port.",
         minimum=0,
         maximum=MAX_PORT,
@@ -256,7 +257,7 @@ def parse_remote_address(text: str, grpc_port: int = 0) -> RemoteAddress:
         host = identifiers.check_ip(parts.hostname or "")
     except (KeyError, ValueError, Problem):
         raise bad_value("--remote", text, _ACCEPTED_REMOTE) from None
-    if parts.query or parts.fragment or " " in parts.path:
+    if parts.query or parts.fragment or " " in parts.path or "//" in parts.path:
         raise bad_value("--remote", text, _ACCEPTED_REMOTE)
     # An explicit, different gRPC port shows that an unusual HTTP port is intended.
     if port in _OTHER_PORTS and grpc_port in {0, port}:
@@ -265,8 +266,7 @@ def parse_remote_address(text: str, grpc_port: int = 0) -> RemoteAddress:
     grpc_port = grpc_port or port + GRPC_PORT_OFFSET
     if grpc_port > MAX_PORT:
         raise missing_value("--remote-grpc-port", f"set, because {port} + {GRPC_PORT_OFFSET} is not a port")
-    # A single slash selects a server that has no context path.
-    return RemoteAddress(host, port, grpc_port, parts.scheme == "https", (parts.path or "/nacos").rstrip("/"))
+    return RemoteAddress(host, port, grpc_port, parts.scheme == "https", parts.path.rstrip("/") or "/nacos")
 
 
 def read_credentials(path: Path) -> tuple[str, str]:

@@ -113,13 +113,14 @@ class BridgeStatus:
         since = self._pending.get(kind)
         return 0.0 if since is None else self._clock() - since
 
-    def build_report(self, settings: BridgeSettings, *, ready: bool) -> BridgeReport:
+    def build_report(self, settings: BridgeSettings, *, ready: bool, warnings: list[str]) -> BridgeReport:
         skipped = itertools.chain.from_iterable(self._skipped.values())
         return BridgeReport(
             name=settings.name,
             remote_name=settings.remote_name,
             remote=[address.url for address in settings.remote_addresses],
             ready=ready,
+            warnings=warnings,
             links={
                 link: LinkReport(connected=not error, error=error, seconds=round(self._clock() - since, 1))
                 for link, (error, since) in self._links.items()

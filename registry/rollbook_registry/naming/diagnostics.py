@@ -16,6 +16,7 @@ import xxhash
 
 from rollbook._session.digest import format_digest
 from rollbook._shared.kubernetes.pods import NOT_LISTED_KEY
+from rollbook._shared.model.bridge_report import get_origin
 from rollbook._shared.model.identifiers import InstanceKey, ServiceKey, parse_instance_key
 from rollbook._shared.model.responses import (
     DriftingPod,
@@ -168,6 +169,8 @@ def _summarize_explanation(
             f"an override set by {describe_override_creator(override.reason)} takes precedence over its "
             "registered settings"
         )
+    if origin := get_origin(listed):
+        parts.append(f"it was imported from {origin}, which reports its health")
     return "; ".join(parts)
 
 

@@ -98,7 +98,7 @@ def test_importing_the_sdk_loads_only_what_it_needs():
 
 
 @pytest.mark.parametrize(
-    "package", ["rollbook", "rollbook_registry", "rollbook_sidecar", "rollbook_operator"]
+    "package", ["rollbook", "rollbook_registry", "rollbook_sidecar", "rollbook_operator", "rollbook_bridge"]
 )
 def test_every_module_can_be_imported_by_itself(package):
     command = [sys.executable, str(HERE / "import_each_module.py"), package]

@@ -21,7 +21,7 @@ from rollbook_sidecar.metrics import SidecarMetrics
 
 ROOT = Path(__file__).parents[3]
 PAGE = ROOT / "docs/reference/metrics.md"
-PACKAGES = ("registry", "sidecar", "operator")
+PACKAGES = ("registry", "sidecar", "operator", "bridge")
 
 INTRODUCTION = """# Metrics
 
@@ -40,6 +40,7 @@ Each component serves its metrics at `/metrics`:
 | [Sidecar](#sidecar) | 8849, on localhost only | `--lookup-port` |
 | [Operator](#operator) | 8080 | `--health-port` |
 | [Webhook](#webhook) | 8081 | `--health-port` |
+| [Bridge](#bridge) | 8851 | `--port` |
 
 A histogram is exported as three series, with the suffixes `_bucket`, `_sum`, and `_count`. A metric with labels may
 have no series until the first event that it counts.
@@ -88,6 +89,12 @@ SECTIONS = (
     ),
     Section("## Operator", "operator/"),
     Section("## Webhook", "operator/rollbook_operator/webhook/"),
+    Section(
+        "## Bridge",
+        "bridge/",
+        "The `kind` label is `instances` or `configs`, and the `direction` label is `import` or `export`.\n"
+        "Every replica copies everything, so aggregate across replicas with `max` instead of `sum`.",
+    ),
 )
 
 

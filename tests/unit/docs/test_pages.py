@@ -30,6 +30,7 @@ from rollbook._shared.model.responses import ExplainedInstance
 from rollbook.cli.commands import main as rollbook
 from rollbook.errors import ProblemDetails
 from rollbook.model import ServiceList
+from rollbook_bridge.cli import main as bridge
 from rollbook_operator import pod_annotations
 from rollbook_operator.cli import main as operator
 from rollbook_operator.configs.config_maps import parse_config_map
@@ -52,6 +53,7 @@ PROGRAMS = {
     "rollbook-sidecar": sidecar,
     "rollbook-operator": operator,
     "rollbook-webhook": webhook,
+    "rollbook-bridge": bridge,
 }
 
 NOT_RUN = {

@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from rollbook._shared.model.identifiers import MAX_HOST_LENGTH
+
+if TYPE_CHECKING:
+    from rollbook.model import Instance
+
 ORIGIN_KEY: Final = "sourceClusterId"
 """The metadata key that names the registry from which an instance was copied. nacos-sync also uses it."""
+
+
+def get_origin(instance: Instance) -> str:
+    """Return the registry that an instance was copied from, for display, or an empty string."""
+    return instance.metadata.get(ORIGIN_KEY, "")[:MAX_HOST_LENGTH]
 
 
 class LinkReport(msgspec.Struct, kw_only=True):
@@ -22,6 +32,8 @@ class BridgeReport(msgspec.Struct, kw_only=True):
     remote_name: str
     remote: list[str]
     ready: bool
+    warnings: list[str]
+    """Limitations of the remote side that leave the synchronization incomplete."""
     links: dict[str, LinkReport]
     copies: dict[str, dict[str, int]]
     """The number of copies by kind and direction."""

@@ -52,8 +52,13 @@ _SIMILAR_VARIABLES: Final = frozenset(
         "ROLLBOOK_CONFIGS",
         "ROLLBOOK_HTTPS_PORT",
         "ROLLBOOK_HTTP_PORT",
+        "ROLLBOOK_NAMESPACE",
+        "ROLLBOOK_NAMESPACES",
         "ROLLBOOK_PORT",
+        "ROLLBOOK_PORTS",
         "ROLLBOOK_REGISTER",
+        "ROLLBOOK_SERVICE",
+        "ROLLBOOK_SERVICES",
     }
 )
 """Variables that are valid for one program but would be mistaken for a typo by another."""

@@ -1,9 +1,9 @@
-"""The ``rollbook doctor`` command, which checks whether a registry or sidecar is usable from this machine.
+"""The ``rollbook doctor`` command, which checks whether a registry, sidecar or bridge is usable.
 
-The command first requests ``/healthz`` to find out which kind of server it is talking to. A sidecar reports
-its own status. For a registry, the command connects to each port with the protocol that real clients use, so
-it also detects firewall and TLS problems. Each check produces a :class:`Finding`, which includes a suggested
-fix where one is known. The Kubernetes checks are in ``doctor_cluster``.
+The command first requests ``/healthz`` to find out which kind of server it is talking to. A sidecar or
+bridge reports its own status. For a registry, the command connects to each port with the protocol that real
+clients use, so it also detects firewall and TLS problems. Each check produces a :class:`Finding`, which
+includes a suggested fix where one is known. The Kubernetes checks are in ``doctor_cluster``.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ import click
 import msgspec
 
 from rollbook import __version__
+from rollbook._shared.model.bridge_report import BridgeReport
 from rollbook._shared.model.identifiers import MAX_PORT, format_url_host
 from rollbook._shared.model.rejections import PROBE_HEADER, PROBE_SERVICE, RejectionReport
 from rollbook._shared.model.store_failures import EtcdSpace, get_store_advice
@@ -33,6 +34,7 @@ from rollbook.cli import exit_codes
 from rollbook.cli.api_client import ApiClient, RefusedError, UnreachableError, open_http, parse_at_option
 from rollbook.cli.command import CommandWithGlobalOptions
 from rollbook.cli.diagnose.diff import open_kubernetes_client
+from rollbook.cli.diagnose.doctor_bridge import check_bridge
 from rollbook.cli.diagnose.doctor_cluster import check_cluster
 from rollbook.cli.output.formats import JSON, TABLE, print_result
 from rollbook.cli.server_choice import LOCAL_REGISTRY, LOCAL_SIDECAR
@@ -102,6 +104,11 @@ class _SidecarHealth(msgspec.Struct):
     version: str = ""
 
 
+class _BridgeHealth(msgspec.Struct):
+    component: Literal["bridge"]
+    version: str
+
+
 class _StoreHealth(msgspec.Struct):
     """The store fields of ``GET /cluster``. Older registries do not report them."""
 
@@ -128,7 +135,7 @@ _port = option_type(int, minimum=1, maximum=MAX_PORT)
 @click.option(
     "--cluster",
     is_flag=True,
-    help="Also check Rollbook's workloads, webhook, sidecars and RBAC permissions in Kubernetes.",
+    help="Also check Rollbook's workloads, webhook, bridge, sidecars and RBAC permissions in Kubernetes.",
 )
 @click.option(
     "--kubeconfig",
@@ -147,7 +154,7 @@ _port = option_type(int, minimum=1, maximum=MAX_PORT)
 )
 @click.pass_context
 def run_doctor(context: click.Context, /, **options: Any) -> None:
-    """Diagnose problems with a registry or sidecar.
+    """Diagnose problems with a registry, sidecar or bridge.
 
     Checks whether the server is usable from this machine, and suggests a fix for each problem. Exits with 1
     if any check reports an error.
@@ -235,6 +242,12 @@ class _Server:
             versions[f"the sidecar {self._url}"] = health.version or "an older version"
             yield _describe_sidecar(self._url, health)
             return
+        with contextlib.suppress(msgspec.DecodeError):
+            versions[f"the bridge {self._url}"] = msgspec.json.decode(answer.body, type=_BridgeHealth).version
+            report = await self._api.fetch_json("/status", BridgeReport, scoped=False)
+            for fields in check_bridge(self._url, report):
+                yield Finding(*fields)
+            return
         version = (await self._api.fetch_json("/openapi.json", _OpenApi, scoped=False)).info.version
         versions[f"the registry {self._url}"] = version
         yield await self._check_readiness(version)
@@ -265,7 +278,7 @@ class _Server:
                 "A registry listens only on the loopback interface unless it is started with --host."
             )
         else:
-            advice = "Check that --at points to a Rollbook registry or sidecar."
+            advice = "Check that --at points to a Rollbook registry, sidecar or bridge."
         return Finding("error", self._url, detail, advice)
 
     async def _check_readiness(self, version: str) -> Finding:

@@ -1,7 +1,7 @@
 """The Kubernetes checks of ``rollbook doctor --cluster``.
 
-They cover Rollbook's workloads, the webhook and its certificate, the operator's RBAC permissions, the
-sidecar images, and pods that lack their configuration files. Objects are found by label in all Kubernetes
+They cover Rollbook's workloads, the webhook and its certificate, the operator's RBAC permissions, the bridge,
+the sidecar images, and pods that lack their configuration files. Objects are found by label in all Kubernetes
 namespaces, so the checks do not need to know the name of the Helm release.
 """
 
@@ -14,9 +14,12 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import click
+import msgspec
 
 from rollbook._shared.kubernetes.config_mounts import SIDECAR_CONTAINER, find_missing_configs
+from rollbook._shared.model.bridge_report import BridgeReport
 from rollbook._shared.program.wording import format_count
+from rollbook.cli.diagnose.doctor_bridge import check_bridge
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -76,8 +79,8 @@ async def check_cluster(kube: KubeApi, versions: dict[str, str]) -> AsyncIterato
             if all(webhook["clientConfig"].get("caBundle") for webhook in item["webhooks"]):
                 yield check_webhook_certificate(item, dt.datetime.now(dt.UTC))
         for workload in workloads:
-            if workload["metadata"]["labels"].get("app.kubernetes.io/component") == "operator":
-                yield await _check_operator_permissions(kube, workload)
+            for finding in await _check_component(kube, workload):
+                yield finding
         if image := find_sidecar_image(workloads):
             yield check_sidecar_images(image, await _list_items(kube, "/api/v1/pods", MANAGED_SELECTOR))
         yield await _check_config_files(kube)
@@ -95,6 +98,42 @@ async def check_cluster(kube: KubeApi, versions: dict[str, str]) -> AsyncIterato
 
 async def _list_items(kube: KubeApi, path: str, selector: str) -> list[dict[str, Any]]:
     return [item async for page in kube.list_pages(path, labelSelector=selector) for item in page["items"]]
+
+
+async def _check_component(kube: KubeApi, workload: dict[str, Any]) -> list[ClusterFinding]:
+    component = workload["metadata"]["labels"].get("app.kubernetes.io/component")
+    if component == "operator":
+        return [await _check_operator_permissions(kube, workload)]
+    if component != "bridge":
+        return []
+    path = f"/api/v1/namespaces/{workload['metadata']['namespace']}/pods"
+    selector = ",".join(map("=".join, workload["spec"]["selector"]["matchLabels"].items()))
+    return [
+        finding
+        for pod in await _list_items(kube, path, selector)
+        if pod["status"].get("phase") == "Running" and "deletionTimestamp" not in pod["metadata"]
+        for finding in await _check_bridge_pod(kube, pod)
+    ]
+
+
+async def _check_bridge_pod(kube: KubeApi, pod: dict[str, Any]) -> list[ClusterFinding]:
+    """Read a bridge's status through the API server, because pods are rarely reachable from a workstation."""
+    from rollbook._shared.kubernetes.kubernetes_api import KubeError  # noqa: PLC0415  # see open_kubernetes_client
+
+    name, namespace = pod["metadata"]["name"], pod["metadata"]["namespace"]
+    port = pod["spec"]["containers"][0]["ports"][0]["containerPort"]
+    path = f"/api/v1/namespaces/{namespace}/pods/{name}:{port}/proxy/status"
+    try:
+        report = msgspec.convert(await kube.request("GET", path, timeout=5), BridgeReport)
+    except (KubeError, TimeoutError, ValueError, msgspec.ValidationError) as error:
+        advice = (
+            "This check needs permission to get pods/proxy, and the API server must be able to reach the "
+            f"pod. Alternatively, run `kubectl -n {namespace} port-forward {name} {port}` and then "
+            f"`rollbook doctor --at localhost:{port}`."
+        )
+        detail = f"could not be checked: {str(error) or 'the request timed out'}"
+        return [("warning", f"{namespace}/{name}", detail, advice)]
+    return list(check_bridge(f"{namespace}/{name}", report))
 
 
 def check_workloads(workloads: list[dict[str, Any]]) -> list[ClusterFinding]:

@@ -13,7 +13,7 @@ from rollbook._shared.net.http_client import instance_url_path, service_url_path
 from rollbook._shared.program.settings import option_type
 from rollbook.cli.command import api_command
 from rollbook.cli.completion import INSTANCE_NAME, SERVICE_NAME
-from rollbook.cli.output.formats import format_table, output_option, print_result, select_fields
+from rollbook.cli.output.formats import format_table, make_visible, output_option, print_result, select_fields
 from rollbook.cli.services.instance_selection import is_named_instance
 from rollbook.model import ServiceList
 
@@ -92,7 +92,7 @@ def _format_events(events: Sequence[ServiceEvent]) -> str:
 
 def _format_explanation(answer: ExplainedInstance) -> str:
     explanation = answer.explanation
-    parts = [f"{answer.key}: {explanation.because}"]
+    parts = [f"{answer.key}: {make_visible(explanation.because)}"]
     if explanation.entries:
         rows = [("PUBLISHER", "SHOWN", "LAST SEEN", "REASON")]
         for entry in explanation.entries:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook._shared.model.bridge_report import get_origin
 from rollbook_registry.naming.leases import LeaseKind
 
 if TYPE_CHECKING:
@@ -29,12 +30,14 @@ class Publisher(NamedTuple):
         pod: The pod's name, or its UID if the name is unknown. Empty if the instance has no pod.
         kubernetes_namespace: The pod's namespace. Empty unless the operator has reported it.
         node: The pod's node. Empty unless the operator has reported it.
+        origin: The registry that a bridge copied the instance from. Empty if it was registered here.
     """
 
     text: str
     pod: str = ""
     kubernetes_namespace: str = ""
     node: str = ""
+    origin: str = ""
 
 
 def find_operator_entry(catalog: CatalogState, instance: Instance) -> Entry | None:
@@ -54,6 +57,8 @@ def describe_publisher(instance: Instance, entries: Collection[LeaseEntry]) -> P
     """Describe an instance's publishers, given all the entries for its pod or endpoint."""
     kinds = dict.fromkeys(e.kind for e in entries if not e.kind.is_checker)
     if not instance.owner:
+        if origin := get_origin(instance):
+            return Publisher("a bridge", origin=origin)
         return Publisher(" and ".join(_PUBLISHER_TEXTS[kind] for kind in kinds))
     by = {"the operator" if kind.is_operator else "its sidecar or SDK": None for kind in kinds}
     # The operator uses instance IDs of the form service:port:pod, and so do sidecars in pods that it does not

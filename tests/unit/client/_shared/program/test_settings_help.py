@@ -13,6 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 from rollbook._shared.program.settings import OptionGroup, setting, settings_command
+from rollbook_bridge.cli import main as bridge
 from rollbook_operator.cli import main as operator
 from rollbook_operator.webhook.cli import main as webhook
 from rollbook_registry.cli import main as registry
@@ -22,7 +23,7 @@ GENERAL = ["--version", "--check-config", "--print-config", "--config", "--help-
 TWO_SCREENS = 100
 
 each_program = pytest.mark.parametrize(
-    "program", [registry, sidecar, operator, webhook], ids=lambda program: program.name
+    "program", [registry, sidecar, operator, webhook, bridge], ids=lambda program: program.name
 )
 
 

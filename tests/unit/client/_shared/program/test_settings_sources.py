@@ -20,13 +20,14 @@ from rollbook._shared.program.settings import (
     settings_command,
 )
 from rollbook.errors import Problem, bad_value
+from rollbook_bridge.settings import BridgeSettings
 from rollbook_operator.settings import OperatorSettings
 from rollbook_operator.webhook.settings import WebhookSettings
 from rollbook_registry.settings import RegistrySettings
 from rollbook_sidecar.settings import SidecarSettings
 
 ROOT = Path(__file__).parents[5]
-PARTS = (RegistrySettings, SidecarSettings, OperatorSettings, WebhookSettings)
+PARTS = (RegistrySettings, SidecarSettings, OperatorSettings, WebhookSettings, BridgeSettings)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -344,7 +345,7 @@ def test_settings_are_checked_without_a_start(settings, tmp_path):
         result = CliRunner().invoke(program, [*required, *arguments], env={})
         return result.exit_code, result.output
 
-    required = [f"{item.flag}=127.0.0.1" for item in list_settings(settings) if item.default is ...]
+    required = [f"{item.flag}={item.key}" for item in list_settings(settings) if item.default is ...]
     assert run("--check-config") == (0, "the settings are valid\n")
     assert run("--print-config")[0] == 0
     missing = [item.flag for item in list_settings(settings) if item.field == "token_file"]

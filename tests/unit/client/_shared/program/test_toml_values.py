@@ -9,13 +9,14 @@ import pytest
 from click.testing import CliRunner
 
 from rollbook._shared.program.settings import list_settings, settings_command
+from rollbook_bridge.settings import BridgeSettings
 from rollbook_operator.settings import OperatorSettings
 from rollbook_operator.webhook.settings import WebhookSettings
 from rollbook_registry.settings import RegistrySettings
 from rollbook_sidecar.settings import SidecarSettings
 from rollbook_sidecar.settings_formats import parse_metadata
 
-PROGRAMS = (RegistrySettings, SidecarSettings, OperatorSettings, WebhookSettings)
+PROGRAMS = (RegistrySettings, SidecarSettings, OperatorSettings, WebhookSettings, BridgeSettings)
 
 
 @pytest.fixture
@@ -23,7 +24,7 @@ def run(tmp_path):
     def run(program, *arguments, file="", **environment):
         """Return the output and the settings, which are ``None`` if the program rejected them."""
         required = [item for item in list_settings(program) if item.default is ...]
-        lines = [f'{item.key} = "127.0.0.1"' for item in required if f"{item.key} =" not in file]
+        lines = [f'{item.key} = "{item.key}"' for item in required if f"\n{item.key} =" not in f"\n{file}"]
         (tmp_path / "settings.toml").write_text("\n".join([*lines, file]))
         seen = []
         result = CliRunner().invoke(

@@ -8,6 +8,7 @@ import json
 import time
 
 import jwt
+import msgspec
 import pytest
 import structlog.testing
 from aiohttp import web
@@ -18,6 +19,8 @@ from ports import free_port
 from rollbook import __version__
 from rollbook.cli.commands import main
 from rollbook.cli.diagnose.doctor import _check_clock, compare_versions
+from rollbook_bridge.settings import BridgeSettings
+from rollbook_bridge.status import BridgeStatus
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
 from tlskit import Authority
@@ -149,8 +152,20 @@ async def cluster(tmp_path):
         unmanaged = [] if "labelSelector" in request.query else objects.get("unmanaged pods", [])
         return web.json_response({"metadata": {}, "items": objects["pods"] + unmanaged})
 
+    async def list_bridge_pods(request):
+        assert request.query["labelSelector"] == "app=bridge"
+        return web.json_response({"metadata": {}, "items": objects["bridge pods"]})
+
+    async def proxy_status(request):
+        report = objects["reports"].get(request.match_info["pod"])
+        return web.json_response(
+            report or {"message": "pods/proxy is forbidden"}, status=200 if report else 403
+        )
+
     app = web.Application()
     app.router.add_get("/api/v1/pods", list_pods)
+    app.router.add_get("/api/v1/namespaces/rollbook/pods", list_bridge_pods)
+    app.router.add_get("/api/v1/namespaces/rollbook/pods/{pod}:8080/proxy/status", proxy_status)
     app.router.add_get("/apis/{group}/v1/{kind}", list_objects)
     app.router.add_post("/apis/authorization.k8s.io/v1/subjectaccessreviews", review)
     async with TestServer(app) as server:
@@ -185,6 +200,30 @@ async def test_cluster_is_checked_if_asked_for(registry, cluster):
     assert "rollbook/rollbook-webhook is running 0.0.9" in found["versions"]["detail"]
     del webhook["clientConfig"]["caBundle"]
     assert "CA bundle" in (await doctor(*at, *arguments))[1]["webhook w"]["detail"]
+
+
+async def test_each_running_bridge_pod_is_checked(registry, cluster):
+    objects, arguments = cluster
+    objects["deployments"] = [bridge := workload("bridge")]
+    bridge["spec"]["selector"] = {"matchLabels": {"app": "bridge"}}
+    objects["bridge pods"] = [
+        {
+            "metadata": {"name": name, "namespace": "rollbook"},
+            "spec": {"containers": [{"ports": [{"containerPort": 8080}]}]},
+            "status": {"phase": phase},
+        }
+        for name, phase in (("a", "Running"), ("b", "Running"), ("c", "Pending"))
+    ]
+    state = BridgeStatus()
+    state.set_connected("remote", "connection refused")
+    settings = BridgeSettings(registry=("rollbook.invalid",), remote=("nacos.invalid",), name="east")
+    objects["reports"] = {"a": msgspec.to_builtins(state.build_report(settings, ready=True, warnings=[]))}
+    at = "--at", registry.url, "--session-port", str(registry.server.session_port)
+    status, found = await doctor(*at, "--grpc-port", str(free_port()), *arguments)
+    assert status == 1
+    assert "connection refused" in found["rollbook/a"]["detail"]
+    assert "port-forward b 8080" in found["rollbook/b"]["advice"]
+    assert "rollbook/c" not in found
 
 
 async def test_a_dropped_connection_to_kubernetes_is_reported_without_a_traceback(cluster):

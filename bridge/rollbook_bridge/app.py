@@ -1,0 +1,151 @@
+"""Wires the synchronizers together, supervises them, and serves the health and status endpoints."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import structlog
+from aiohttp import web
+
+from rollbook import Client, __version__
+from rollbook._shared.net.tls import make_tls_context_factory
+from rollbook._shared.program.health_server import create_health_app, serve_app
+from rollbook._shared.program.text_files import read_token_file
+from rollbook.errors import Problem, bad_value
+from rollbook_bridge.configs.sync import ConfigSync
+from rollbook_bridge.remote.server import RemoteServer
+from rollbook_bridge.same_registry import check_sides_differ
+from rollbook_bridge.services.sync import ServiceSync
+from rollbook_bridge.status import BridgeStatus
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from rollbook_bridge.settings import BridgeSettings
+    from rollbook_bridge.status import Planned
+
+log = structlog.get_logger("rollbook.bridge")
+
+DRY_RUN_CONNECT_TIMEOUT: Final = 5.0
+DRY_RUN_TIMEOUT: Final = 300.0
+
+
+class BridgeApp:
+    def __init__(self, settings: BridgeSettings) -> None:
+        self._settings = settings
+        self._tls = make_tls_context_factory(settings.registry_ca, "--registry-ca")
+        self._status = BridgeStatus()
+        self._remote = RemoteServer(settings)
+        parts = (settings, self._make_client, self._remote, self._status)
+        # Dubbo's service name mappings are configurations, so ConfigSync also runs without --configs.
+        self._syncs: list[ServiceSync | ConfigSync] = [ConfigSync(*parts)]
+        if settings.direction != "none":
+            self._syncs.append(ServiceSync(*parts))
+        # Readiness only gates rolling updates, so it never reverts. An outage of either side affects all
+        # replicas alike, and replacing one would lose the last known state that it still publishes.
+        self._is_ready = False
+
+    def _make_client(self) -> Client:
+        token_file = self._settings.token_file
+        return Client(
+            *self._settings.registry,
+            token=partial(read_token_file, token_file) if token_file else None,
+            ssl=self._tls,
+            http_port=self._settings.registry_http_port or None,
+        )
+
+    async def run_until_stopped(self) -> None:
+        """Run until SIGTERM or SIGINT. Raise an exception if a synchronizer fails."""
+        settings, running = self._settings, asyncio.current_task()
+        assert running is not None  # noqa: S101  # a coroutine always runs in a task
+        for number in (signal.SIGTERM, signal.SIGINT):
+            # A repeated signal must not interrupt the cleanup.
+            asyncio.get_running_loop().add_signal_handler(
+                number, lambda: running.cancelling() or running.cancel()
+            )
+        self._status.expect_link("registry")
+        self._status.expect_link("remote-configs" if settings.direction == "none" else "remote")
+        with contextlib.suppress(asyncio.CancelledError):
+            async with contextlib.AsyncExitStack() as stack:
+                server = serve_app(self._create_http_app(), host=settings.host or None, port=settings.port)
+                try:
+                    port = await stack.enter_async_context(server)
+                except OSError as error:
+                    raise bad_value("--port", settings.port, f"a free port on --host ({error})") from None
+                log.info(
+                    "started", version=__version__, port=port, name=settings.name, remote=settings.remote
+                )
+                await self._check_registry(timeout=None)
+                async with self._remote, asyncio.TaskGroup() as tasks:
+                    for sync in self._syncs:
+                        tasks.create_task(_run_forever(sync))
+                    for sync in self._syncs:
+                        await sync.synced.wait()
+                    self._is_ready = True
+                    self._status.metrics.ready.set(1)
+                    log.info("ready")
+        log.info("stopped")
+
+    async def _check_registry(self, *, timeout: float | None) -> None:
+        """Wait for the local registry, and verify that the remote side is a different one."""
+        async with self._make_client() as client:
+            client.listen(lambda _: self._status.set_connected("registry", client.last_error))
+            try:
+                await asyncio.wait_for(client.wait_connected(), timeout)
+            except TimeoutError:
+                raise Problem(
+                    "registry_unreachable", client.last_error or "the connection timed out"
+                ) from None
+            peer = client.peer
+        await check_sides_differ(self._settings, peer)
+
+    async def plan(self) -> list[Planned]:
+        """Return what would be synchronized. Raise a ``Problem`` if either side cannot be read completely."""
+        settings = self._settings
+        with _explain_failure(f"cannot connect to --registry {','.join(settings.registry)}"):
+            await self._check_registry(timeout=DRY_RUN_CONNECT_TIMEOUT)
+        async with self._remote:
+            with _explain_failure(f"cannot connect to --remote {','.join(settings.remote)}"):
+                await (await self._remote.connect("naming")).aclose()
+            with _explain_failure("cannot read both sides completely"):
+                async with asyncio.timeout(DRY_RUN_TIMEOUT):
+                    plan = [item for sync in self._syncs for item in await sync.plan()]
+        for warning in self._remote.warnings.values():
+            log.warning("remote_limited", detail=warning)
+        return plan
+
+    def _create_http_app(self) -> web.Application:
+        async def report_status(_: web.Request) -> web.Response:
+            warnings = list(self._remote.warnings.values())
+            report = self._status.build_report(self._settings, ready=self._is_ready, warnings=warnings)
+            return web.Response(body=msgspec.json.encode(report), content_type="application/json")
+
+        app = create_health_app(
+            self._status.metrics.collector,
+            health_details=lambda: {"component": "bridge", "version": __version__},
+            readiness_conditions=lambda: {"synchronized": self._is_ready},
+        )
+        app.router.add_get("/status", report_status)
+        return app
+
+
+async def _run_forever(sync: ServiceSync | ConfigSync) -> None:
+    await sync.run()
+    raise RuntimeError(f"{type(sync).__name__} stopped unexpectedly")
+
+
+@contextlib.contextmanager
+def _explain_failure(summary: str) -> Iterator[None]:
+    try:
+        yield
+    except TimeoutError:
+        raise Problem("registry_unreachable", f"{summary}: timed out") from None
+    except Problem as problem:
+        if problem.field.startswith("--"):
+            raise
+        raise Problem(problem.code, f"{summary}: {problem.detail}") from None

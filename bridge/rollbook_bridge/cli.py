@@ -1,0 +1,66 @@
+"""Entry point of the ``rollbook-bridge`` command."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from typing import Final
+
+import click
+import structlog
+import uvloop
+
+from rollbook import __version__
+from rollbook._shared.program.logs import configure_logging
+from rollbook._shared.program.settings import OptionGroup, settings_command
+from rollbook.errors import Problem
+from rollbook_bridge.app import BridgeApp
+from rollbook_bridge.dry_run import format_plan
+from rollbook_bridge.settings import BridgeSettings
+
+log = structlog.get_logger("rollbook.bridge")
+
+OPTION_GROUPS: Final = (
+    OptionGroup(
+        "Rollbook registry",
+        common="--registry --name --token-file",
+        advanced="--registry-ca --registry-http-port",
+    ),
+    OptionGroup(
+        "Remote side",
+        common="--remote --remote-name --remote-credentials-file --remote-ca-file",
+        advanced="--remote-grpc-port",
+    ),
+    OptionGroup(
+        "Synchronization",
+        common="--namespaces --direction --services --configs --dry-run",
+        advanced="--keep-for --poll-interval",
+    ),
+    OptionGroup("Monitoring and logging", common="--port --log-level", advanced="--host --log-format"),
+)
+
+
+@settings_command(
+    "rollbook-bridge",
+    BridgeSettings,
+    summary="Synchronize services and configurations with Nacos or another Rollbook installation.",
+    version=__version__,
+    groups=OPTION_GROUPS,
+)
+def main(settings: BridgeSettings) -> None:
+    configure_logging(settings.log_level, settings.log_format)
+    try:
+        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            if settings.dry_run:
+                click.echo(format_plan(runner.run(BridgeApp(settings).plan())))
+            else:
+                runner.run(BridgeApp(settings).run_until_stopped())
+    except Problem as problem:
+        if settings.dry_run:
+            click.echo(f"Error: {problem.detail}", err=True)
+        else:
+            log.error("cannot_start", detail=problem.detail)  # noqa: TRY400  # expected error, no traceback
+        sys.exit(2 if problem.field.startswith("--") else 1)
+    except Exception:
+        log.exception("failed")
+        sys.exit(1)
