@@ -122,7 +122,7 @@ OPTION_GROUPS: Final = (
         common="--auth",
         advanced="--operator-account --administrator-accounts --kubernetes-namespaces --audience "
         "--anonymous-configs --nacos-auth --nacos-admin-password-file --nacos-token-ttl "
-        "--nacos-login-failures --service-roles",
+        "--nacos-login-failures --service-roles --bridge-account --bridge-config-namespaces",
     ),
     OptionGroup(
         "High availability",

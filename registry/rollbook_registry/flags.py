@@ -398,6 +398,15 @@ class RegistryFlags:
         "Service account of the operator, as NAMESPACE/NAME. This account can register any pod.",
         danger="Anyone with a token for this account can modify the entire catalog.",
     )
+    bridge_account: str = setting(
+        "",
+        "Service account of the bridge, as NAMESPACE/NAME. This account can read all services, register "
+        "instances that belong to no pod in services that --kubernetes-namespaces does not reserve, and "
+        "change Dubbo's service name mappings (the configuration group 'mapping').",
+    )
+    bridge_config_namespaces: tuple[str, ...] = setting(
+        (), "Comma-separated Rollbook namespaces whose configurations the bridge can read and change."
+    )
     kubernetes_namespaces: tuple[str, ...] = setting(
         (),
         "Comma-separated rules that control which services the pods of each Kubernetes namespace can "

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
-from rollbook._shared.model.identifiers import is_loopback_host
+from rollbook._shared.model.identifiers import check_namespace, is_loopback_host
 from rollbook._shared.model.record_models import Check
 from rollbook._shared.net.address_filter import AddressFilter
 from rollbook.errors import bad_value, missing_value
@@ -54,10 +54,14 @@ class RegistrySettings(RegistryFlags):
                 self.max_sessions,
                 f"less than --max-connections ({self.max_connections})",
             )
-        if self.operator_account and not _ACCOUNT_PATTERN.fullmatch(self.operator_account):
-            raise bad_value(
-                "--operator-account", self.operator_account, "a service account in the form NAMESPACE/NAME"
-            )
+        for flag, account in (
+            ("--operator-account", self.operator_account),
+            ("--bridge-account", self.bridge_account),
+        ):
+            if account and not _ACCOUNT_PATTERN.fullmatch(account):
+                raise bad_value(flag, account, "a service account in the form NAMESPACE/NAME")
+        for namespace in self.bridge_config_namespaces:
+            check_namespace(namespace, "--bridge-config-namespaces")
         for account in self.administrator_accounts:
             if not _ACCOUNT_PATTERN.fullmatch(account):
                 raise bad_value(
@@ -242,7 +246,9 @@ class RegistrySettings(RegistryFlags):
 
     @property
     def privileged_accounts(self) -> PrivilegedAccounts:
-        return PrivilegedAccounts(self.operator_account, frozenset(self.administrator_accounts))
+        return PrivilegedAccounts(
+            self.operator_account, frozenset(self.administrator_accounts), self.bridge_account
+        )
 
     @property
     def namespace_rules(self) -> NamespaceRules:

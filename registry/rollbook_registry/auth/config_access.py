@@ -307,6 +307,7 @@ class ConfigAccess(_Access[ConfigKey]):
         self.services = ServiceAccess(settings, check_records_known)
         self._anonymous_access = settings.anonymous_configs
         self._namespace_rules = settings.namespace_rules
+        self._bridge_namespaces = settings.bridge_config_namespaces
 
     def apply_changes(self, changes: Sequence[RecordChange]) -> bool:
         differs = super().apply_changes(changes)
@@ -352,6 +353,11 @@ class ConfigAccess(_Access[ConfigKey]):
         if identity.role is Role.POD and POD_DEFAULTS_ROLE not in self._roles:
             for namespace in self._default_namespaces(identity.kubernetes_namespace):
                 yield EffectiveGrant(Grant(access=READ, namespace=namespace), "default of pods")
+        if identity.role is Role.BRIDGE:
+            # Providers on both sides write Dubbo's service name mappings, which the bridge merges.
+            yield EffectiveGrant(Grant(access=WRITE, namespace=WILDCARD, group="mapping"), "--bridge-account")
+            for namespace in self._bridge_namespaces:
+                yield EffectiveGrant(Grant(access=WRITE, namespace=namespace), "--bridge-config-namespaces")
 
     def _default_namespaces(self, kubernetes_namespace: str) -> Iterable[str]:
         """Return the namespaces that a pod can read by default.
@@ -457,6 +463,8 @@ class ServiceAccess(_Access[ServiceKey]):
     def _find_default_grants(self, identity: ClientIdentity) -> Iterable[EffectiveGrant]:
         if identity.role is Role.UNRESTRICTED:
             yield EffectiveGrant(_EVERYTHING, "--auth none")
+        if identity.role is Role.BRIDGE:
+            yield EffectiveGrant(_EVERYTHING, "--bridge-account")
         if not identity.service_account:
             return
         # A role that only limits the configurations of pods must not cut off their sidecars.

@@ -21,6 +21,7 @@ class Role(Enum):
     USER = "user"  # a logged-in user; can change instances that do not belong to a pod
     ADMINISTRATOR = "administrator"
     OPERATOR = "operator"
+    BRIDGE = "bridge"  # copies instances and configurations from and to another registry
 
     # Enum.__hash__ is written in Python, which is too slow for the role lookups on every request.
     __hash__ = object.__hash__
@@ -54,10 +55,11 @@ class ClientIdentity(NamedTuple):
 
 
 class PrivilegedAccounts(NamedTuple):
-    """The service accounts of the operator and the administrators, as ``namespace/name``."""
+    """The service accounts of the operator, the administrators, and the bridge, as ``namespace/name``."""
 
     operator: str = ""
     administrators: frozenset[str] = frozenset()
+    bridge: str = ""
 
 
 ANONYMOUS_CLIENT: Final = ClientIdentity(Role.ANONYMOUS, "anonymous")
@@ -74,6 +76,7 @@ _CREATOR_PREFIXES: Final = {
     Role.USER: "user",
     Role.ADMINISTRATOR: ADMINISTRATOR_CREATOR,
     Role.OPERATOR: OPERATOR_CREATOR,
+    Role.BRIDGE: "bridge",
 }
 
 
@@ -113,6 +116,8 @@ def _make_service_account_identity(
         return ClientIdentity(Role.OPERATOR, account, uid, expires)
     if account in accounts.administrators:
         return ClientIdentity(Role.ADMINISTRATOR, account, uid, expires)
+    if account == accounts.bridge:
+        return ClientIdentity(Role.BRIDGE, account, uid, expires)
     if uid:
         return ClientIdentity(Role.POD, f"{account} ({pod})", uid, expires)
     return ClientIdentity(Role.ACCOUNT, account, "", expires)

@@ -1,9 +1,9 @@
 """Authorization rules for service discovery and administration.
 
 The rules depend on the client's `Role`. A pod can change only its own instances, Nacos clients can change
-only instances that do not belong to a pod, and only the operator can report Kubernetes state. Each check
-raises a 401 or 403 `Problem` that explains the denial. Configurations have separate rules, in
-`config_access`.
+only instances that do not belong to a pod, the bridge can change only the copies in its own session, and only
+the operator can report Kubernetes state. Each check raises a 401 or 403 `Problem` that explains the denial.
+Configurations have separate rules, in `config_access`.
 """
 
 from __future__ import annotations
@@ -89,6 +89,16 @@ def check_is_administrator(identity: ClientIdentity, action: str) -> None:
         )
 
 
+def check_can_bridge(identity: ClientIdentity, action: str) -> None:
+    check_can_write(identity)
+    if identity.role is not Role.BRIDGE and identity.role not in _ADMINISTRATOR_ROLES:
+        raise Problem(
+            "forbidden",
+            f"{identity.name} is not allowed to {action}: only the bridge (--bridge-account) and "
+            "administrators can do this",
+        )
+
+
 def check_can_write_record(identity: ClientIdentity, action: str, owner: str = "") -> None:
     if identity.role in _NACOS_ROLES:
         _check_has_no_owner(identity, owner)
@@ -133,6 +143,11 @@ def check_can_act_for_owner(identity: ClientIdentity, owner: str) -> None:
     if identity.role in _UNRESTRICTED_ROLES:
         return
     check_can_write(identity)
+    if identity.role is Role.BRIDGE:
+        raise Problem(
+            "forbidden",
+            f"{identity.name} is the bridge, which can change only the instances in its own session",
+        )
     if identity.role is Role.POD and owner != identity.pod_uid:
         raise Problem(
             "forbidden",
@@ -152,6 +167,15 @@ def check_can_register_in_service(
         namespace_rules.check_registration(identity.kubernetes_namespace, key)
     elif identity.role is Role.NACOS_ANONYMOUS:
         namespace_rules.check_anonymous_registration(key)
+    elif identity.role is Role.BRIDGE and namespace_rules.is_service_reserved(key):
+        # The other registry may accept registrations from anyone, so its instances are not trusted.
+        raise Problem(
+            "forbidden",
+            f"the bridge cannot import instances into {key}, because --kubernetes-namespaces reserves it for "
+            "specific Kubernetes namespaces",
+            field="service",
+            accepted=f"a service that is not reserved; the rule *={key.namespace}/{key.name} opens this one",
+        )
 
 
 def violates_namespace_rules(
@@ -161,6 +185,8 @@ def violates_namespace_rules(
         return bool(entry.owner) and not namespace_rules.allows_registration(
             entry.kubernetes_namespace, entry.service_key
         )
+    if identity.role is Role.BRIDGE:
+        return namespace_rules.is_service_reserved(entry.service_key)
     return identity.role is Role.POD and not namespace_rules.allows_registration(
         identity.kubernetes_namespace, entry.service_key
     )
@@ -174,7 +200,10 @@ def check_can_register_entries(
     namespace_rules: NamespaceRules = NO_NAMESPACE_RULES,
 ) -> None:
     for n, entry in enumerate(entries):
-        check_can_act_for_owner(identity, entry.owner)
+        if identity.role is Role.BRIDGE:
+            _check_has_no_owner(identity, entry.owner)
+        else:
+            check_can_act_for_owner(identity, entry.owner)
         if operator:
             if entry.owner:
                 namespace_rules.check_registration(entry.kubernetes_namespace, entry.service_key)

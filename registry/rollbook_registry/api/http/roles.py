@@ -369,6 +369,8 @@ class RolesApi:
         if account == self._accounts.operator:
             return ClientIdentity(Role.OPERATOR, account)
         is_administrator = account in self._accounts.administrators
+        if account == self._accounts.bridge and not is_administrator:
+            return ClientIdentity(Role.BRIDGE, account)
         return ClientIdentity(Role.ADMINISTRATOR if is_administrator else Role.POD, account)
 
 
