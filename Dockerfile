@@ -36,7 +36,7 @@ ENV PATH=/opt/rollbook/bin:/usr/local/bin:/usr/bin:/bin \
     PYTHONDONTWRITEBYTECODE=1 \
     PYTHONUNBUFFERED=1
 
-# --- registry ---------------------------------------------------------------------------------------------
+# --- registry (this image also contains `rollbook-bridge`) ------------------------------------------------
 FROM tools AS registry-build
 COPY requirements/registry.txt ./requirements.txt
 # The root filesystem is read-only at runtime, so compile the bytecode now and skip Python's staleness checks.
@@ -47,11 +47,12 @@ RUN pip --python /opt/rollbook/bin/python install --no-compile --require-hashes 
 COPY pyproject.toml README.md LICENSE ./
 COPY client ./client
 COPY registry ./registry
-# The wheel contains only the client package and this component, because no other source was copied.
+COPY bridge ./bridge
+# The wheel contains only the client package and these components, because no other source was copied.
 RUN pip wheel --no-deps --no-build-isolation -w dist . \
  && pip --python /opt/rollbook/bin/python install --no-compile --no-deps dist/*.whl \
  && find /opt/rollbook/bin ! -type d ! -name 'python*' ! -name rollbook ! -name rollbook-registry \
-      ! -name rollbook-records ! -name rollbook-etcd -delete \
+      ! -name rollbook-records ! -name rollbook-etcd ! -name rollbook-bridge -delete \
  && python -m compileall -q --invalidation-mode unchecked-hash /opt/rollbook/lib/python3.11/site-packages/rollbook*
 
 FROM base AS registry
@@ -62,7 +63,7 @@ COPY --from=registry-build /opt/rollbook /opt/rollbook
 # that Rollbook uses, because the base image has no bytecode and a read-only filesystem cannot cache it. Skip
 # kubernetes_api and kubeconfig, which need the kubernetes package that only the operator image includes.
 RUN PYTHONDONTWRITEBYTECODE= python -c "import importlib, pkgutil; \
-[importlib.import_module(m.name) for p in ('rollbook', 'rollbook_registry') \
+[importlib.import_module(m.name) for p in ('rollbook', 'rollbook_registry', 'rollbook_bridge') \
 for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') if not m.name.endswith(('__main__', 'kubernetes_api', 'kubeconfig'))]"
 # Use the C library's allocator, which returns more free memory to the operating system. A single live object
 # pins a 1 MiB arena in Python's allocator, but only a 4 KiB page with malloc. See
@@ -91,11 +92,12 @@ FROM base AS sidecar
 LABEL org.opencontainers.image.title="rollbook-sidecar" \
       org.opencontainers.image.description="Rollbook sidecar, which sends heartbeats and serves cached lookups"
 COPY --from=sidecar-build /opt/rollbook /opt/rollbook
-# Also skip the yaml_* modules, because this image does not include PyYAML.
+# Also skip the modules that need PyYAML, h2, or protobuf, which this image does not include.
 RUN PYTHONDONTWRITEBYTECODE= python -c "import importlib, pkgutil; \
 [importlib.import_module(m.name) for p in ('rollbook', 'rollbook_sidecar') \
 for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') \
-if not m.name.endswith(('__main__', 'kubernetes_api', 'kubeconfig')) and '.yaml_' not in m.name]"
+if not m.name.endswith(('__main__', 'kubernetes_api', 'kubeconfig')) and '.yaml_' not in m.name \
+and not m.name.startswith(('rollbook._shared.grpc', 'rollbook._shared.nacos'))]"
 USER 65532:65532
 EXPOSE 8849 8850
 ENTRYPOINT ["rollbook-sidecar"]
@@ -119,9 +121,11 @@ FROM base AS operator
 LABEL org.opencontainers.image.title="rollbook-operator" \
       org.opencontainers.image.description="Rollbook operator and admission webhook"
 COPY --from=operator-build /opt/rollbook /opt/rollbook
+# Skip the modules that need h2 or protobuf, which this image does not include.
 RUN PYTHONDONTWRITEBYTECODE= python -c "import importlib, pkgutil; \
 [importlib.import_module(m.name) for p in ('rollbook', 'rollbook_operator') \
-for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') if not m.name.endswith('__main__')]"
+for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') if not m.name.endswith('__main__') \
+and not m.name.startswith(('rollbook._shared.grpc', 'rollbook._shared.nacos'))]"
 USER 65532:65532
 EXPOSE 8080 8081 9443
 ENTRYPOINT ["rollbook-operator"]
