@@ -11,7 +11,7 @@ fullnameOverride: ""
 legacyClusterNames: false
 # -- Labels to add to all objects.
 commonLabels: {}
-# -- Names of the image pull Secrets for the registry, operator, webhook, and etcd pods. For sidecars, use `sidecar.imagePullSecrets`.
+# -- Names of the image pull Secrets for the registry, operator, webhook, bridge, and etcd pods. For sidecars, use `sidecar.imagePullSecrets`.
 imagePullSecrets: []
 
 global:
@@ -32,7 +32,7 @@ image:
 logLevel: info
 # -- Log format: `json`, or `console` for human-readable output.
 logFormat: json
-# -- Audience of the service account tokens that sidecars and the operator present to the registry.
+# -- Audience of the service account tokens that sidecars, the operator, and the bridge present to the registry.
 audience: rollbook
 # -- Rules that restrict which services the pods in each Kubernetes namespace can register, in the form `KUBERNETES_NAMESPACE=ROLLBOOK_NAMESPACE/SERVICE`. For example, `shop=retail/*` maps `shop` to `retail`, and `"*=./*"` maps every Kubernetes namespace to the Rollbook namespace of the same name. If empty, pods can register any service, and their Rollbook namespace defaults to `public`. See `docs/guides/access-control.md`.
 kubernetesNamespaces: []
@@ -175,7 +175,7 @@ registry:
     # -- Labels to add to the ServiceMonitor so that your Prometheus selects it.
     labels: {}
   prometheusRule:
-    # -- Create a PrometheusRule that contains Rollbook's alerts. The alerts for the operator, the webhook, and the sidecars are included only if the corresponding `podMonitor` is enabled. `docs/guides/monitoring.md` explains each alert.
+    # -- Create a PrometheusRule that contains Rollbook's alerts. The alerts for the operator, the webhook, the bridge, and the sidecars are included only if the corresponding `podMonitor` is enabled. `docs/guides/monitoring.md` explains each alert.
     enabled: false
     # -- Labels to add to the PrometheusRule so that your Prometheus selects it.
     labels: {}
@@ -487,6 +487,90 @@ sidecar:
     interval: ""
     # -- Labels to add to the PodMonitor so that your Prometheus selects it.
     labels: {}
+
+bridge:
+  # -- Run the bridge, which synchronizes services and configurations with a remote Nacos or Rollbook registry. It uses the registry image. Changing this value restarts the registry.
+  enabled: false
+  # -- Name of this Rollbook installation, such as `east`. The bridge marks exported copies with it, so each installation that shares a remote registry needs a different name. Required if the bridge is enabled.
+  name: ""
+  remote:
+    # -- Addresses of the remote registry, as `HOST:8848` or `https://HOST:PORT/nacos`. Required if the bridge is enabled.
+    addresses: []
+    # -- Name that marks imported copies. By default, it is derived from the first address, so set it if that address might change.
+    name: ""
+    # -- Port of the remote registry's gRPC API. If 0, it is the port of each address plus 1000.
+    grpcPort: 0
+    credentials:
+      # -- Name of a Secret in the release namespace that contains the login for the remote registry, as `NAME:PASSWORD`. If empty, the bridge does not log in.
+      existingSecret: ""
+      # -- Key of the login in the Secret.
+      key: credentials
+    tls:
+      # -- Name of a Secret in the release namespace that contains the CA bundle for `https://` addresses. If empty, the bridge trusts the system CAs in its image.
+      existingSecret: ""
+      # -- Key of the CA bundle in the Secret.
+      key: ca.crt
+  # -- Rollbook namespaces to synchronize. Write `LOCAL=REMOTE` if the remote namespace has a different ID.
+  namespaces: ["public"]
+  # -- Direction in which services are copied: `both`, `import` (from the remote registry), `export` (to the remote registry), or `none`. Instances are never imported into a service that `kubernetesNamespaces` reserves.
+  direction: both
+  # -- Services to synchronize, as `[GROUP@@]PATTERN`, such as `orders-*`. If empty, all services are synchronized.
+  services: []
+  # -- Direction in which the configurations of each Rollbook namespace are copied, such as `{public: import}` or `{public: export}`. The bridge has no access to the configurations of other namespaces, except for Dubbo's service name mappings. Adding or removing a namespace restarts the registry.
+  configs: {}
+  # -- How long copied instances are kept while the registry that they came from is unreachable.
+  keepFor: 5m
+  # -- Number of bridge replicas. All replicas are active, and a copied instance exists as long as one of them is running.
+  replicas: 2
+  # -- Resource requests and limits for each bridge replica. Its memory usage grows with the number of instances.
+  resources:
+    requests:
+      cpu: 50m
+      memory: 128Mi
+    limits:
+      memory: 1Gi
+  podDisruptionBudget:
+    # -- Create a PodDisruptionBudget if the bridge has more than one replica.
+    enabled: true
+    # -- Maximum number of bridge pods that can be evicted at the same time.
+    maxUnavailable: 1
+  serviceAccount:
+    # -- Create a ServiceAccount for the bridge. It has no Kubernetes permissions.
+    create: true
+    # -- Name of the ServiceAccount. Defaults to `<full name>-bridge`.
+    name: ""
+    # -- Annotations to add to the ServiceAccount.
+    annotations: {}
+  podMonitor:
+    # -- Create a Prometheus Operator PodMonitor for the bridge.
+    enabled: false
+    # -- Scrape interval. Defaults to the global interval of your Prometheus.
+    interval: ""
+    # -- Labels to add to the PodMonitor so that your Prometheus selects it.
+    labels: {}
+  # -- Termination grace period of the bridge pods, in seconds.
+  terminationGracePeriodSeconds: 30
+  # -- Labels to add to the bridge pods.
+  podLabels: {}
+  # -- Annotations to add to the bridge pods.
+  podAnnotations: {}
+  # -- Additional command-line arguments for `rollbook-bridge`.
+  extraArgs: []
+  # -- Additional environment variables for the bridge container.
+  extraEnv: []
+  # -- Node selector for the bridge pods.
+  nodeSelector: {}
+  # -- Tolerations for the bridge pods.
+  tolerations: []
+  # -- Affinity rules for the bridge pods.
+  affinity: {}
+  # -- Topology spread constraints for the bridge pods. If a constraint has no `labelSelector`, the chart adds one that matches these pods.
+  topologySpreadConstraints:
+    - maxSkew: 1
+      topologyKey: kubernetes.io/hostname
+      whenUnsatisfiable: ScheduleAnyway
+  # -- Name of the PriorityClass for the bridge pods.
+  priorityClassName: ""
 
 dashboard:
   # -- Create a ConfigMap that contains the Grafana dashboard, for Grafana's dashboard sidecar to load.

@@ -19,11 +19,28 @@ import msgspec
 import pytest
 import yaml
 
+from rollbook_bridge.cli import main as bridge_command
+from rollbook_bridge.settings import BridgeSettings
 from rollbook_registry.etcd_member.cli import main as etcd
 from scenes import third_party_kinds
 from tlskit import Authority
 
 CHART = Path(__file__).parents[2] / "charts" / "rollbook"
+
+BRIDGE = {"enabled": True, "name": "east", "remote": {"addresses": ["nacos.example.com:8848"]}}
+FULL_BRIDGE = BRIDGE | {
+    "remote": {
+        "addresses": ["https://a.example.com", "https://[fd00::7]:8443/nacos"],
+        "name": "west",
+        "grpcPort": 9443,
+        "credentials": {"existingSecret": "nacos-login", "key": "login"},
+        "tls": {"existingSecret": "nacos-ca"},
+    },
+    "namespaces": ["public", "shop=7f3a"],
+    "services": ["*", "PAY@@orders-*"],
+    "configs": {"shop": "export", "public": "import"},
+    "podMonitor": {"enabled": True},
+}
 
 # Turns on everything that is off by default.
 EVERYTHING = {
@@ -66,6 +83,7 @@ EVERYTHING = {
         "podMonitor": {"enabled": True, "labels": {"release": "prometheus"}},
         "imagePullSecrets": ["first"],
     },
+    "bridge": FULL_BRIDGE,
     "dashboard": {"enabled": True, "annotations": {"grafana_folder": "Platform"}},
     "imagePullSecrets": ["first", "second"],
     "global": {"imageRegistry": "registry.example.com:5000", "imagePullSecrets": ["first"]},
@@ -1300,13 +1318,20 @@ RULES_OF = {
     "everything": {
         "registry": {"prometheusRule": {"enabled": True, "alertLabels": {"team": "a"}}},
         **{part: {"podMonitor": {"enabled": True}} for part in ("operator", "webhook", "sidecar")},
+        "bridge": BRIDGE | {"podMonitor": {"enabled": True}},
     },
 }
 
 
 @pytest.mark.parametrize(("values", "jobs"), [("registry", {"rollbook"}), ("everything", None)])
 def test_alerts_cover_this_release_and_its_monitored_parts(objects, values, jobs):
-    jobs = jobs or {"rollbook", "rollbook-operator", "rollbook-webhook", "rollbook-sidecar"}
+    jobs = jobs or {
+        "rollbook",
+        "rollbook-operator",
+        "rollbook-webhook",
+        "rollbook-bridge",
+        "rollbook-sidecar",
+    }
     groups = objects(RULES_OF[values])["PrometheusRule/rollbook-registry"]["spec"]["groups"]
     assert {group["name"] for group in groups} == jobs
     for group in groups:
@@ -1321,7 +1346,7 @@ def test_alerts_cover_this_release_and_its_monitored_parts(objects, values, jobs
 
 def test_metrics_have_the_job_labels_of_the_alerts(objects):
     found = objects({**RULES_OF["everything"], "fullnameOverride": "book"})
-    for part in ("operator", "webhook", "sidecar"):
+    for part in ("operator", "webhook", "bridge", "sidecar"):
         (endpoint,) = found[f"PodMonitor/book-{part}"]["spec"]["podMetricsEndpoints"]
         assert {"targetLabel": "job", "replacement": f"book-{part}"} in endpoint["relabelings"]
         (group,) = (
@@ -1360,3 +1385,115 @@ def test_grafana_discovers_the_dashboard(objects):
     assert json.loads(board["data"]["rollbook.json"]) == json.loads(
         (CHART / "files/dashboard.json").read_text()
     )
+
+
+@pytest.mark.parametrize(
+    "bridge", [{}, None, FULL_BRIDGE | {"enabled": False}], ids=["default", "reused", "off"]
+)
+def test_a_disabled_bridge_leaves_no_trace(objects, bridge):
+    found = objects(EVERYTHING | {"bridge": bridge})
+    del found["ConfigMap/rollbook-dashboard"]
+    assert "bridge" not in json.dumps(found).lower()
+
+
+def test_the_bridge_runs_two_replicas_and_never_stops_one_early(objects):
+    found = objects({"bridge": BRIDGE})
+    assert {key for key in found if "bridge" in key} == {
+        f"{kind}/rollbook-bridge" for kind in ("Deployment", "PodDisruptionBudget", "ServiceAccount")
+    }
+    spec = found["Deployment/rollbook-bridge"]["spec"]
+    assert (spec["replicas"], spec["strategy"]["rollingUpdate"]["maxUnavailable"]) == (2, 0)
+    pod = spec["template"]["spec"]
+    assert pod["automountServiceAccountToken"] is False
+    assert [spread["topologyKey"] for spread in pod["topologySpreadConstraints"]] == [
+        "kubernetes.io/hostname"
+    ]
+    registry = flags_of(found, "StatefulSet/rollbook-registry")
+    assert registry["--bridge-account"] == f"rollbook/{pod['serviceAccountName']}"
+    assert "--bridge-config-namespaces" not in registry
+
+
+def test_the_bridge_accepts_its_arguments_and_finds_its_files(objects, tmp_path):
+    found = objects(EVERYTHING)
+    pod = found["Deployment/rollbook-bridge"]["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    contents = {"ca.crt": Authority(tmp_path).pem, "login": "nacos:secret"}
+    for mount in container["volumeMounts"]:
+        (volume,) = (volume for volume in pod["volumes"] if volume["name"] == mount["name"])
+        directory = tmp_path / mount["mountPath"].lstrip("/")
+        directory.mkdir(parents=True)
+        for item in volume.get("secret", {}).get("items", [{"key": "login", "path": "token"}]):
+            (directory / item["path"]).write_text(contents[item["key"]])
+    arguments = [text.replace("=/", f"={tmp_path}/") for text in container["args"]]
+    chosen = bridge_command.make_context("test", arguments).params
+    chosen.pop("config")
+    settings = BridgeSettings(**chosen)
+    assert settings.registry == ("rollbooks://rollbook.rollbook.svc:7848",)
+    assert settings.namespace_map == {"public": "public", "shop": "7f3a"}
+    assert settings.config_directions == FULL_BRIDGE["configs"]
+    assert list(settings.services) == FULL_BRIDGE["services"]
+    assert all((settings.registry_ca, settings.remote_ca_file, settings.remote_credentials_file))
+    assert flags_of(found, "StatefulSet/rollbook-registry")["--bridge-config-namespaces"] == "public,shop"
+
+
+def test_reversing_a_direction_does_not_restart_the_registry(objects):
+    reversed_ = FULL_BRIDGE | {"direction": "import", "configs": {"shop": "import", "public": "export"}}
+    key = "StatefulSet/rollbook-registry"
+    assert objects(EVERYTHING | {"bridge": reversed_})[key] == objects(EVERYTHING)[key]
+
+
+@pytest.mark.parametrize(
+    ("remote", "ports"),
+    [
+        ({"addresses": ["a", "b:8848", "[fd00::7]"]}, {8848, 9848}),
+        (
+            {"addresses": ["http://a/nacos", "https://b", "[fd00::7]:18848"]},
+            {80, 1080, 443, 1443, 18848, 19848},
+        ),
+        (FULL_BRIDGE["remote"], {443, 8443, 9443}),
+    ],
+)
+def test_a_network_policy_allows_the_bridge_to_reach_only_dns_and_both_registries(objects, remote, ports):
+    allowed = allowed_egress(objects, {"bridge": BRIDGE | {"remote": remote}}, "bridge")
+    assert allowed == {("registry", "session"), ("registry", "http"), (53,), *((port,) for port in ports)}
+
+
+def test_the_registrys_network_policy_admits_the_bridge(objects):
+    found = objects(EVERYTHING)
+    labels = found["Deployment/rollbook-bridge"]["spec"]["template"]["metadata"]["labels"]
+    (rule,) = found["NetworkPolicy/rollbook-registry"]["spec"]["ingress"]
+    assert rule["from"][0]["podSelector"]["matchLabels"].items() <= labels.items()
+
+
+@pytest.mark.parametrize(
+    ("change", "complaint"),
+    [
+        ({"name": ""}, "you must set bridge.name"),
+        ({"name": "east coast"}, "name"),
+        ({"remote": {"addresses": []}}, "bridge.remote.addresses, such as"),
+        ({"remote": {"addresses": ["nacos:secret@a"]}}, "addresses"),
+        ({"remote": {"addresses": ["a:9848"]}}, "Use the HTTP port"),
+        ({"remote": {"addresses": ["http://rollbook.rollbook.svc:8848"]}}, "this release's own registry"),
+        ({"remote": {"addresses": ["a"], "name": "East"}}, "They must differ"),
+        ({"remote": {"addresses": ["a"], "tls": {"existingSecret": "ca"}}}, "does not use TLS"),
+        ({"namespaces": ["a=b", "b"]}, "lists a namespace twice"),
+        ({"direction": "none"}, "nothing to synchronize"),
+        ({"direction": "up"}, "direction"),
+        ({"configs": {"shop": "import"}}, "Add it to bridge.namespaces"),
+        ({"configs": {"public": "import"}}, "Set configs.enabled=true"),
+        ({"configs": {"public": "both"}}, "configs"),
+        ({"serviceAccount": {"name": "rollbook-operator"}}, "the operator's permissions"),
+        ({"serviceAccount": {"create": False}}, "you must set bridge.serviceAccount.name"),
+        ({"namespaces": None}, "Use --reset-then-reuse-values"),
+    ],
+)
+def test_invalid_bridge_values_are_rejected_with_a_remedy(render, change, complaint):
+    done = render({"bridge": BRIDGE | change})
+    assert done.returncode != 0
+    assert complaint in done.stderr
+
+
+def test_the_notes_state_the_bridges_precondition(notes):
+    text = notes("--set=bridge.enabled=true,bridge.name=east,bridge.remote.addresses={a:8848}")
+    assert "must be routable" in text
+    assert "port-forward deployment/rollbook-bridge" in text

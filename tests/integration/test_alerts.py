@@ -149,6 +149,22 @@ CASES = {
         {"rollbook_webhook_certificate_expiry_timestamp_seconds{%s}": "1200000x90"},
         {"rollbook_webhook_certificate_expiry_timestamp_seconds{%s}": "1300000x90"},
     ),
+    "RollbookBridgeDown": (
+        {"up{%s}": "0x90"},
+        {"up{%s}": "0x90", 'up{%s,pod="b"}': "1x90"},
+    ),
+    "RollbookBridgeDisconnected": (
+        {'rollbook_bridge_connected{%s,link="remote"}': "1x70 0x20"},
+        {'rollbook_bridge_connected{%s,link="remote"}': "1x79 0 1x10"},
+    ),
+    "RollbookBridgeLagging": (
+        {'rollbook_bridge_pending_seconds{%s,kind="instances"}': "0x70 0+60x20"},
+        {'rollbook_bridge_pending_seconds{%s,kind="instances"}': "2x78 45 105 0x10"},
+    ),
+    "RollbookBridgeSkippingItems": (
+        {'rollbook_bridge_skipped{%s,kind="instances",direction="export",reason="metadata"}': "1x90"},
+        {'rollbook_bridge_skipped{%s,kind="instances",direction="export",reason="metadata"}': "1x70 0x20"},
+    ),
     "RollbookSidecarsCutOff": (
         {"rollbook_sidecar_connected{%s}": "0x90", 'rollbook_sidecar_connected{%s,pod="b"}': "1x90"},
         {"rollbook_sidecar_connected{%s}": "1x90", 'rollbook_sidecar_connected{%s,pod="b"}': "0 1x90"},
@@ -163,6 +179,8 @@ AGGREGATED = {
     "RollbookConfigFilesLate": ["instance", "state"],
     "RollbookConfigReloadFailing": ["instance", "state"],
     "RollbookConfigMapsNotPublished": ["instance", "ready"],
+    "RollbookBridgeDown": ["instance"],
+    "RollbookBridgeSkippingItems": ["instance"],
     **{f"Rollbook{name}": ["instance"] for name in OF_ALL},
 }
 """Labels of the series that the alert lacks."""

@@ -210,6 +210,40 @@ groups:
         annotations:
           summary: The webhook's certificate expires in less than 14 days
           description: "{{ $labels.instance }} is serving a certificate that should have been renewed by now. Look for the certificates_not_kept event in its logs."
+  - name: rollbook-bridge
+    rules:
+      - alert: RollbookBridgeDown
+        expr: sum by (job, namespace) (up{job="rollbook-bridge"}) == 0 or absent(up{job="rollbook-bridge"})
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The bridge is down
+          description: Prometheus cannot scrape any bridge replica. Without a running replica, clients of each registry cannot find the instances of the other.
+      - alert: RollbookBridgeDisconnected
+        expr: rollbook_bridge_connected{job="rollbook-bridge"} == 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: A bridge replica cannot reach a registry
+          description: The {{ $labels.link }} link of {{ $labels.instance }} is down, so this replica is not copying changes. Run `rollbook doctor --cluster` to see the error.
+      - alert: RollbookBridgeLagging
+        expr: rollbook_bridge_pending_seconds{job="rollbook-bridge"} > 30
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: The bridge is slow to copy changes
+          description: A change to {{ $labels.kind }} has been waiting on {{ $labels.instance }} for {{ $value | humanizeDuration }}. Check the replica's logs for rejected or throttled requests.
+      - alert: RollbookBridgeSkippingItems
+        expr: max by (job, namespace, kind, direction, reason) (rollbook_bridge_skipped{job="rollbook-bridge"}) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The bridge cannot copy some instances or configurations
+          description: The bridge cannot {{ $labels.direction }} {{ $value }} {{ $labels.kind }} (reason {{ $labels.reason }}). Run `rollbook doctor --cluster` to list them.
   - name: rollbook-sidecar
     rules:
       - alert: RollbookSidecarsCutOff

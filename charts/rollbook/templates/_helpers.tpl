@@ -102,7 +102,7 @@ of the cluster domain.
 {{- define "rollbook.pod" -}}
 {{- $values := index .root.Values .component -}}
 serviceAccountName: {{ include "rollbook.serviceAccountName" . }}
-automountServiceAccountToken: {{ ne .component "etcd" }}
+automountServiceAccountToken: {{ not (has .component (list "etcd" "bridge")) }}
 enableServiceLinks: false
 terminationGracePeriodSeconds: {{ $values.terminationGracePeriodSeconds }}
 {{- with concat .root.Values.global.imagePullSecrets .root.Values.imagePullSecrets | uniq }}

@@ -33,7 +33,12 @@ to fix the problem.
 {{- fail "\n\nwebhook.tls.certManager.issuer and webhook.tls.existingSecret are both set. The webhook's certificate can have only one source, so remove one of these values." -}}
 {{- end -}}
 {{- include "rollbook.tlsPreflight" . -}}
-{{- range $component := list "registry" "etcd" "operator" "webhook" -}}
+{{- $components := list "registry" "etcd" "operator" "webhook" -}}
+{{- if include "rollbook.bridge" . -}}
+{{- include "rollbook.preflightBridge" . -}}
+{{- $components = append $components "bridge" -}}
+{{- end -}}
+{{- range $component := $components -}}
 {{- $account := (index $.Values $component).serviceAccount -}}
 {{- if and (not $account.create) (not $account.name) -}}
 {{- fail (printf "\n\n%s.serviceAccount.create is false, so you must set %s.serviceAccount.name to the name of an existing ServiceAccount." $component $component) -}}

@@ -92,6 +92,12 @@ spec:
             - {{ printf "--kubernetes-namespaces=%s" (join "," .) | quote }}
             {{- end }}
             - --operator-account={{ .Release.Namespace }}/{{ include "rollbook.serviceAccountName" (dict "root" $ "component" "operator") }}
+            {{- if include "rollbook.bridge" . }}
+            - --bridge-account={{ .Release.Namespace }}/{{ include "rollbook.serviceAccountName" (dict "root" $ "component" "bridge") }}
+            {{- with .Values.bridge.configs }}
+            - --bridge-config-namespaces={{ keys . | sortAlpha | join "," }}
+            {{- end }}
+            {{- end }}
             - --nacos-http={{ eq (include "rollbook.nacosHttp" .) "true" }}
             {{- if include "rollbook.nacosHttp" . }}
             - --udp-port=8848

@@ -19,6 +19,7 @@ PARTS = {
     "registry-statefulset.yaml": ("rollbook_registry.settings", "RegistrySettings"),
     "operator-deployment.yaml": ("rollbook_operator.settings", "OperatorSettings"),
     "webhook-deployment.yaml": ("rollbook_operator.webhook.settings", "WebhookSettings"),
+    "bridge-deployment.yaml": ("rollbook_bridge.settings", "BridgeSettings"),
 }
 
 
@@ -55,6 +56,13 @@ def test_every_flag_that_must_be_given_is(template):
 )
 def test_timings_default_to_the_registrys_own(value, flag):
     assert parse_duration(VALUES["registry"][value]) == settings("registry-statefulset.yaml")[flag].default
+
+
+def test_the_bridges_defaults_are_the_programs_own():
+    bridge, flags = VALUES["bridge"], settings("bridge-deployment.yaml")
+    assert parse_duration(bridge["keepFor"]) == flags["--keep-for"].default
+    assert bridge["direction"] == flags["--direction"].default
+    assert tuple(bridge["namespaces"]) == flags["--namespaces"].default
 
 
 @pytest.mark.parametrize("value", ["logLevel", "logFormat"])

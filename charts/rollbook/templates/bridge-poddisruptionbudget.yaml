@@ -1,0 +1,17 @@
+{{- $about := dict "root" $ "component" "bridge" -}}
+{{- if and (include "rollbook.bridge" .) .Values.bridge.podDisruptionBudget.enabled (gt (int .Values.bridge.replicas) 1) -}}
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ include "rollbook.fullname" . }}-bridge
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "rollbook.labels" $about | nindent 4 }}
+spec:
+  maxUnavailable: {{ .Values.bridge.podDisruptionBudget.maxUnavailable }}
+  # An unready pod does not contribute to availability, so it should not block a node drain.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      {{- include "rollbook.selectorLabels" $about | nindent 6 }}
+{{- end }}

@@ -1,0 +1,3 @@
+{{- if include "rollbook.bridge" . -}}
+{{- include "rollbook.serviceAccount" (dict "root" $ "component" "bridge") }}
+{{- end }}
