@@ -2,7 +2,7 @@
 
 It implements the server side of the gRPC specification (``PROTOCOL-HTTP2.md``), without compression. Messages
 that exceed the client's flow control window are queued per call. A client that floods the connection with
-control frames or cancellations is disconnected.
+control frames or cancellations is disconnected. The bridge derives the client side from it.
 """
 
 from __future__ import annotations
@@ -199,9 +199,13 @@ class GrpcFraming:
         has_progressed: Set whenever all or part of a queued message is sent.
     """
 
+    _is_client: ClassVar[bool] = False
+
     def __init__(self, on_output: Callable[[], object]) -> None:
         self._on_output = on_output
-        self._http2 = Http2Connection(max_streams=MAX_CALLS, window=_CONNECTION_WINDOW)
+        self._http2 = Http2Connection(
+            max_streams=MAX_CALLS, window=_CONNECTION_WINDOW, client_side=self._is_client
+        )
         self.calls: dict[int, GrpcCall] = {}
         self._blocked: dict[int, GrpcCall] = {}
         self._consumed_bytes = 0

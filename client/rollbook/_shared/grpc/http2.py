@@ -1,4 +1,4 @@
-"""The server side of HTTP/2, based on the h2 library, with fast paths for the most common frames."""
+"""HTTP/2, based on the h2 library, with fast paths for the most common frames."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _WINDOW_UPDATE: Final = 8
 
 
 class Http2Connection(H2Connection):
-    """The HTTP/2 state of one client connection.
+    """The HTTP/2 state of one connection.
 
     Args:
         max_streams: The maximum number of concurrent streams.
@@ -41,10 +41,10 @@ class Http2Connection(H2Connection):
     MAX_CLOSED_STREAMS = 64
     DEFAULT_MAX_HEADER_LIST_SIZE = MAX_HEADER_BYTES
 
-    def __init__(self, *, max_streams: int, window: int) -> None:
+    def __init__(self, *, max_streams: int, window: int, client_side: bool = False) -> None:
         super().__init__(
             H2Configuration(
-                client_side=False,
+                client_side=client_side,
                 header_encoding=None,
                 validate_outbound_headers=False,
                 normalize_outbound_headers=False,
@@ -59,7 +59,7 @@ class Http2Connection(H2Connection):
         self.increment_flow_control_window(window - DEFAULT_WINDOW)
 
     def _receive_goaway_frame(self, frame: GoAwayFrame) -> tuple[list[Frame], list[Event]]:
-        """Let in-flight calls continue after the client sends GOAWAY. By default, h2 would end them."""
+        """Let in-flight calls continue after the peer sends GOAWAY. By default, h2 would end them."""
         event = ConnectionTerminated()
         event.error_code = frame.error_code
         return [], [event]
