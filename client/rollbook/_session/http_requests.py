@@ -97,7 +97,7 @@ async def publish_config(
     details: dict[str, str],
     expected_md5: str | None,
 ) -> ConfigVersion:
-    http = await _choose_write_client(connection, urls)
+    http = await choose_http_client(connection, urls)
     query, headers = make_scope_query(key) | details, make_precondition(expected_md5)
     response = await http.send("PUT", config_url_path(key.data_id), content, query=query, headers=headers)
     published = http.decode(response, ConfigInfo)
@@ -114,7 +114,7 @@ async def delete_config(
     connection: RegistryConnection, urls: Sequence[str], key: ConfigKey, *, expected_md5: str | None
 ) -> bool:
     """Delete a configuration and return whether it existed."""
-    http = await _choose_write_client(connection, urls)
+    http = await choose_http_client(connection, urls)
     query, headers = make_scope_query(key), make_precondition(expected_md5)
     try:
         await http.send("DELETE", config_url_path(key.data_id), query=query, headers=headers)
@@ -126,7 +126,7 @@ async def delete_config(
     return True
 
 
-async def _choose_write_client(connection: RegistryConnection, urls: Sequence[str]) -> HttpClient:
+async def choose_http_client(connection: RegistryConnection, urls: Sequence[str]) -> HttpClient:
     """Return a client for the first URL that serves the API. Probing first avoids sending a write twice."""
     *others, last = (_SessionHttpClient(connection, url, timeouts.CONFIG_REQUEST_TIMEOUT) for url in urls)
     for http in others:

@@ -25,6 +25,7 @@ from rollbook.cli.configs.commands import (
     roll_back_config,
 )
 from rollbook.cli.configs.delete import delete_config
+from rollbook.cli.configs.detach import detach_configs
 from rollbook.cli.configs.transfer import export_configs, import_configs
 from rollbook.cli.configs.watch import watch_config
 from rollbook.cli.dev.command import run_dev
@@ -61,6 +62,7 @@ from rollbook.cli.services.watch import watch_instances
         roll_back_config,
         list_config_clients,
         delete_config,
+        detach_configs,
         export_configs,
         import_configs,
     ],

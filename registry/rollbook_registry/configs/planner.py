@@ -187,8 +187,7 @@ class ConfigPlanner:
         author: Author,
         condition: Condition | None,
     ) -> None:
-        # Only the operator writes with a source, and it resolves conflicts between sources itself.
-        if current is not None and current.record.source and not author.source:
+        if current is not None and current.record.source and not author.can_replace(current.record.source):
             raise Problem(
                 "forbidden",
                 f"{current.key.config} is managed by {current.record.source}; make the change there instead",

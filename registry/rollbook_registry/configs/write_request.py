@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from rollbook._shared.configs.models import CONFIG_TYPES, check_config_content
+from rollbook._shared.configs.models import BRIDGE_SOURCE_PREFIX, CONFIG_TYPES, check_config_content
 from rollbook._shared.model.identifiers import unmap_ipv4
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.auth.identity import Role, format_record_creator
@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 MAX_WRITES: Final = MAX_CHANGES // 3
 """Maximum number of configurations in one atomic write. Each one needs up to three records."""
+FORCED: Final = "an administrator"
+"""A placeholder source that lets a forced deletion pass the check for managed configurations."""
 
 
 class Author(NamedTuple):
@@ -31,12 +33,14 @@ class Author(NamedTuple):
         name: A user, service account, or pod.
         source: The object that manages the configuration, if any, such as ``configmap shop/orders``.
         is_write_only: Whether the author lacks read access, so that responses must not describe content.
+        detaches_copy: Whether the write turns a bridge's read-only copy into an ordinary configuration.
     """
 
     name: str = ""
     ip: str = ""
     source: str = ""
     is_write_only: bool = False
+    detaches_copy: bool = False
 
     @classmethod
     def from_identity(cls, identity: ClientIdentity, ip: str, source: str = "") -> Author:
@@ -45,6 +49,13 @@ class Author(NamedTuple):
         if not name and identity.role in {Role.POD, Role.ACCOUNT}:
             name = f"{identity.role.value}:{identity.name}"
         return cls(name, unmap_ipv4(ip), source)
+
+    def can_replace(self, source: str) -> bool:
+        """Return whether the author can change or delete a configuration that ``source`` manages."""
+        if source.startswith(BRIDGE_SOURCE_PREFIX):
+            return self.detaches_copy or self.source in {source, FORCED}
+        # The operator resolves conflicts between ConfigMaps itself.
+        return bool(self.source) and not self.source.startswith(BRIDGE_SOURCE_PREFIX)
 
 
 class ConfigDetails(msgspec.Struct, frozen=True, kw_only=True):

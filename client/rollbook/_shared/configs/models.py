@@ -35,8 +35,12 @@ ENCRYPTED_DATA_KEY_HEADER: Final = "Encrypted-Data-Key"
 SOURCE_HEADER: Final = "Rollbook-Source"
 """Identifies the source of a synced configuration, such as ``configmap shop/orders``.
 
-Only the operator is allowed to send this header.
+The operator and the bridge send this header, and neither can replace what the other has published.
 """
+BRIDGE_SOURCE_PREFIX: Final = "remote registry "
+"""Starts the source of a copy that a bridge has imported. The name of the remote side follows."""
+IF_VERSION_HEADER: Final = "If-Config-Version"
+"""Makes a write conditional on the version number. Unlike the hash, it changes with every write."""
 
 CONFIG_TYPES: Final = ("text", "json", "yaml", "properties", "toml", "xml", "html", "unset")
 DEFAULT_CONFIG_TYPE: Final = "text"

@@ -12,7 +12,7 @@ class ConfigInfo(msgspec.Struct, kw_only=True):
     """The attributes of one version of a configuration, without its content.
 
     `version` increases with each change. `md5` is empty if the version is a deletion. `source` names the
-    ConfigMap that manages the configuration, if any. Timestamps are in Unix seconds.
+    ConfigMap or remote registry that manages the configuration, if any. Timestamps are in Unix seconds.
     """
 
     namespace: str

@@ -71,6 +71,7 @@ from rollbook_registry.configs.records import MAX_ENCRYPTED_DATA_KEY
 from rollbook_registry.configs.search import ConfigFilter, make_name_pattern
 from rollbook_registry.configs.subscriptions import ConfigListener
 from rollbook_registry.configs.write_request import (
+    FORCED,
     MAX_SEARCH_TAG_LENGTH,
     MAX_TAGS,
     MAX_WRITES,
@@ -201,11 +202,14 @@ GRAY_FILTER: Final = parameters.make_boolean_parameter(
 AFTER: Final = _make_filter_parameter("after", "The `next` value from the previous page.")
 FORCE: Final = parameters.make_boolean_parameter(
     "force",
-    "Deletes the configuration even if it is managed by a ConfigMap. If the ConfigMap still exists, the "
-    "operator publishes the configuration again. Requires an administrator.",
+    "Deletes the configuration even if it is managed by a ConfigMap or a bridge. If its source still exists, "
+    "the configuration is published again. Requires an administrator.",
 )
-FORCED: Final = "an administrator"
-"""A placeholder source that lets a forced deletion pass the check for ConfigMap-managed configurations."""
+DETACH: Final = parameters.make_boolean_parameter(
+    "detach",
+    "Replaces a read-only copy that a bridge has imported with an ordinary, writable configuration. Requires "
+    "an administrator.",
+)
 CONFIGS_PER_PAGE: Final = parameters.make_integer_parameter(
     "size", 100, minimum=1, maximum=1000, description="The number of configurations per page."
 )
@@ -306,7 +310,7 @@ class ConfigsApi:
                     operation_id="publish_config",
                     handler=self.put_config,
                     make_fast_path_handler=self.make_put_handler,
-                    parameters=(*KEY_PARAMETERS, *DETAIL_PARAMETERS),
+                    parameters=(*KEY_PARAMETERS, *DETAIL_PARAMETERS, DETACH),
                     body=TEXT_BODY,
                     responses=(
                         ResponseSpec(
@@ -436,13 +440,15 @@ class ConfigsApi:
     def make_put_handler(self, values: ParameterValues) -> ImmediateHandler:
         """Build the fast path handler for plain, unconditional uploads such as those from ``curl -T``."""
         center, key, can_access = self._center, build_config_key(values), self._center.access.can_access
-        details = build_details(values)
+        details, detaches = build_details(values), values[DETACH]
 
         def handle(request: FastPathRequest, identity: ClientIdentity) -> Awaitable[HttpReply] | None:
             head = request.head
             if head.if_none_match or head.content_type.startswith("multipart/") or not request.body:
                 return None
             if center.needs_confirmation or not center.enabled or not can_access(identity, key, WRITE):
+                return None
+            if detaches:
                 return None
             author = Author.from_identity(identity, request.peer)
             return self._publish(key, request.body, author, details, None)
@@ -479,6 +485,10 @@ class ConfigsApi:
         """
         key = build_config_key(values)
         author = await authorize_author(self._center, request, key)
+        if values[DETACH]:
+            identity = await authenticate_request(request)
+            permissions.check_can_bridge(identity, "make an imported copy writable")
+            author = author._replace(source="", detaches_copy=True)
         condition = make_write_condition(request, author)
         details = build_details(values, request.headers.get(ENCRYPTED_DATA_KEY_HEADER))
         content = await read_config_text(request)

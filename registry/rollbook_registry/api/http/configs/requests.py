@@ -9,10 +9,12 @@ import msgspec
 from aiohttp import web
 
 from rollbook._shared.configs.models import (
+    BRIDGE_SOURCE_PREFIX,
     CONFIG_TYPES,
     DATA_ID_REGEX,
     ENCRYPTED_DATA_KEY_HEADER,
     GRAY_HEADER,
+    IF_VERSION_HEADER,
     MAX_CONFIG_BYTES,
     MAX_DATA_ID_LENGTH,
     MAX_TAG_LENGTH,
@@ -205,7 +207,8 @@ def parse_etag(value: str) -> str:
 
 
 def make_write_condition(request: web.Request, author: Author) -> Callable[[StoredConfig | None], None]:
-    """Return a function that enforces the request's ``If-Match`` and ``If-None-Match`` preconditions."""
+    """Return a function that enforces the preconditions in the request's headers."""
+    version = request.headers.get(IF_VERSION_HEADER)
     match, none_match = request.headers.get("If-Match"), request.headers.get("If-None-Match")
     if none_match is not None and none_match.strip() != "*":
         raise bad_value(
@@ -215,6 +218,13 @@ def make_write_condition(request: web.Request, author: Author) -> Callable[[Stor
 
     def check(current: StoredConfig | None) -> None:
         found = current.record.md5 if current is not None else ""
+        if version is not None and (current is None or version != str(current.record.version)):
+            raise Problem(
+                "precondition_failed",
+                "the configuration has changed since it was read",
+                field=IF_VERSION_HEADER,
+                accepted="the number of the current version",
+            )
         if none_match is not None and found:
             raise Problem("precondition_failed", "the configuration already exists", field="If-None-Match")
         if expected is None or (found and not expected.isdisjoint({found, "*"})):
@@ -263,7 +273,9 @@ async def authorize_author(center: ConfigCenter, request: web.Request, key: Conf
         # A ConfigMap is subject to the same namespace rules as other resources in its Kubernetes namespace.
         request.app[REGISTRY_KEY].namespace_rules.check_publication(kubernetes_namespace, key)
     source = request.headers.get(SOURCE_HEADER, "")
-    if source:
+    if source.startswith(BRIDGE_SOURCE_PREFIX):
+        permissions.check_can_bridge(identity, "import configurations as read-only copies")
+    elif source:
         permissions.check_is_operator(identity, f"send {SOURCE_HEADER}")
     author = Author.from_identity(identity, request.remote or "", source)
     return author._replace(is_write_only=not center.access.can_read(identity, key))
