@@ -1,0 +1,191 @@
+"""Reads and writes configurations on each side. All keys use Rollbook's names for the namespaces."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from rollbook import events
+from rollbook._session.http_requests import choose_http_client
+from rollbook._shared.configs.models import (
+    ENCRYPTED_DATA_KEY_HEADER,
+    IF_VERSION_HEADER,
+    SOURCE_HEADER,
+    VERSION_HEADER,
+    make_config_key,
+    make_precondition,
+)
+from rollbook._shared.configs.responses import ConfigHistory
+from rollbook._shared.net.http_client import config_url_path, make_scope_query
+from rollbook.configs import ConfigRef, ConfigVersion
+from rollbook.errors import Problem
+from rollbook_bridge.configs.planner import Version
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable
+
+    from rollbook import Client
+    from rollbook._shared.configs.models import ConfigKey
+    from rollbook._shared.configs.responses import ConfigInfo
+    from rollbook._shared.net.http_client import HttpClient
+    from rollbook.configs import ConfigSubscription
+    from rollbook_bridge.remote.connection import RemoteConnection
+    from rollbook_bridge.remote.server import RemoteServer
+
+CREATE_ONLY: Final = "0"
+"""Nacos accepts any expected hash for a configuration that does not exist, and no content has this hash."""
+MAX_WATCHED: Final = 10_000
+"""The registry's default limit for one session. Changes to further configurations are found by polling."""
+
+
+class LocalSide:
+    """Rollbook's side. It uses the HTTP API for data, and the session only to learn of changes."""
+
+    def __init__(self, client: Client, on_change: Callable[[ConfigKey], None]) -> None:
+        self._client = client
+        self._on_change = on_change
+        self._watched: dict[ConfigKey, ConfigSubscription] = {}
+        self._http: tuple[str, HttpClient] | None = None
+        client.listen(self._on_event)
+
+    async def _get_http(self) -> HttpClient:
+        client = self._client
+        await client.wait_connected()
+        if self._http is None or self._http[0] != client.peer:
+            self._http = client.peer, await choose_http_client(client._connection, client._get_http_urls())  # noqa: SLF001
+        return self._http[1]
+
+    async def list_configs(self, namespace: str, group: str) -> list[ConfigInfo]:
+        return await (await self._get_http()).list_configs({"namespace": namespace, "group": group})
+
+    async def read(self, key: ConfigKey) -> tuple[Version | None, list[ConfigInfo]]:
+        """Return the regular version, never a gray release, and the history."""
+        http, path, query = await self._get_http(), config_url_path(key.data_id), make_scope_query(key)
+        try:
+            make_config_key(key.data_id, group=key.group)
+            history = (await http.get(f"{path}/history", ConfigHistory, query)).versions
+        except Problem as problem:
+            if problem.code in {"not_found", "bad_value"}:
+                return None, []
+            raise
+        info = history[0]
+        if not info.md5:
+            return None, history
+        response = await http.send("GET", f"{path}/gray/formal", query=query)
+        if response.headers.get(VERSION_HEADER) != str(info.version):
+            raise Problem("precondition_failed", "the configuration changed while it was being read")
+        data_key = response.headers.get(ENCRYPTED_DATA_KEY_HEADER, "")
+        details = info.type, data_key, info.description, info.tags, info.app
+        return Version(response.body, info.md5, *details, info.source, info.version), history
+
+    async def write(self, key: ConfigKey, version: Version | None, replaced: Version | None) -> None:
+        """Publish a version, or delete a copy, provided that ``replaced`` is still the current version."""
+        http, path, query = await self._get_http(), config_url_path(key.data_id), make_scope_query(key)
+        headers = make_precondition(replaced.md5 if replaced else "")
+        if replaced:
+            headers[IF_VERSION_HEADER] = str(replaced.number)
+        if version is None:
+            await http.delete_if_present(
+                path, query, headers | {SOURCE_HEADER: replaced.source if replaced else ""}
+            )
+            return
+        if version.source:
+            headers[SOURCE_HEADER] = version.source
+        elif replaced and replaced.source:
+            query["detach"] = "true"
+        headers[ENCRYPTED_DATA_KEY_HEADER] = version.encrypted_data_key
+        tags = None if version.tags is None else ",".join(version.tags)
+        details = {"type": version.type, "description": version.description, "tags": tags, "app": version.app}
+        query |= {name: value for name, value in details.items() if value is not None}
+        await http.write("PUT", path, version.content, query, headers)
+
+    def watch(self, key: ConfigKey, md5: str) -> None:
+        if key not in self._watched and len(self._watched) < MAX_WATCHED:
+            # The registry does not send content that the client claims to have.
+            self._watched[key] = self._client.follow_config(
+                key.data_id, namespace=key.namespace, group=key.group, known=ConfigVersion(text="", md5=md5)
+            )
+
+    def unwatch(self, key: ConfigKey) -> None:
+        if key in self._watched:
+            self._client.unfollow_config(self._watched.pop(key))
+
+    def _on_event(self, event: events.Event) -> None:
+        if isinstance(event, events.ConfigChanged):
+            view = self._client.session.configs.get(ConfigRef(event.config.key))
+            if view is not None and view.current is not None and view.current.text:
+                # Otherwise, the session would end up holding the content of every configuration.
+                view.current = msgspec.structs.replace(view.current, text="")
+            self._on_change(event.config.key)
+
+
+class RemoteSide:
+    """The remote side, which is connected only once there is a configuration to synchronize."""
+
+    def __init__(self, server: RemoteServer, namespace_map: dict[str, str]) -> None:
+        self._server = server
+        self._to_remote = namespace_map
+        self._to_local = {remote: local for local, remote in namespace_map.items()}
+        self.connection: RemoteConnection | None = None
+
+    def _translate(self, key: ConfigKey) -> ConfigKey:
+        return key._replace(namespace=self._to_remote[key.namespace])
+
+    def _get_connection(self) -> RemoteConnection:
+        if self.connection is None:
+            raise Problem("registry_unreachable", "the remote side is not connected")
+        return self.connection
+
+    async def connect(self, on_change: Callable[[ConfigKey], None]) -> RemoteConnection:
+        def on_config(key: ConfigKey) -> None:
+            on_change(key._replace(namespace=self._to_local.get(key.namespace, "")))
+
+        self.connection = await self._server.connect("config", on_config=on_config)
+        return self.connection
+
+    async def close(self) -> None:
+        connection, self.connection = self.connection, None
+        if connection is not None:
+            await connection.aclose()
+
+    async def list_configs(self, namespace: str, group: str) -> dict[ConfigKey, Hashable]:
+        found = await self._server.list_configs(self._to_remote[namespace], group=group)
+        return {key._replace(namespace=namespace): stamp for key, stamp in found.items()}
+
+    async def read(self, key: ConfigKey) -> Version | None:
+        key = self._translate(key)
+        config = await self._get_connection().read_config(key)
+        if config is None:
+            return None
+        if config.is_gray:
+            raise Problem("bad_value", "a gray release on the remote side includes the bridge's IP address")
+        details = await self._server.read_config_details(key)
+        tags = None
+        if "config_tags" in details:
+            tags = tuple(dict.fromkeys(filter(None, map(str.strip, details["config_tags"].split(",")))))
+        content = config.content, config.md5, config.type, config.encrypted_data_key
+        return Version(*content, details.get("desc"), tags, details.get("appName"))
+
+    async def write(self, key: ConfigKey, version: Version | None, replaced: Version | None) -> None:
+        connection, key = self._get_connection(), self._translate(key)
+        if version is None:
+            await connection.delete_config(key)
+            return
+        details = {
+            "desc": version.description,
+            "config_tags": ",".join(version.tags or ()),
+            "appName": version.app,
+            "encryptedDataKey": version.encrypted_data_key,
+        }
+        await connection.publish_config(
+            key,
+            version.content,
+            type=version.type,
+            cas_md5=replaced.md5 if replaced else CREATE_ONLY,
+            details={name: value for name, value in details.items() if value},
+        )
+
+    async def listen(self, key: ConfigKey, md5: str, *, listen: bool = True) -> bool:
+        """Subscribe or unsubscribe, and return whether the content has changed since it had this hash."""
+        return bool(await self._get_connection().listen_configs({self._translate(key): md5}, listen=listen))

@@ -1,0 +1,253 @@
+"""Configurations between two registries, with the bridge as real processes."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from bridgekit import COMMAND, Sides, run_to_completion
+from partskit import until
+
+SOURCE = "remote registry west"
+IMPORT = ("--direction=none", "--configs=public=import")
+EXPORT = ("--direction=none", "--configs=public=export")
+
+
+async def send(registry, method, path, text=None, headers=None, **query):
+    url = f"{registry.url}/configs/{path}"
+    async with aiohttp.request(method, url, data=text, params=query, headers=headers) as response:
+        return response.status, await response.text(), response.headers
+
+
+async def put(registry, name, text, headers=None, **query):
+    return (await send(registry, "PUT", name, text, headers, **query))[0]
+
+
+async def read(registry, name, **query):
+    status, text, _ = await send(registry, "GET", name, **query)
+    return text if status == 200 else None
+
+
+async def history(registry, name, **query):
+    async with aiohttp.request("GET", f"{registry.url}/configs/{name}/history", params=query) as response:
+        return (await response.json())["versions"]
+
+
+async def wait_for_text(registry, name, text, **query):
+    await until(lambda: read(registry, name, **query), lambda seen: seen == text, f"{name} is {text}", 30)
+
+
+async def wait_for_skipped(bridge, **expected):
+    async def look():
+        return {
+            item["name"].rpartition("/")[2]: item["reason"] for item in (await bridge.status())["skipped"]
+        }
+
+    await until(look, lambda seen: seen == expected, f"skipped: {expected}", 30)
+
+
+@pytest.fixture
+async def sides(tmp_path):
+    async with Sides(tmp_path) as started:
+        yield started
+
+
+async def test_imported_copies_are_exact_and_read_only_and_conflicts_are_left_alone(sides):
+    local, remote = sides.local, sides.remote
+    text, data_key = "\ufeffa: é\r\n", {"Encrypted-Data-Key": "key"}
+    await put(remote, "app", text, data_key, type="yaml", description="Orders", tags="a,b", namespace="dev")
+    for name in ("same", "differs", "managed"):
+        await put(remote, name, "remote", namespace="dev")
+    await put(local, "same", "remote")
+    await put(local, "differs", "local")
+    await put(local, "managed", "local", {"Rollbook-Source": "configmap shop/orders"})
+    await put(local, "own", "local")
+    flags = (*IMPORT, "--namespaces=public=dev")
+
+    _, planned, _ = await run_to_completion(*COMMAND, *sides.flags, *flags, "--dry-run")
+    for name, action in {"app": "create", "same": "adopt", "differs": "skip"}.items():
+        assert any(f"/{name}" in line and action in line for line in planned.splitlines()), planned
+    assert await read(local, "app") is None
+
+    bridge = await sides.bridge(*flags)
+    _, copied, headers = await send(local, "GET", "app")
+    assert (copied, headers["Encrypted-Data-Key"]) == (text, "key")
+    [info] = await history(local, "app")
+    assert [info[name] for name in ("type", "description", "tags")] == ["yaml", "Orders", ["a", "b"]]
+    assert info["source"] == SOURCE
+    assert [await put(local, name, "edit") for name in ("app", "same")] == [403, 403]
+    assert [await read(local, name) for name in ("differs", "managed", "own")] == ["local"] * 3
+    await wait_for_skipped(bridge, differs="conflict", managed="conflict")
+
+    await send(local, "DELETE", "differs")
+    await wait_for_text(local, "differs", "remote")
+    await put(remote, "new", "1", namespace="dev")
+    await wait_for_text(local, "new", "1")
+    for name in ("new", "managed"):
+        await send(remote, "DELETE", name, namespace="dev")
+    await wait_for_text(local, "new", None)
+    await wait_for_skipped(bridge)
+    assert await read(local, "managed") == "local"
+
+
+@pytest.mark.parametrize("flags", [IMPORT, EXPORT], ids=["import", "export"])
+async def test_two_replicas_write_each_pushed_change_once_and_in_order(sides, flags):
+    source, destination = (sides.remote, sides.local) if flags == IMPORT else (sides.local, sides.remote)
+    await put(source, "app", "0")
+    for _ in range(2):
+        await sides.bridge(*flags, "--poll-interval=1h")
+    for number in range(1, 41):
+        await put(source, "app", str(number))
+    await wait_for_text(destination, "app", "40")
+
+    numbers = {version["md5"]: version["version"] for version in await history(source, "app")}
+    copied = [numbers[version["md5"]] for version in await history(destination, "app")]
+    assert copied == sorted(set(copied), reverse=True)
+    await send(source, "DELETE", "app")
+    await wait_for_text(destination, "app", None)
+
+
+async def test_exported_copies_name_their_source_and_only_they_are_overwritten_or_deleted(sides):
+    local, remote = sides.local, sides.remote
+    await put(local, "app", "1", type="yaml", tags="a", description="Orders")
+    for name in ("same", "differs", "managed"):
+        await put(local, name, "local")
+    await put(remote, "same", "local")
+    await put(remote, "differs", "remote")
+    await put(remote, "managed", "remote", {"Rollbook-Source": "configmap a/b"}, tags="rollbook:east")
+    await put(remote, "own", "remote")
+    bridge = await sides.bridge(*EXPORT)
+
+    [info] = await history(remote, "app")
+    assert (info["type"], info["description"], info["tags"]) == ("yaml", "Orders", ["a", "rollbook:east"])
+    await wait_for_skipped(bridge, differs="conflict", managed="forbidden")
+    await put(remote, "app", "edited")
+    await wait_for_text(remote, "app", "1")
+    assert any(entry["level"] == "warning" for entry in bridge.said("config_copied"))
+
+    for name in ("same", "differs", "app"):
+        await send(local, "DELETE", name)
+    await wait_for_text(remote, "app", None)
+    assert [await read(remote, name) for name in ("same", "differs", "own")] == ["local", "remote", "remote"]
+
+
+@pytest.mark.parametrize("flags", [IMPORT, EXPORT], ids=["import", "export"])
+async def test_a_source_that_comes_back_empty_does_not_wipe_the_copies(sides, flags):
+    side, destination = ("remote", sides.local) if flags == IMPORT else ("local", sides.remote)
+    source = getattr(sides, side)
+    for name in ("a", "b"):
+        await put(source, name, "1")
+    bridge = await sides.bridge(*flags)
+
+    await source.end()
+    shutil.rmtree(source.directory)
+    source = await sides.start_registry(side)
+    await put(source, "new", "1")
+
+    await wait_for_text(destination, "new", "1")
+    await wait_for_skipped(bridge, a="source_missing", b="source_missing")
+    assert [await read(destination, name) for name in ("a", "b")] == ["1", "1"]
+
+
+async def test_a_restarted_bridge_catches_up_without_rewriting_anything(sides):
+    for name in ("kept", "changed", "deleted"):
+        await put(sides.remote, name, "1")
+    await (await sides.bridge(*IMPORT)).end()
+    await put(sides.remote, "changed", "2")
+    await send(sides.remote, "DELETE", "deleted")
+
+    await sides.bridge(*IMPORT)
+
+    assert [await read(sides.local, name) for name in ("kept", "changed", "deleted")] == ["1", "2", None]
+    assert len(await history(sides.local, "kept")) == 1
+
+
+async def test_the_direction_can_be_reversed_twice_while_old_and_new_replicas_overlap(sides):
+    local, remote = sides.local, sides.remote
+    for name in ("app", "obsolete"):
+        await put(remote, name, "1", description="Orders")
+    importer = await sides.bridge(*IMPORT)
+    exporter = await sides.bridge(*EXPORT)
+
+    await wait_for_skipped(importer, app="handover", obsolete="handover")
+    assert await put(local, "app", "2") == 200
+    await send(local, "DELETE", "obsolete")
+    await wait_for_text(remote, "app", "2")
+    await wait_for_text(remote, "obsolete", None)
+    await importer.end()
+
+    await sides.bridge(*IMPORT)
+    await wait_for_skipped(exporter, app="handover")
+    await put(remote, "app", "3")
+    await wait_for_text(local, "app", "3")
+
+    versions = await history(local, "app")
+    assert [version["source"] for version in reversed(versions)] == [SOURCE, "", "", SOURCE, SOURCE]
+    assert (versions[0]["description"], versions[0]["tags"]) == ("Orders", [])
+    assert len(await history(remote, "app")) == 3
+    assert await read(local, "obsolete") is None
+
+
+@pytest.mark.parametrize("flags", [(), IMPORT], ids=["services", "configs"])
+async def test_dubbo_mappings_are_merged_and_stay_writable(sides, flags):
+    local, remote, name = sides.local, sides.remote, "shop.Greeter"
+    await put(local, name, "east", group="mapping")
+    await put(remote, name, "west", group="mapping")
+    await put(remote, "app", "1")
+    for _ in range(2):
+        await sides.bridge(*flags)
+
+    assert await read(local, name, group="mapping") == "east,west"
+    assert await read(remote, name, group="mapping") == "west,east"
+    assert await put(local, name, "east,west,north", group="mapping") == 200
+    await wait_for_text(remote, name, "west,east,north", group="mapping")
+    assert len(await history(remote, name, group="mapping")) == 3
+    assert await read(local, "app") == ("1" if flags else None)
+
+
+@pytest.mark.parametrize("side", ["local", "remote"])
+async def test_a_side_without_configurations_does_not_disturb_a_bridge_for_services(sides, side):
+    await getattr(sides, side).end()
+    await sides.start_registry(side, "--configs=false")
+
+    bridge = await sides.bridge()
+
+    status = await bridge.status()
+    assert all(link["connected"] for link in status["links"].values())
+    assert not status["skipped"]
+
+
+async def test_each_manager_can_replace_only_its_own_configurations(tmp_path):
+    async with Sides(tmp_path, with_remote=False) as sides:
+        registry = sides.local
+        bridge, config_map = {"Rollbook-Source": SOURCE}, {"Rollbook-Source": "configmap shop/orders"}
+        await put(registry, "copy", "1", bridge, description="Orders")
+        await put(registry, "managed", "1", config_map)
+
+        for name, headers in [
+            ("copy", config_map),
+            ("copy", {"Rollbook-Source": "remote registry north"}),
+            ("managed", bridge),
+        ]:
+            assert await put(registry, name, "2", headers) == 403
+            assert (await send(registry, "DELETE", name, headers=headers))[0] == 403
+        assert await put(registry, "managed", "2", detach="true") == 403
+        assert await put(registry, "copy", "2", bridge | {"If-Config-Version": "2"}) == 412
+
+        command = (
+            Path(sys.executable).with_name("rollbook"),
+            "--at",
+            registry.url,
+            "config",
+            "detach",
+            "*",
+            "--yes",
+        )
+        status, output, errors = await run_to_completion(*command)
+        assert (status, output.splitlines()[-1:]) == (0, ["1 configuration detached"]), errors
+        assert (await history(registry, "copy"))[0]["description"] == "Orders"
+        assert [await put(registry, name, "2") for name in ("copy", "managed")] == [200, 403]
