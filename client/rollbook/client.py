@@ -666,6 +666,11 @@ class Client:
         self.session.set_config_status(configs, owner)
         self._connection.request_send()
 
+    def _send_ack(self, ack: protocol.Ack) -> None:
+        """Send an acknowledgment that the bridge has deferred. This is not part of the SDK's public API."""
+        self.session.send_ack(ack)
+        self._connection.request_send()
+
     def _refresh_config(self, config: ConfigRef) -> None:
         self.session.refresh_config(config)
         self._send_and_dispatch()

@@ -93,6 +93,9 @@ _PendingRequest = (
 
 
 class SessionState:
+    defer_ack: Callable[[protocol.Ack], bool] | None = None
+    """Lets the bridge hold up drains. If it returns true, the bridge must call :meth:`send_ack` later."""
+
     def __init__(self, lease: LeaseId, *, kind: protocol.SessionKind = "session", epoch: int = 0) -> None:
         self.lease = lease
         self.kind: protocol.SessionKind = kind
@@ -243,6 +246,11 @@ class SessionState:
         view = self.views.get(service)
         if view is not None and self._connected:
             self._request_list(view)
+
+    def send_ack(self, ack: protocol.Ack) -> None:
+        """Send a deferred acknowledgment. The registry ignores it unless that revision is in flight."""
+        if self._connected:
+            self._queue_frame(ack)
 
     def follow_config(self, config: ConfigRef, known: ConfigVersion | None = None) -> ConfigView:
         """Subscribe to a configuration. ``known`` is a version cached by an earlier run of the process."""
@@ -823,11 +831,11 @@ class SessionState:
         except RevisionMismatchError:
             self._request_list(view, full=True)
             return
-        self._queue_frame(
-            protocol.Ack(
-                namespace=frame.namespace, group=frame.group, service=frame.service, revision=frame.revision
-            )
+        ack = protocol.Ack(
+            namespace=frame.namespace, group=frame.group, service=frame.service, revision=frame.revision
         )
+        if self.defer_ack is None or not self.defer_ack(ack):
+            self._queue_frame(ack)
         # Report a snapshot even if nothing changed, because callers may be waiting for the first list.
         settings_changed = settings != (view.protect_threshold, view.balancing)
         if change or settings_changed or not isinstance(frame, protocol.Delta):

@@ -1,0 +1,182 @@
+"""Turns both sides' instances of one service into the copies that each side should list.
+
+A copy names its origin in the metadata, and a bridge never copies another bridge's copy. Every instance
+therefore crosses at most one bridge, which rules out loops in any topology, however the bridges are named.
+Copies that nacos-sync has brought to the remote side are imported, because applications that move to Rollbook
+would otherwise lose them. nacos-sync does not forward the result.
+
+An address is listed once on each side. An instance that registered there takes precedence, followed by a copy
+from nacos-sync, and then by the copy whose origin sorts first. Copies contain nothing that is specific to a
+replica of the bridge, so the registries merge the copies of all replicas.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from rollbook._shared.model.bridge_report import ORIGIN_KEY
+from rollbook._shared.model.identifiers import NO_PORT, InstanceKey, format_instance_key
+from rollbook.model import TIMING_KEYS, Instance
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+Address = tuple[str, int]
+Copies = dict[InstanceKey, Instance]
+
+_NACOS_SYNC_KEYS: Final = frozenset({"destClusterId", "syncSource", "sync.instance.tag"})
+_MARKS: Final = _NACOS_SYNC_KEYS | {ORIGIN_KEY}
+# The timeouts would apply to the bridge's heartbeats, and generated IDs would differ between replicas.
+_DROPPED_KEYS: Final = _MARKS | {*TIMING_KEYS, "preserved.instance.id.generator"}
+
+
+class RemoteList:
+    """What is known about one service on the remote side.
+
+    A restarted server is empty until its clients have registered again. After a reconnection, instances are
+    therefore *retained* until they reappear or their time runs out.
+    """
+
+    __slots__ = ("_echoes", "_retained", "instances", "is_protected")
+
+    def __init__(self) -> None:
+        self.instances: Sequence[Instance] = ()
+        self.is_protected = False
+        self._retained: list[tuple[Instance, float]] = []
+        self._echoes: tuple[Address, ...] = ()
+
+    def update(self, instances: Sequence[Instance], *, is_protected: bool = False) -> None:
+        self.instances, self.is_protected = instances, is_protected
+        if self._retained:
+            listed = {(i.ip, i.port) for i in instances if not _is_bridge_copy(i)}
+            self._retained = [(i, until) for i, until in self._retained if (i.ip, i.port) not in listed]
+
+    def retain(self, until: float) -> None:
+        self._retained += [(i, until) for i in self.instances if not _is_bridge_copy(i)]
+        self.instances = ()
+
+    def expire(self, now: float) -> None:
+        if self._retained:
+            self._retained = [(i, until) for i, until in self._retained if until > now]
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.instances or self._retained)
+
+    def select_imports(
+        self, local: Sequence[Instance], *, name: str, remote_name: str, previous: Copies
+    ) -> Copies:
+        """Return the copies that Rollbook should list. ``previous`` is what this replica has published."""
+        known = [*self.instances, *(i for i, _ in self._retained)]
+        sources = [i for i in known if _is_native(i)]
+        forwarded = [i for i in known if _is_nacos_sync_copy(i) and i.metadata.get(ORIGIN_KEY) != name]
+        if forwarded or self._echoes:
+            # nacos-sync may be copying from either of these sides. Its copy then outlives the instance for a
+            # moment, and must not bring the instance back.
+            echoes = {(i.ip, i.port) for i in (*local, *sources) if _is_native(i)}.union(self._echoes)
+            self._echoes = tuple((i.ip, i.port) for i in forwarded if (i.ip, i.port) in echoes)
+            sources += [i for i in forwarded if (i.ip, i.port) not in echoes]
+        if self.is_protected:
+            # Nacos now reports every instance as healthy, so the last known health is the better answer. A
+            # replica that has just started takes it from the other replica's copies.
+            health = {_key(i): i.healthy for i in local if _is_copy_from(i, remote_name)}
+            health |= {key: i.healthy for key, i in previous.items()}
+            sources = [msgspec.structs.replace(i, healthy=health.get(i.key, i.healthy)) for i in sources]
+        return _select_copies(sources, local, remote_name)
+
+    def select_exports(self, local: Sequence[Instance], *, name: str) -> Copies:
+        """Return the copies that the remote side should list."""
+        return _select_copies(filter(_is_native, local), self.instances, name)
+
+
+def _select_copies(sources: Iterable[Instance], target: Sequence[Instance], origin: str) -> Copies:
+    best: Copies = {}
+    for source in sources:
+        # Consumers register without a port only to announce themselves. Nobody can call them.
+        if source.port != NO_PORT:
+            key = _key(source)
+            best[key] = max(best[key], source, key=_preference) if key in best else source
+    if not best:
+        return best
+    taken, served = set(), set()
+    for i in target:
+        if _is_native(i) or _is_nacos_sync_copy(i) or i.metadata[ORIGIN_KEY] < origin:
+            taken.add((i.ip, i.port))
+            # A copy turns unhealthy when its publisher stops, and must not block a healthy replacement.
+            if _is_native(i) or (i.healthy and i.enabled):
+                served.add((i.ip, i.port))
+    return {
+        key: Instance(
+            key=key,
+            ip=i.ip,
+            port=i.port,
+            cluster=i.cluster,
+            weight=i.weight,
+            enabled=i.enabled,
+            healthy=i.healthy,
+            metadata={k: v for k, v in i.metadata.items() if k not in _DROPPED_KEYS} | {ORIGIN_KEY: origin},
+        )
+        for key, i in best.items()
+        if (i.ip, i.port) not in (served if i.healthy and i.enabled else taken)
+    }
+
+
+class Drift(NamedTuple):
+    """The ways in which a side's list differs from the copies that this replica has published.
+
+    Different values do not count, because an administrator can override them on that side.
+
+    Attributes:
+        missing: Copies that the side has lost or hides.
+        doubled: Copies that are also listed in another version, typically that of a dead replica.
+        strays: Disabled versions of the copies that only another replica still publishes.
+    """
+
+    missing: list[InstanceKey]
+    doubled: list[InstanceKey]
+    strays: Copies
+
+
+def find_drift(published: Copies, target: Sequence[Instance], origin: str) -> Drift | None:
+    own = [(_key(i), i) for i in target if _is_copy_from(i, origin)]
+    counts = Counter(key for key, _ in own)
+    drift = Drift(
+        missing=[key for key, i in published.items() if i.enabled and key not in counts],
+        doubled=[key for key in published if counts.get(key, 0) > 1],
+        strays={
+            key: msgspec.structs.replace(i, key=key, enabled=False)
+            for key, i in own
+            if i.enabled and key not in published
+        },
+    )
+    return drift if any(drift) else None
+
+
+def _key(instance: Instance) -> InstanceKey:
+    if instance.owner or "~" in instance.key:
+        return format_instance_key(ip=instance.ip, port=instance.port, cluster=instance.cluster)
+    return instance.key
+
+
+def _preference(instance: Instance) -> tuple[object, ...]:
+    """Order the versions of one instance, so that all replicas choose the same version."""
+    return instance.enabled, instance.healthy, instance.weight, sorted(instance.metadata.items())
+
+
+def _is_native(instance: Instance) -> bool:
+    return _MARKS.isdisjoint(instance.metadata)
+
+
+def _is_nacos_sync_copy(instance: Instance) -> bool:
+    return not _NACOS_SYNC_KEYS.isdisjoint(instance.metadata)
+
+
+def _is_bridge_copy(instance: Instance) -> bool:
+    return ORIGIN_KEY in instance.metadata and not _is_nacos_sync_copy(instance)
+
+
+def _is_copy_from(instance: Instance, origin: str) -> bool:
+    return instance.metadata.get(ORIGIN_KEY) == origin and not _is_nacos_sync_copy(instance)

@@ -1,0 +1,38 @@
+"""Rollbook's limits for one session or connection. The bridge opens more of them to stay within these."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from typing import TYPE_CHECKING, Final
+
+from rollbook._shared.model.limits import MAX_ENTRIES_PER_FRAME
+
+if TYPE_CHECKING:
+    from rollbook.errors import Problem
+
+_SESSION_LIMIT: Final = re.compile(r"at most (\d+) \w+ \(--max-(entries|subscriptions)\)")
+
+
+@dataclasses.dataclass
+class SessionLimits:
+    """Starts within the defaults, and learns lower limits from the server's errors."""
+
+    # This is half of the default, because a heartbeat must be able to name all unhealthy entries.
+    entries: int = MAX_ENTRIES_PER_FRAME
+    subscriptions: int = 10_000
+
+    def learn_from(self, problem: Problem) -> bool:
+        """Return whether the error reports one of these limits, and apply the limit if it does."""
+        found = _SESSION_LIMIT.search(problem.detail)
+        if found:
+            setattr(self, found[2], min(int(found[1]), getattr(self, found[2])))
+        return bool(found)
+
+
+def is_rejection(problem: Problem) -> bool:
+    """Return whether an error concerns a request's content, so that repeating the request is pointless."""
+    if problem.code == "limit_reached":
+        # Unlike a rate limit, a Rollbook quota names its flag.
+        return "--max-" in problem.detail and not _SESSION_LIMIT.search(problem.detail)
+    return problem.code in {"bad_value", "forbidden"}

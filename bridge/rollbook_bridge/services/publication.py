@@ -1,0 +1,90 @@
+"""What this replica has published for one service on one side, and when that needs repair."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from rollbook._shared.model.identifiers import InstanceKey
+    from rollbook.errors import Problem
+    from rollbook.model import Instance
+    from rollbook_bridge.services.core import Copies, Drift
+
+REPAIR_DELAYS: Final = (1.5, 3.0, 15.0, 60.0, 300.0)
+"""Seconds before each attempt to repair the same drift. The first allows for the delay of a push."""
+
+REJECTION_RETRY_INTERVAL: Final = 30.0
+"""Rejected copies are offered again, because limits and permissions can change."""
+
+_REASONS: Final = {"forbidden": "forbidden", "limit_reached": "limit"}
+_HIDDEN: Final = "the copy was accepted but is not listed; check whether its address was taken offline there"
+
+
+class Publication:
+    """The copies that a side has accepted, and the ones that it has rejected."""
+
+    def __init__(self) -> None:
+        self.copies: Copies = {}
+        self._rejected: dict[InstanceKey, tuple[Instance, Problem]] = {}
+        self._drift: Drift | None = None
+        self._hidden: tuple[InstanceKey, ...] = ()
+        self._attempts = self._counted = 0
+        self._repair_at = self._retry_at = 0.0
+
+    @property
+    def is_intact(self) -> bool:
+        return self._drift is None and not self._rejected
+
+    def take_count_change(self) -> int:
+        """Return how much the number of copies has changed since the last call."""
+        before, self._counted = self._counted, len(self.copies)
+        return self._counted - before
+
+    def is_due(self, now: float) -> bool:
+        """Return whether it is time to repair the drift or to retry the rejected copies."""
+        return bool((self._drift and now >= self._repair_at) or (self._rejected and now >= self._retry_at))
+
+    def record_drift(self, drift: Drift | None, now: float, *, is_loss_urgent: bool = False) -> None:
+        """Schedule a repair. With ``is_loss_urgent``, a copy that has just disappeared is repaired at once."""
+        if drift != self._drift:
+            is_lost = drift and set(drift.missing).difference(self._drift.missing if self._drift else ())
+            self._drift, self._attempts = drift, 0
+            self._repair_at = now if is_lost and is_loss_urgent else now + REPAIR_DELAYS[0]
+            self._hidden = tuple(set(self._hidden).intersection(drift.missing)) if drift else ()
+
+    def start_repair(self, now: float) -> Drift | None:
+        """Return the drift if it is time to repair it."""
+        if self._drift is None or now < self._repair_at:
+            return None
+        if self._attempts:
+            # Sending these copies again has not helped, so they were not simply lost.
+            self._hidden = tuple(self._drift.missing)
+        self._attempts = min(self._attempts + 1, len(REPAIR_DELAYS) - 1)
+        self._repair_at = now + REPAIR_DELAYS[self._attempts]
+        return self._drift
+
+    def record_rejection(self, copy: Instance, problem: Problem, now: float) -> None:
+        if not self._rejected:
+            self._retry_at = now + REJECTION_RETRY_INTERVAL
+        self._rejected[copy.key] = copy, problem
+
+    def omit_rejected(self, wanted: Copies, now: float) -> Copies:
+        """Leave out the copies that were recently rejected and have not changed since."""
+        if not self._rejected:
+            return wanted
+        recent = self._rejected if now < self._retry_at else {}
+        self._rejected = {key: found for key, found in recent.items() if wanted.get(key) == found[0]}
+        return {key: i for key, i in wanted.items() if key not in self._rejected}
+
+    def list_problems(self) -> Iterator[tuple[InstanceKey, str, str]]:
+        """Yield the key, the reason, and an explanation for each copy that the side does not list."""
+        for key, (_, problem) in self._rejected.items():
+            yield key, name_reason(problem), problem.detail
+        for key in self._hidden:
+            yield key, "hidden", _HIDDEN
+
+
+def name_reason(problem: Problem) -> str:
+    return _REASONS.get(problem.code, "rejected")

@@ -1,0 +1,179 @@
+"""The bridge's connections to the remote side, and the batches that it publishes over them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+import time
+from typing import TYPE_CHECKING, Final
+
+from rollbook._shared.model.identifiers import DEFAULT_CLUSTER, check_ip, format_instance_key
+from rollbook._shared.model.limits import MAX_WEIGHT
+from rollbook._shared.nacos.messages import GrpcInstance
+from rollbook.errors import Problem
+from rollbook.model import Instance
+from rollbook_bridge.services.limits import SessionLimits, is_rejection
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable
+
+    from rollbook._shared.model.identifiers import InstanceKey, ServiceKey
+    from rollbook_bridge.remote.connection import RemoteConnection, RemoteService
+    from rollbook_bridge.remote.server import RemoteServer
+    from rollbook_bridge.services.core import Copies
+
+MIN_BACKOFF: Final = 0.05
+MAX_BACKOFF: Final = 2.0
+
+
+class Link:
+    """One connection that is kept open, and the services that use it.
+
+    Attributes:
+        batch_sizes: The number of instances that the connection publishes for each service.
+        error: Why the connection is down. It is empty until the first attempt has failed.
+        down_since: When the connection was lost, or ``None`` if a list has been read since then.
+    """
+
+    def __init__(self) -> None:
+        self.connection: RemoteConnection | None = None
+        self.subscriptions: set[ServiceKey] = set()
+        self.batch_sizes: dict[ServiceKey, int] = {}
+        self.entry_count = 0
+        self.error = ""
+        self.down_since: float | None = None
+
+    def set_batch_size(self, key: ServiceKey, size: int) -> None:
+        self.entry_count += size - self.batch_sizes.pop(key, 0)
+        if size:
+            self.batch_sizes[key] = size
+
+    async def keep_connected(
+        self,
+        server: RemoteServer,
+        on_service: Callable[[RemoteService], None],
+        on_connected: Callable[[Link], None],
+    ) -> None:
+        backoff = MIN_BACKOFF
+        while True:
+            try:
+                connection = await server.connect("naming", on_service=on_service)
+            except Problem as problem:
+                self.error = problem.detail
+            else:
+                since = time.monotonic()
+                self.connection, self.error = connection, ""
+                try:
+                    on_connected(self)
+                    self.error = await connection.wait_closed() or "the connection was closed"
+                finally:
+                    self.connection, self.down_since = None, self.down_since or time.monotonic()
+                    await connection.aclose()
+                if time.monotonic() - since > MAX_BACKOFF:
+                    # Nacos hides a very short gap from its subscribers, so the first attempt is immediate.
+                    backoff = MIN_BACKOFF
+                    continue
+            await asyncio.sleep(backoff)
+            backoff = min(2 * backoff, MAX_BACKOFF)
+
+
+class RemoteSide:
+    """Opens as many links as the limits of a remote Rollbook require. ``start_link`` must run each one."""
+
+    def __init__(self, start_link: Callable[[Link], None]) -> None:
+        self.links: list[Link] = []
+        self.limits = SessionLimits()
+        self._start_link = start_link
+
+    def add_link(self) -> Link:
+        self.links.append(Link())
+        self._start_link(self.links[-1])
+        return self.links[-1]
+
+    def assign_reader(self, key: ServiceKey) -> Link:
+        free = (link for link in self.links if len(link.subscriptions) < self.limits.subscriptions)
+        link = next(free, None) or self.add_link()
+        link.subscriptions.add(key)
+        return link
+
+    def find_writer(self, key: ServiceKey, size: int, current: Link | None) -> Link:
+        """Return a link with room for a batch, preferring the one that already publishes the service."""
+        for link in (current, *self.links):
+            if link and link.entry_count - link.batch_sizes.get(key, 0) + size <= self.limits.entries:
+                return link
+        return self.add_link()
+
+
+async def send_accepted(
+    send: Callable[[Copies], Awaitable[None]], wanted: Copies, listed: Copies
+) -> dict[InstanceKey, Problem]:
+    """Replace the batch ``listed`` with as much of ``wanted`` as possible, and return the rejections.
+
+    A server rejects a batch as a whole, and its limits are configurable, so the only way to find the culprits
+    is to try subsets. Each accepted attempt replaces the batch, so all of them include the instances that are
+    already listed and still wanted.
+    """
+    batch = {key: i for key, i in listed.items() if key in wanted}
+    rejected: dict[InstanceKey, Problem] = {}
+    changed = [i for key, i in wanted.items() if listed.get(key) != i]
+    # Oversized metadata is the usual cause, and sorting keeps such instances together.
+    changed.sort(key=measure_metadata)
+    untried = [changed] if changed else []
+    while untried:
+        part = untried.pop()
+        attempt = batch | {i.key: i for i in part}
+        try:
+            await send(attempt)
+        except Problem as problem:
+            if not is_rejection(problem):
+                raise
+            if len(part) == 1 or problem.code == "forbidden":
+                rejected |= {i.key: problem for i in part}
+                # An earlier version would no longer follow the instance's health.
+                batch = {key: i for key, i in batch.items() if key not in rejected}
+            else:
+                untried += part[len(part) // 2 :], part[: len(part) // 2]
+        else:
+            batch = listed = attempt
+    if batch != listed:
+        await send(batch)
+    return rejected
+
+
+def measure_metadata(instance: Instance) -> int:
+    """Return the number of characters that count toward the metadata limit of Nacos."""
+    return sum(len(key) + len(value) for key, value in instance.metadata.items())
+
+
+def encode_instances(instances: Iterable[Instance]) -> list[GrpcInstance]:
+    return [
+        GrpcInstance(
+            ip=i.ip,
+            port=i.port,
+            weight=i.weight,
+            healthy=i.healthy,
+            enabled=i.enabled,
+            cluster_name=i.cluster,
+            metadata=dict(i.metadata),
+        )
+        for i in instances
+    ]
+
+
+def decode_instance(instance: GrpcInstance) -> Instance:
+    ip, port = instance.ip or "", instance.port or 0
+    cluster = sys.intern(instance.cluster_name or DEFAULT_CLUSTER)
+    # An invalid address is kept, so that it is reported when Rollbook rejects it.
+    with contextlib.suppress(Problem):
+        ip = check_ip(ip.removeprefix("[").removesuffix("]"))
+    return Instance(
+        key=format_instance_key(ip=ip, port=port, cluster=cluster),
+        ip=ip,
+        port=port,
+        cluster=cluster,
+        weight=1.0 if instance.weight is None else min(max(instance.weight, 0.0), MAX_WEIGHT),
+        enabled=instance.enabled is not False,
+        healthy=instance.healthy is not False,
+        metadata={k: v for k, v in (instance.metadata or {}).items() if v is not None},
+    )

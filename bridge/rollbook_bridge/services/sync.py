@@ -1,0 +1,396 @@
+"""Keeps the copies of all services up to date.
+
+An event on either side only queues its service for a worker, so the work is proportional to the services that
+change. Apart from the list of remote names, nothing is read for all services at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+from rollbook.errors import Problem
+from rollbook_bridge.services.core import RemoteList
+from rollbook_bridge.services.local_side import LocalSide, find_invalid_value
+from rollbook_bridge.services.publication import name_reason
+from rollbook_bridge.services.remote_side import RemoteSide, measure_metadata
+from rollbook_bridge.services.service import BridgedService
+from rollbook_bridge.status import Planned, Skipped
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
+
+    from rollbook import Client
+    from rollbook._shared.model.identifiers import InstanceKey, ServiceKey
+    from rollbook_bridge.remote.connection import RemoteService
+    from rollbook_bridge.remote.server import RemoteServer
+    from rollbook_bridge.services.remote_side import Link
+    from rollbook_bridge.settings import BridgeSettings
+    from rollbook_bridge.status import BridgeStatus
+
+KIND: Final = "instances"
+WORKERS: Final = 32
+TICK: Final = 0.25
+STARTUP_TICK: Final = 0.05
+RETRY_DELAY: Final = 1.0
+NACOS_METADATA_LIMIT: Final = 1024
+
+MAX_ACK_DELAY: Final = 4.0
+"""How long a slow remote side can delay an acknowledgment. The default ``--ack-timeout`` is 10 seconds."""
+
+RESTART_GRACE: Final = 45.0
+"""How long clients have to register again with a restarted remote side. Some SDKs need over 30 seconds."""
+
+COMPARE_INTERVAL: Final = 120.0
+"""Each remote list is read again within this time, in case the server has changed it without a push."""
+
+
+class ServiceSync:
+    """Synchronizes the selected services. ``synced`` is set once all of them have been published."""
+
+    def __init__(
+        self,
+        settings: BridgeSettings,
+        make_client: Callable[[], Client],
+        remote: RemoteServer,
+        status: BridgeStatus,
+    ) -> None:
+        self.synced = asyncio.Event()
+        self._settings, self._server, self._status = settings, remote, status
+        self._is_importing = settings.direction in {"both", "import"}
+        self._is_exporting = settings.direction in {"both", "export"}
+        self._local_namespaces = {theirs: ours for ours, theirs in settings.namespace_map.items()}
+        self._local = LocalSide(settings, make_client, self)
+        self._remote = RemoteSide(
+            lambda link: self._spawn(link.keep_connected(remote, self._on_push, self._on_link_connected))
+        )
+        self._is_local_usable = False
+        self._local_down_since: float | None = None
+        self._remote_names: set[ServiceKey] | None = None
+        self._listing_problem: Problem | None = None
+        self._services: dict[ServiceKey, BridgedService] = {}
+        self._queue: asyncio.Queue[ServiceKey] = asyncio.Queue()
+        self._dirty: set[ServiceKey] = set()
+        self._busy: set[ServiceKey] = set()
+        self._pending: dict[ServiceKey, float] = {}  # the time of each service's oldest uncopied change
+        self._failures: dict[ServiceKey, str] = {}
+        self._unpublished: set[ServiceKey] = set()  # services that have never been brought up to date
+        self._damaged: set[BridgedService] = set()
+        self._acks: dict[ServiceKey, list[tuple[Callable[[], None], asyncio.TimerHandle]]] = {}
+        self._counts = Counter({"import": 0, "export": 0})
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._crashes: asyncio.Queue[BaseException] = asyncio.Queue()
+
+    async def run(self) -> None:
+        async with self._read_both_sides():
+            for _ in range(WORKERS):
+                self._spawn(self._work())
+            self._spawn(self._compare_remote_lists())
+            raise await self._crashes.get()
+
+    async def plan(self) -> list[Planned]:
+        """Return the copies that the bridge would publish. The remote side may still reject some of them."""
+
+        async def read_lists(services: Iterator[BridgedService]) -> None:
+            for service in services:
+                while not await service.read_remote_list():  # noqa: ASYNC110  # the caller sets a timeout
+                    await asyncio.sleep(STARTUP_TICK)
+
+        async with self._read_both_sides(fail_early=True):
+            services = [self._services[key] for key in sorted(self._services)]
+            unread = iter(services)
+            await asyncio.gather(*(read_lists(unread) for _ in range(WORKERS)))
+            return [line for service in services for line in self._plan_service(service)]
+
+    def _plan_service(self, service: BridgedService) -> Iterator[Planned]:
+        local = self._local.get_instances(service.key)
+        if service.read_problem:
+            yield Planned(KIND, "import", str(service.key), "skip", service.read_problem.detail)
+        imports = service.select_imports(local) if self._is_importing else {}
+        exports = service.remote.select_exports(local, name=self._settings.name) if self._is_exporting else {}
+        for direction, copies in (("import", imports), ("export", exports)):
+            for key, copy in sorted(copies.items()):
+                error = find_invalid_value(service.key, copy) if direction == "import" else ""
+                state = ("healthy" if copy.healthy else "unhealthy") if copy.enabled else "disabled"
+                detail, size = f"{state}, weight {copy.weight:g}", measure_metadata(copy)
+                if direction == "export" and size > NACOS_METADATA_LIMIT:
+                    detail += (
+                        f"; Nacos rejects its {size} characters of metadata unless the default limit of "
+                        f"{NACOS_METADATA_LIMIT} has been raised"
+                    )
+                yield Planned(
+                    KIND, direction, f"{service.key} {key}", "skip" if error else "copy", error or detail
+                )
+
+    @contextlib.asynccontextmanager
+    async def _read_both_sides(self, *, fail_early: bool = False) -> AsyncIterator[None]:
+        try:
+            self._local.start()
+            link = self._remote.add_link()
+            link.error = "the first connection attempt has not finished"
+            for loop in (self._poll_remote_names, self._maintain_local_side, self._watch_deadlines):
+                self._spawn(loop())
+            while not self._is_local_usable or self._remote_names is None or link.error:
+                if fail_early and self._listing_problem:
+                    raise self._listing_problem
+                if not self._crashes.empty():
+                    raise self._crashes.get_nowait()
+                await asyncio.sleep(STARTUP_TICK)
+            yield
+        finally:
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.gather(*self._tasks, self._local.aclose(), return_exceptions=True)
+
+    def _spawn(self, loop: Coroutine[None, None, None]) -> None:
+        def on_done(task: asyncio.Task[None]) -> None:
+            if not task.cancelled() and (error := task.exception()):
+                self._crashes.put_nowait(error)
+
+        task = asyncio.create_task(loop)
+        task.add_done_callback(on_done)
+        self._tasks.add(task)
+
+    # --- events ------------------------------------------------------------------------------------------
+
+    def on_local_change(self, key: ServiceKey) -> None:
+        if self._is_exporting:
+            self._track(key)
+        self._enqueue(key)
+
+    def on_import_rejected(self, key: ServiceKey, instance: InstanceKey, problem: Problem) -> None:
+        service = self._services.get(key)
+        if service is not None and instance in service.imports.copies:
+            service.imports.record_rejection(service.imports.copies.pop(instance), problem, time.monotonic())
+            self._enqueue(key)
+
+    def hold_ack(self, key: ServiceKey, send: Callable[[], None]) -> bool:
+        """Hold an acknowledgment until the remote side has the change, so that drains cover its callers."""
+        service = self._services.get(key)
+        if service is None or not service.is_exported:
+            return False
+        timer = asyncio.get_running_loop().call_later(MAX_ACK_DELAY, send)
+        self._acks.setdefault(key, []).append((send, timer))
+        self._enqueue(key)
+        return True
+
+    def _on_push(self, found: RemoteService) -> None:
+        key = found.key._replace(namespace=self._local_namespaces.get(found.key.namespace, ""))
+        if key in self._services:
+            self._services[key].update_remote_list(found)
+            self._enqueue(key)
+
+    def _on_link_connected(self, link: Link) -> None:
+        grace = min(RESTART_GRACE, self._settings.keep_for)
+        for key in link.subscriptions:
+            self._services[key].remote.retain(time.monotonic() + grace)
+        if link.subscriptions:
+            asyncio.get_running_loop().call_later(grace + TICK, self._enqueue_all, link.subscriptions)
+        self._unpublished.update(link.batch_sizes)
+        self._enqueue_all([*link.subscriptions, *link.batch_sizes, *self._pending])
+
+    def _track(self, key: ServiceKey) -> None:
+        if key not in self._services:
+            self._services[key] = BridgedService(key, self._settings, self._local, self._remote)
+            self._unpublished.add(key)
+
+    def _enqueue(self, key: ServiceKey) -> None:
+        if key in self._services and key not in self._dirty:
+            self._dirty.add(key)
+            self._pending.setdefault(key, time.monotonic())
+            if key not in self._busy:
+                self._queue.put_nowait(key)
+
+    def _enqueue_all(self, keys: Iterable[ServiceKey]) -> None:
+        for key in keys:
+            self._enqueue(key)
+
+    # --- workers -----------------------------------------------------------------------------------------
+
+    async def _work(self) -> None:
+        while True:
+            key = await self._queue.get()
+            service, began = self._services[key], time.monotonic()
+            self._dirty.remove(key)
+            self._busy.add(key)
+            try:
+                is_done = await self._reconcile(service)
+                self._failures.pop(key, None)
+            except Problem as problem:
+                is_done, delay = False, STARTUP_TICK
+                if not self._remote.limits.learn_from(problem):
+                    self._failures[key], delay = problem.detail, RETRY_DELAY
+                asyncio.get_running_loop().call_later(delay, self._enqueue, key)
+            self._report(service)
+            if is_done and self._is_obsolete(service):
+                await service.unsubscribe()
+                if key not in self._dirty:
+                    del self._services[key]
+            self._busy.remove(key)
+            if is_done:
+                del self._pending[key]
+                self._unpublished.discard(key)
+            if key in self._dirty:
+                self._pending.setdefault(key, began)
+                self._queue.put_nowait(key)
+            await asyncio.sleep(0)
+
+    async def _reconcile(self, service: BridgedService) -> bool:
+        """Bring both sides up to date, and return false if that has to wait for a connection."""
+        key, can_repair = service.key, self._can_repair
+        try:
+            is_connected = await service.read_remote_list()
+        finally:
+            # This also runs without a connection, to withdraw the copies when --keep-for ends.
+            can_import = self._is_importing and service.is_read
+            if can_import and service.import_copies(can_repair=can_repair and not self._local.read_error):
+                self._observe_lag(key, "import")
+        # Acknowledgments that arrive during the export belong to a later list, and wait for the next one.
+        acks = self._acks.pop(key, ())
+        if self._is_exporting and (is_connected or service.is_exported):
+            local = self._local.get_instances(key) if self._is_local_usable else ()
+            # If this fails, the timers send the acknowledgments.
+            if await service.export_copies(local, can_repair=can_repair and is_connected):
+                self._observe_lag(key, "export")
+        for send, timer in acks:
+            timer.cancel()
+            send()
+        return is_connected
+
+    @property
+    def _can_repair(self) -> bool:
+        """During the first pass, the lists lag too far behind to be compared with the copies."""
+        return self.synced.is_set() or not self._unpublished
+
+    def _observe_lag(self, key: ServiceKey, direction: str) -> None:
+        if self.synced.is_set():
+            self._status.observe_lag(KIND, direction, time.monotonic() - self._pending[key])
+
+    def _is_obsolete(self, service: BridgedService) -> bool:
+        return (
+            service.key not in (self._remote_names or ())
+            and service.remote.is_empty
+            and service not in self._damaged
+            and not (self._is_exporting and self._local.get_instances(service.key))
+        )
+
+    def _report(self, service: BridgedService) -> None:
+        key = service.key
+        skipped = []
+        for direction, publication in (("import", service.imports), ("export", service.exports)):
+            self._counts[direction] += publication.take_count_change()
+            for instance, reason, detail in publication.list_problems():
+                skipped.append(Skipped(KIND, direction, f"{key} {instance}", reason, detail))
+        problem = service.read_problem
+        if problem and self._is_importing and not self._is_obsolete(service):
+            skipped.append(Skipped(KIND, "import", str(key), name_reason(problem), problem.detail))
+        self._status.set_skipped(key, skipped)
+        if service.imports.is_intact and service.exports.is_intact:
+            self._damaged.discard(service)
+        else:
+            self._damaged.add(service)
+
+    # --- periodic tasks ----------------------------------------------------------------------------------
+
+    async def _poll_remote_names(self) -> None:
+        if not self._is_importing:
+            self._remote_names = set()
+        while self._is_importing:
+            try:
+                names = {
+                    key if ours == theirs else key._replace(namespace=ours)
+                    for ours, theirs in self._settings.namespace_map.items()
+                    for key in await self._server.list_services(theirs)
+                }
+            except Problem as problem:
+                self._listing_problem = problem
+            else:
+                changed = names ^ (self._remote_names or set())
+                self._remote_names, self._listing_problem = names, None
+                for key in filter(self._settings.selects, changed):
+                    self._track(key)
+                    self._enqueue(key)
+            await asyncio.sleep(self._settings.poll_interval)
+
+    async def _compare_remote_lists(self) -> None:
+        interval = min(self._settings.poll_interval, COMPARE_INTERVAL)
+        while True:
+            keys = list(self._services)
+            step = max(1, math.ceil(len(keys) * interval / COMPARE_INTERVAL))
+            for start in range(0, max(1, len(keys)), step):
+                await asyncio.sleep(interval)
+                for key in keys[start : start + step]:
+                    if key in self._services:
+                        self._services[key].needs_read = True
+                        self._enqueue(key)
+
+    async def _maintain_local_side(self) -> None:
+        while True:
+            await asyncio.sleep(RETRY_DELAY)
+            await self._local.maintain()
+
+    async def _watch_deadlines(self) -> None:
+        while True:
+            await asyncio.sleep(TICK if self.synced.is_set() else STARTUP_TICK)
+            now = time.monotonic()
+            self._check_outages(now)
+            for service in self._damaged if self._can_repair else ():
+                is_import_due = service.imports.is_due(now) and not self._local.read_error
+                if (is_import_due or service.exports.is_due(now)) and service.key not in self._pending:
+                    # A push may only be late, so a repair starts from a fresh list.
+                    service.needs_read = True
+                    self._enqueue(service.key)
+            self._publish_status()
+
+    def _check_outages(self, now: float) -> None:
+        """Withdraw the copies from a side that has been unreachable for ``--keep-for``."""
+        keep_for = self._settings.keep_for
+        self._local_down_since = (self._local_down_since or now) if self._local.read_error else None
+        if self._is_local_usable:
+            is_usable = self._local_down_since is None or now - self._local_down_since < keep_for
+        else:
+            is_usable = self._local.is_complete()
+        if is_usable != self._is_local_usable:
+            self._is_local_usable = is_usable
+            self._enqueue_all(self._services)
+        for link in self._remote.links:
+            if link.down_since is not None and now - link.down_since >= keep_for:
+                link.down_since = None
+                for key in link.subscriptions:
+                    self._services[key].remote = RemoteList()
+                    self._services[key].needs_read = True
+                    self._enqueue(key)
+
+    def _publish_status(self) -> None:
+        errors = [link.error for link in self._remote.links]
+        errors += self._listing_problem.detail if self._listing_problem else "", *self._failures.values()
+        remote_error = next(filter(None, errors), "")
+        if not self.synced.is_set() and not self._unpublished:
+            remote_error = remote_error or self._find_denial()
+            if not remote_error and not self._local.error and self._is_published():
+                self.synced.set()
+        self._status.set_connected("registry", self._local.error)
+        self._status.set_connected("remote", remote_error)
+        self._status.set_pending(KIND, min(self._pending.values(), default=None))
+        for direction, count in self._counts.items():
+            self._status.set_count(KIND, direction, count)
+
+    def _is_published(self) -> bool:
+        is_read = self._is_local_usable and self._remote_names is not None
+        return is_read and self._local.is_published()
+
+    def _find_denial(self) -> str:
+        """Return the error if the remote side forbids a whole direction.
+
+        A replica with the wrong permissions must not become ready, or it would replace one that works.
+        """
+        errors: list[tuple[str, str]] = []
+        if self._is_importing and not self._counts["import"]:
+            errors += ((p.code, p.detail) for s in self._services.values() if (p := s.read_problem))
+        if not self._counts["export"]:
+            errors += (problem[1:] for s in self._damaged for problem in s.exports.list_problems())
+        return next((detail for reason, detail in errors if reason == "forbidden"), "")
