@@ -21,13 +21,12 @@ from rollbook_bridge.configs.sync import ConfigSync
 from rollbook_bridge.remote.server import RemoteServer
 from rollbook_bridge.same_registry import check_sides_differ
 from rollbook_bridge.services.sync import ServiceSync
-from rollbook_bridge.status import BridgeStatus
+from rollbook_bridge.status import BridgeStatus, Planned
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from rollbook_bridge.settings import BridgeSettings
-    from rollbook_bridge.status import Planned
 
 log = structlog.get_logger("rollbook.bridge")
 
@@ -69,7 +68,10 @@ class BridgeApp:
                 number, lambda: running.cancelling() or running.cancel()
             )
         self._status.expect_link("registry")
-        self._status.expect_link("remote-configs" if settings.direction == "none" else "remote")
+        if settings.direction != "none":
+            self._status.expect_link("remote")
+        if settings.configs:
+            self._status.expect_link("remote-configs")
         with contextlib.suppress(asyncio.CancelledError):
             async with contextlib.AsyncExitStack() as stack:
                 server = serve_app(self._create_http_app(), host=settings.host or None, port=settings.port)
@@ -115,9 +117,8 @@ class BridgeApp:
             with _explain_failure("cannot read both sides completely"):
                 async with asyncio.timeout(DRY_RUN_TIMEOUT):
                     plan = [item for sync in self._syncs for item in await sync.plan()]
-        for warning in self._remote.warnings.values():
-            log.warning("remote_limited", detail=warning)
-        return plan
+        warnings = self._remote.warnings.items()
+        return plan + [Planned("instances", "import", name, "skip", text) for name, text in warnings]
 
     def _create_http_app(self) -> web.Application:
         async def report_status(_: web.Request) -> web.Response:

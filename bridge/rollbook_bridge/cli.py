@@ -48,7 +48,9 @@ OPTION_GROUPS: Final = (
     groups=OPTION_GROUPS,
 )
 def main(settings: BridgeSettings) -> None:
-    configure_logging(settings.log_level, settings.log_format)
+    # A dry run reports everything in its table or in one error message.
+    is_quiet = settings.dry_run and settings.log_level != "debug"
+    configure_logging("error" if is_quiet else settings.log_level, settings.log_format)
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             if settings.dry_run:

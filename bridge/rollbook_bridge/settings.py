@@ -138,7 +138,9 @@ class BridgeSettings:
         maximum=3600,
     )
     dry_run: bool = setting(
-        default=False, help="List what would be synchronized or skipped, and exit without writing anything."
+        default=False,
+        help="List what would be synchronized or skipped, and exit without writing anything.",
+        switch=True,
     )
     host: str = setting("", "Address on which --port listens. Defaults to all addresses.")
     port: int = setting(

@@ -170,7 +170,7 @@ def _summarize_explanation(
             "registered settings"
         )
     if origin := get_origin(listed):
-        parts.append(f"it was imported from {origin}, which reports its health")
+        parts.append(f"it was imported from {origin}")
     return "; ".join(parts)
 
 

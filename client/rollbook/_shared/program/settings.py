@@ -94,6 +94,7 @@ class SettingMetadata:
         secret: Whether to hide the value in error messages and in the output of ``--print-config``.
         also: An alias for the flag. It also defines an alias for the environment variable and the file key.
         toml: The TOML types that the settings file accepts in place of the flag's text.
+        switch: Whether the flag of a Boolean setting means true when it is given without a value.
     """
 
     help: str
@@ -106,6 +107,7 @@ class SettingMetadata:
     secret: bool = False
     also: str = ""
     toml: TomlForm | None = None
+    switch: bool = False
 
 
 def setting(default: Any, help: str, **meta: Any) -> Any:  # noqa: A002  # same name as in click and argparse
@@ -588,7 +590,9 @@ def settings_command(
             text += f" Must be {item.bounds}." if item.bounds else ""
             text += f" Tuning: {item.meta.formula}" if item.meta.formula else ""
             text += f" Warning: {item.meta.danger}" if item.meta.danger else ""
-            given: dict[str, Any] = {} if item.default is ... else {"default": item.default}
+            default = ",".join(item.default) if shown and isinstance(item.default, tuple) else item.default
+            given: dict[str, Any] = {} if default is ... else {"default": default}
+            given |= {"is_flag": False, "flag_value": "true", "metavar": ""} if item.meta.switch else {}
             click.option(
                 *filter(None, (item.flag, item.meta.also)),
                 item.field,

@@ -1,0 +1,148 @@
+"""The bridge as a process: probes, shutdown, dry runs, and what the CLI and the console show about it."""
+
+import asyncio
+import json
+import socket
+import sys
+
+import pytest
+
+from bridgekit import COMMAND, Sides, run_to_completion
+from fakenacos import FakeNacos
+from partskit import until
+from rollbook import Entry
+
+
+@pytest.fixture
+async def sides(tmp_path):
+    async with Sides(tmp_path) as started:
+        yield started
+
+
+@pytest.fixture
+async def local_only(tmp_path):
+    async with Sides(tmp_path, with_remote=False) as started:
+        yield started
+
+
+async def register(sides, registry, service, **fields):
+    client = await sides.client(registry)
+    entry = Entry(service=service, ip="127.0.0.1", port=80, **fields)
+    client.put(entry)
+    await client.confirmed(entry.ref)
+    return client
+
+
+async def run_cli(url, *arguments):
+    return await run_to_completion(sys.executable, "-m", "rollbook.cli", "--at", url, *arguments)
+
+
+async def find_errors(bridge):
+    status, output, _ = await run_cli(bridge.url, "doctor", "-o", "json")
+    errors = [finding for finding in json.loads(output) if finding["level"] == "error"]
+    assert status == bool(errors)
+    return errors
+
+
+async def test_readiness_waits_for_the_first_synchronization_and_survives_an_outage(local_only):
+    await register(local_only, local_only.local, "orders")
+    bridge = await local_only.bridge(ready=False)
+    await bridge.says("link_down")
+    assert [(await bridge.get(path))[0] for path in ("/healthz", "/readyz")] == [200, 503]
+    assert "firewalls" in (await find_errors(bridge))[0]["advice"]
+
+    remote = await local_only.start_registry("remote")
+    await bridge.wait_ready()
+    assert len(json.loads((await remote.get("/services/orders"))[1])["instances"]) == 1
+
+    remote.kill()
+    await bridge.wait_for_metric("rollbook_bridge_connected", 0, link="remote")
+    assert [(await bridge.get(path))[0] for path in ("/healthz", "/readyz")] == [200, 200]
+    await bridge.end()
+    assert (bridge.process.returncode, bridge.log[-1]["event"]) == (0, "stopped")
+
+
+async def test_the_origin_of_an_imported_instance_is_shown(sides):
+    await register(sides, sides.remote, "billing")
+    bridge = await sides.bridge()
+    explained, diagnosed = await asyncio.gather(
+        run_cli(sides.local.url, "explain", "billing"), run_cli(bridge.url, "doctor")
+    )
+    assert "it was imported from west" in explained[1]
+    assert diagnosed[0] == 0
+    assert "bridge between east and west is ready; imported 1 instance" in diagnosed[1]
+    page = "/console/services/public/DEFAULT_GROUP/billing"
+    assert b">imported from west<" in (await sides.local.get(page))[1]
+    instance_page = await sides.local.get(f"{page}/instances/127.0.0.1:80:DEFAULT")
+    assert b"<dt>Imported from</dt><dd>west</dd>" in instance_page[1]
+    assert b"imported from" not in (await sides.remote.get(page))[1]
+
+
+async def test_a_dry_run_lists_both_directions_and_writes_nothing(sides):
+    local = await register(sides, sides.local, "orders")
+    remote = await register(sides, sides.remote, "billing", group="finance")
+    await remote.publish_config("app.yaml", "a: 1")
+    status, output, errors = await run_to_completion(
+        *COMMAND, *sides.flags, "--configs=public=import", "--dry-run"
+    )
+    assert status == 0, errors
+    rows = [line.split() for line in output.splitlines()]
+    assert rows[0] == ["KIND", "DIRECTION", "NAME", "ACTION", "DETAIL"]
+    for row, (direction, name) in zip(
+        rows[1:-2],
+        [("import", "app.yaml"), ("export", "orders"), ("import", "finance@@billing")],
+        strict=True,
+    ):
+        assert row[1] == direction
+        assert name in row[2]
+    assert [len(await client.services()) for client in (local, remote)] == [1, 1]
+    assert (await sides.local.get("/configs/app.yaml"))[0] == 404
+
+
+@pytest.mark.parametrize("flag", ["--remote", pytest.param("--registry", marks=pytest.mark.thorough)])
+async def test_a_dry_run_fails_if_a_side_is_unreachable(local_only, flag):
+    if flag == "--registry":
+        await local_only.local.end()
+    status, output, errors = await run_to_completion(*COMMAND, *local_only.flags, "--dry-run")
+    assert (status, output) == (1, "")
+    assert f"Error: cannot connect to {flag} 127.0.0.1:" in errors
+
+
+async def test_doctor_reports_a_wrong_password_until_the_file_is_corrected(local_only, tmp_path):
+    (file := tmp_path / "credentials").write_text("nacos:wrong")
+    async with FakeNacos(password="right") as nacos:
+        flags = (f"--remote={nacos.address}", f"--remote-grpc-port={nacos.grpc_port}")
+        bridge = await local_only.bridge(*flags, f"--remote-credentials-file={file}", ready=False)
+        await bridge.says("link_down")
+        assert "--remote-credentials-file" in (await find_errors(bridge))[0]["advice"]
+        file.write_text("nacos:right")
+        await bridge.wait_ready()
+        await until(lambda: find_errors(bridge), lambda errors: not errors, "doctor reports no errors")
+
+
+async def test_a_remote_that_is_the_same_registry_is_rejected(local_only):
+    remote = f"--remote=localhost:{local_only.local.http_port}"
+    bridge = await local_only.bridge(remote, "--configs=public=import", ready=False)
+    assert "the same one as --registry" in (await bridge.says("cannot_start"))["detail"]
+    assert await bridge.process.wait() == 2
+
+
+async def test_a_port_that_is_in_use_is_named(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        flags = ("--host=127.0.0.1", f"--port={taken.getsockname()[1]}")
+        status, _, errors = await run_to_completion(*COMMAND, *Sides(tmp_path).flags, *flags)
+    assert status == 2
+    assert "invalid --port" in errors
+
+
+async def test_a_failed_synchronizer_ends_the_process(local_only):
+    script = (
+        "from rollbook_bridge import app, cli\n"
+        "async def fail(self): raise KeyError('broken')\n"
+        "app.ServiceSync.run = fail\n"
+        "cli.main()"
+    )
+    flags = (*local_only.flags, "--host=127.0.0.1", "--port=0")
+    status, _, errors = await run_to_completion(sys.executable, "-c", script, *flags)
+    assert status == 1
+    assert "KeyError: 'broken'" in errors
