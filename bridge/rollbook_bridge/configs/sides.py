@@ -20,7 +20,7 @@ from rollbook._shared.configs.responses import ConfigHistory
 from rollbook._shared.net.http_client import config_url_path, make_scope_query
 from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook.errors import Problem
-from rollbook_bridge.configs.planner import Version
+from rollbook_bridge.configs.planner import MAPPING_GROUP, Version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
@@ -132,16 +132,18 @@ class RemoteSide:
     def _translate(self, key: ConfigKey) -> ConfigKey:
         return key._replace(namespace=self._to_remote[key.namespace])
 
+    def _translate_back(self, key: ConfigKey) -> ConfigKey:
+        return key._replace(namespace=self._to_local.get(key.namespace, ""))
+
     def _get_connection(self) -> RemoteConnection:
         if self.connection is None:
             raise Problem("registry_unreachable", "the remote side is not connected")
         return self.connection
 
     async def connect(self, on_change: Callable[[ConfigKey], None]) -> RemoteConnection:
-        def on_config(key: ConfigKey) -> None:
-            on_change(key._replace(namespace=self._to_local.get(key.namespace, "")))
-
-        self.connection = await self._server.connect("config", on_config=on_config)
+        self.connection = await self._server.connect(
+            "config", on_config=lambda key: on_change(self._translate_back(key))
+        )
         return self.connection
 
     async def close(self) -> None:
@@ -160,7 +162,12 @@ class RemoteSide:
             return None
         if config.is_gray:
             raise Problem("bad_value", "a gray release on the remote side includes the bridge's IP address")
-        details = await self._server.read_config_details(key)
+        details = {}
+        try:
+            details = await self._server.read_config_details(key)
+        except Problem:
+            if key.group != MAPPING_GROUP:  # mappings can be merged without access to the HTTP API
+                raise
         tags = None
         if "config_tags" in details:
             tags = tuple(dict.fromkeys(filter(None, map(str.strip, details["config_tags"].split(",")))))
@@ -186,6 +193,8 @@ class RemoteSide:
             details={name: value for name, value in details.items() if value},
         )
 
-    async def listen(self, key: ConfigKey, md5: str, *, listen: bool = True) -> bool:
-        """Subscribe or unsubscribe, and return whether the content has changed since it had this hash."""
-        return bool(await self._get_connection().listen_configs({self._translate(key): md5}, listen=listen))
+    async def listen(self, md5s: dict[ConfigKey, str], *, listen: bool = True) -> list[ConfigKey]:
+        """Subscribe or unsubscribe, and return the configurations that no longer have the given hash."""
+        translated = {self._translate(key): md5 for key, md5 in md5s.items()}
+        changed = await self._get_connection().listen_configs(translated, listen=listen)
+        return [self._translate_back(key) for key in changed]

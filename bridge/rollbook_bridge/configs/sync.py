@@ -47,6 +47,8 @@ LINK: Final = "remote-configs"
 WORKERS: Final = 4
 LISTED_PER_SECOND: Final = 500
 """Stretches the poll interval for large namespaces, which bounds the cost of an idle bridge."""
+COMPARISON_INTERVAL: Final = 60.0
+RECONNECT_DELAY: Final = 0.5
 MAX_SILENT_FAILURES: Final = 7
 MAX_TRANSIENT_DELAY: Final = 5.0
 MAX_REJECTED_DELAY: Final = 120.0
@@ -113,7 +115,10 @@ class ConfigSync:
         self._pending: dict[ConfigKey, float] = {}
         self._exported: set[ConfigKey] = set()
         self._listed_at: float | None = None
+        self._next_comparison = time.monotonic() + COMPARISON_INTERVAL
         self._wake = asyncio.Event()
+        if not services:
+            self._client.listen(lambda _: status.set_connected("registry", self._client.last_error))
 
     async def run(self) -> None:
         try:
@@ -124,6 +129,7 @@ class ConfigSync:
                     self._wake.clear()
                     await self._poll(tasks)
                     due = min(namespace.next_poll for namespace in self._namespaces.values())
+                    due = min(due, time.monotonic() + MAX_TRANSIENT_DELAY)
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(due - time.monotonic()):
                             await self._wake.wait()
@@ -162,15 +168,9 @@ class ConfigSync:
         # Mappings are optional, so failing to list them is an error only if some are known to exist.
         error = next((n.error for n in namespaces if n.error and (n.policy.direction or n.local)), "")
         if self._remote.connection is None and self._configs:
-            try:
-                connection = await self._remote.connect(self._on_remote_push)
-            except Problem as problem:
-                error = problem.detail
-            else:
-                tasks.create_task(self._close_after(connection.wait_closed))
-                for key, config in self._configs.items():
-                    config.listened_md5, config.was_pushed, config.deletion_was_pushed = None, False, False
-                    self._mark_changed(key)
+            error = await self._connect(tasks) or error
+        if self._next_comparison <= time.monotonic():
+            await self._compare_hashes()
         if self._is_required or self._configs or self._remote.connection:
             self._status.set_connected(LINK, error)
         if error and not self._is_required:
@@ -179,6 +179,18 @@ class ConfigSync:
             self._listed_at = time.monotonic()
         self._status.set_count(KIND, IMPORT, sum(len(n.copies) for n in namespaces))
         self._report_progress()
+
+    async def _connect(self, tasks: asyncio.TaskGroup) -> str:
+        """Return the error if the attempt fails. A new connection compares every configuration again."""
+        try:
+            connection = await self._remote.connect(self._on_remote_push)
+        except Problem as problem:
+            return problem.detail
+        tasks.create_task(self._close_after(connection.wait_closed))
+        for key, config in self._configs.items():
+            config.listened_md5, config.was_pushed, config.deletion_was_pushed = None, False, False
+            self._mark_changed(key)
+        return ""
 
     async def _poll_namespace(self, namespace: _Namespace) -> None:
         delay = self._poll_interval
@@ -204,7 +216,7 @@ class ConfigSync:
             local[key] = hash((info.version, info.md5))
             if info.source == policy.source:
                 copies.add(key)
-        remote = await self._remote.list_configs(namespace.name, group)
+        remote = await self._list_remote(namespace, group, uses_dubbo=bool(local))
         changes = (local.items() ^ namespace.local.items()) | (remote.items() ^ namespace.remote.items())
         for key, _ in changes:
             if key not in self._configs:
@@ -216,10 +228,35 @@ class ConfigSync:
         namespace.local, namespace.remote, namespace.copies = local, remote, copies
         namespace.listed_at = time.monotonic()
 
+    async def _list_remote(
+        self, namespace: _Namespace, group: str, *, uses_dubbo: bool
+    ) -> dict[ConfigKey, Hashable]:
+        found, skipped = {}, []
+        try:
+            found = await self._remote.list_configs(namespace.name, group)
+        except Problem as problem:
+            if namespace.policy.direction or not uses_dubbo or problem.code not in _DENIED_CODES:
+                raise
+            # By default, Nacos 3 requires a login for listing, but not for reading and writing.
+            detail = f"only the Dubbo mappings that exist in Rollbook are merged: {problem.detail}"
+            skipped = [Skipped(KIND, IMPORT, f"{namespace.name}/{group}/*", "forbidden", detail)]
+        self._status.set_skipped((KIND, namespace.name), skipped)
+        return found
+
+    async def _compare_hashes(self) -> None:
+        """Listen to everything again, as Nacos clients do, because a push can get lost."""
+        self._next_comparison = time.monotonic() + COMPARISON_INTERVAL
+        md5s = {key: c.listened_md5 for key, c in self._configs.items() if c.listened_md5 is not None}
+        with contextlib.suppress(Problem):
+            for key in await self._remote.listen(md5s):
+                self._mark_changed(key)
+
     async def _close_after(self, wait_closed: Callable[[], Awaitable[str]]) -> None:
         reason = await wait_closed()
         await self._remote.close()
         self._status.set_connected(LINK, reason)
+        await asyncio.sleep(RECONNECT_DELAY)
+        self._wake.set()
 
     def _on_remote_push(self, key: ConfigKey) -> None:
         if key in self._configs:
@@ -371,7 +408,7 @@ class ConfigSync:
         """Subscribe to both sides, or forget a configuration that neither has and return ``True``."""
         namespace = self._namespaces[key.namespace]
         if not (local or remote or key in namespace.local or key in namespace.remote):
-            await self._remote.listen(key, "", listen=False)
+            await self._remote.listen({key: ""}, listen=False)
             config.listened_md5 = None
             self._local.unwatch(key)
             if not config.is_changed:
@@ -382,7 +419,7 @@ class ConfigSync:
         md5 = remote.md5 if remote else ""
         if md5 != config.listened_md5:
             try:
-                if await self._remote.listen(key, md5):
+                if await self._remote.listen({key: md5}):
                     self._on_remote_push(key)
             except Problem as problem:
                 # Polling still finds changes to a configuration that the remote side refuses to push.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import sys
 from pathlib import Path
@@ -10,7 +11,9 @@ import aiohttp
 import pytest
 
 from bridgekit import COMMAND, Sides, run_to_completion
+from fakenacos import FakeNacos
 from partskit import until
+from rollbook._shared.configs.models import ConfigKey
 
 SOURCE = "remote registry west"
 IMPORT = ("--direction=none", "--configs=public=import")
@@ -235,6 +238,8 @@ async def test_each_manager_can_replace_only_its_own_configurations(tmp_path):
         ]:
             assert await put(registry, name, "2", headers) == 403
             assert (await send(registry, "DELETE", name, headers=headers))[0] == 403
+        await put(registry, "plain", "1")
+        assert await put(registry, "plain", "2", {"If-Config-Version": "2"}) == 412
         assert await put(registry, "managed", "2", detach="true") == 403
         assert await put(registry, "copy", "2", bridge | {"If-Config-Version": "2"}) == 412
 
@@ -251,3 +256,76 @@ async def test_each_manager_can_replace_only_its_own_configurations(tmp_path):
         assert (status, output.splitlines()[-1:]) == (0, ["1 configuration detached"]), errors
         assert (await history(registry, "copy"))[0]["description"] == "Orders"
         assert [await put(registry, name, "2") for name in ("copy", "managed")] == [200, 403]
+
+
+@pytest.fixture
+async def one_side(tmp_path):
+    async with Sides(tmp_path, with_remote=False) as started:
+        yield started
+
+
+def make_key(name, group="DEFAULT_GROUP"):
+    return ConfigKey("public", group, name)
+
+
+@pytest.mark.parametrize("version", [2, 3])
+async def test_unusable_configurations_are_skipped_and_a_denial_keeps_the_copies(one_side, tmp_path, version):
+    (tmp_path / "login").write_text("nacos:secret")
+    async with FakeNacos(version, "secret") as nacos:
+        for name, text in {"app": "1", "large": "x" * (2**20 + 1), "blank": " ", "a/b": "1"}.items():
+            nacos.publish(make_key(name), text)
+        login = f"--remote-credentials-file={tmp_path / 'login'}"
+        bridge = await one_side.bridge(*IMPORT, f"--remote={nacos.address}", login)
+
+        await wait_for_skipped(bridge, large="rejected", blank="rejected", b="rejected")
+        nacos.publish(make_key("app"), "2")
+        await wait_for_text(one_side.local, "app", "2")
+
+        nacos.password = "changed"
+        nacos.expire_tokens()
+        nacos.publish(make_key("app"), None)
+        await bridge.wait_for_metric("rollbook_bridge_connected", 0, link="remote-configs")
+        assert await read(one_side.local, "app") == "2"
+
+
+async def test_two_replicas_export_to_nacos_once_and_an_idle_bridge_reads_nothing(one_side):
+    await put(one_side.local, "app", "1", type="yaml")
+    async with FakeNacos() as nacos:
+        flags = (*EXPORT, f"--remote={nacos.address}")
+        for bridge in await asyncio.gather(one_side.bridge(*flags), one_side.bridge(*flags)):
+            await bridge.wait_for_metric("rollbook_bridge_copies", 1, kind="configs", direction="export")
+        assert nacos.configs == {make_key("app"): "1"}
+        assert nacos.details[make_key("app")]["config_tags"] == "rollbook:east"
+
+        await asyncio.sleep(1)  # the listings that follow a write cause one more comparison
+        nacos.requests.clear()
+        await asyncio.sleep(1)
+        assert not [name for name in nacos.requests if name.startswith("Config")]
+
+
+async def test_known_mappings_are_merged_with_a_nacos_that_does_not_list_them(one_side):
+    key = make_key("shop.Greeter", "mapping")
+    await put(one_side.local, key.data_id, "east", group=key.group)
+    async with FakeNacos(3) as nacos:
+        nacos.publish(key, "west")
+
+        bridge = await one_side.bridge(f"--remote={nacos.address}")
+
+        assert nacos.configs[key] == "west,east"
+        assert await read(one_side.local, key.data_id, group=key.group) == "east,west"
+        assert (await bridge.status())["links"]["remote-configs"]["connected"]
+
+
+async def test_an_administrator_can_run_the_bridge_on_a_registry_with_users(sides, tmp_path):
+    (tmp_path / "password").write_text("a-long-password")
+    (tmp_path / "token").write_text("nacos:a-long-password")
+    await sides.local.end()
+    await sides.start_registry(
+        "local", "--auth=users", f"--nacos-admin-password-file={tmp_path / 'password'}"
+    )
+    await put(sides.remote, "app", "1")
+    login = {"Authorization": aiohttp.encode_basic_auth("nacos", "a-long-password")}
+
+    for flags, expected in ((IMPORT, 403), (EXPORT, 200)):
+        await (await sides.bridge(*flags, f"--token-file={tmp_path / 'token'}")).end()
+        assert await put(sides.local, "app", "2", login) == expected

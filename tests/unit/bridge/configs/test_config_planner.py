@@ -1,0 +1,121 @@
+"""The bridge's decisions for one configuration, and the delays that keep replicas from undoing them."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from rollbook._shared.configs.models import ConfigKey, compute_md5
+from rollbook_bridge.configs.guards import HANDOVER_TIME, MAX_NODE_LAG, SETTLE_TIME, WriteGuard
+from rollbook_bridge.configs.planner import HANDOVER, Policy, Step, Version, is_mass_deletion, plan_config
+
+KEY = ConfigKey("public", "DEFAULT_GROUP", "app")
+MAPPING = ConfigKey("public", "mapping", "shop.Greeter")
+IMPORTING = Policy("import", frozenset({"import", "export"}), "east", "west")
+EXPORTING = IMPORTING._replace(direction="export")
+
+
+def make_version(text, **fields):
+    return Version(text.encode(), compute_md5(text.encode()), **fields)
+
+
+def summarize(steps):
+    return [(step.direction, step.action, step.version and step.version.content.decode()) for step in steps]
+
+
+def test_a_reversal_first_takes_over_the_last_remote_change():
+    local = make_version("old", source=IMPORTING.source)
+
+    [step] = plan_config(KEY, local, make_version("new"), [], EXPORTING)
+
+    assert (step.action, step.version.content, step.version.source) == ("detach", b"new", "")
+
+
+@pytest.mark.parametrize(("previous", "action"), [("old", "overwrite"), ("other", "skip")])
+def test_untagged_remote_content_is_replaced_only_if_the_local_history_has_it(previous, action):
+    history = [SimpleNamespace(md5=make_version(text).md5, source="") for text in ("new", previous)]
+
+    [step] = plan_config(KEY, make_version("new"), make_version("old"), history, EXPORTING)
+
+    assert step.action == action
+
+
+def test_metadata_that_does_not_fit_into_nacos_survives_a_round_trip():
+    local = make_version("1", description="x" * 200, tags=tuple("abcde"))
+
+    [exported] = plan_config(KEY, local, None, [], EXPORTING)
+    [adopted] = plan_config(KEY, local, exported.version, [], IMPORTING)
+
+    assert (len(exported.version.description), exported.version.tags) == (128, (*"abcd", "rollbook:east"))
+    assert adopted.version == local._replace(source=IMPORTING.source)
+    assert plan_config(KEY, local, exported.version, [], EXPORTING) == []
+
+
+def test_content_in_another_encoding_is_skipped_with_the_cause():
+    [step] = plan_config(KEY, None, Version("配置".encode("gbk"), "0"), [], IMPORTING)
+
+    assert (step.action, step.reason) == ("skip", "rejected")
+    assert "UTF-8" in step.detail
+
+
+def test_mappings_that_differ_only_in_order_are_not_rewritten():
+    assert plan_config(MAPPING, make_version("a, b\n"), make_version("b,a"), [], IMPORTING) == []
+
+
+def test_a_bridge_that_only_imports_services_does_not_write_remote_mappings():
+    policy = Policy("", frozenset({"import"}), "east", "west")
+
+    steps = plan_config(MAPPING, make_version("a"), make_version("b"), [], policy)
+
+    assert summarize(steps) == [("import", "merge", "a,b")]
+
+
+def test_other_content_in_the_mapping_group_is_not_merged():
+    local, remote = make_version("a: 1"), make_version("a: 2")
+
+    assert summarize(plan_config(MAPPING, local, remote, [], IMPORTING)) == [("import", "skip", None)]
+    assert plan_config(MAPPING, local, remote, [], IMPORTING._replace(direction="")) == []
+
+
+@pytest.mark.parametrize(
+    ("group", "data_id", "is_exported"),
+    [("dubbo", "shop.Greeter:::provider:greeter", False), ("0f" * 16, "greeter", True)],
+)
+def test_dubbo_metadata_stays_writable_and_is_never_replaced(group, data_id, is_exported):
+    key, metadata = ConfigKey("public", group, data_id), make_version('{"services":{}}')
+
+    [step] = plan_config(key, None, metadata, [], IMPORTING)
+
+    assert (step.action, step.version.source) == ("create", "")
+    assert plan_config(key, make_version('{"services":[]}'), metadata, [], IMPORTING) == []
+    assert bool(plan_config(key, metadata, None, [], IMPORTING)) == is_exported
+
+
+@pytest.mark.parametrize(
+    ("missing", "remaining", "expected"), [(1, 0, True), (3, 1, False), (11, 5, True), (11, 11, False)]
+)
+def test_losing_most_originals_is_not_taken_for_a_deletion(missing, remaining, expected):
+    assert is_mass_deletion(missing, remaining) == expected
+
+
+def test_a_replica_that_reads_from_a_lagging_node_does_not_undo_a_newer_copy():
+    guard = WriteGuard()
+    guard.record_agreement(make_version("1").md5)
+
+    def find_delay(source, destination):
+        step = Step("import", "overwrite", make_version(source))
+        return guard.find_settle_delay(step, make_version(destination).md5, 100, 0)
+
+    assert find_delay(source="2", destination="1") <= 0
+    assert find_delay(source="1", destination="3") == MAX_NODE_LAG
+    assert find_delay(source="2", destination="3") == SETTLE_TIME
+
+
+def test_ownership_that_changed_after_startup_is_reclaimed_only_after_the_handover():
+    guard, step = WriteGuard(can_claim=True), Step("import", "adopt", make_version("1"), reason=HANDOVER)
+
+    assert guard.find_handover_delay(step, 0) == 0
+    guard.record_write(step)
+    assert guard.find_handover_delay(step, 10) == HANDOVER_TIME
+    assert guard.find_handover_delay(step, 10 + HANDOVER_TIME) == 0
