@@ -49,7 +49,8 @@ class GrpcChannel(asyncio.Protocol):
 
     async def call(self, message: bytes) -> bytes:
         call = self._start_call("/Request/request", message, is_unary=True)
-        future = self._responses[call] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[bytes | Problem] = asyncio.get_running_loop().create_future()
+        self._responses[call] = future
         if isinstance(response := await future, Problem):
             raise response
         return response

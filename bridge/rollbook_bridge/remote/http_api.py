@@ -6,6 +6,7 @@ import asyncio
 import math
 import os
 import random
+import re
 import ssl
 import time
 from http import HTTPStatus
@@ -129,7 +130,11 @@ class RemoteHttpApi:
     def _describe_response(self, response: HttpResponse) -> str:
         # An error page could repeat the request, so the body is never shown for a login.
         text = "" if response.url.endswith("/login") else response.body.decode(errors="replace")
-        return f"{response.url} responded with status {response.status} {self.redact(text)}".strip()
+        # Spring wraps the message in JSON with a timestamp, which would make every failure look new.
+        text = found[1] if (found := re.search(r'"timestamp":.*?"message":"([^"]*)"', text[:1000])) else text
+        return f"{response.url} responded with status {response.status}" + (
+            text and f" ({self.redact(text)})"
+        )
 
     def redact(self, text: str) -> str:
         """Prepare a message from the server for the log."""

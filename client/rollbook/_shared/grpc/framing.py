@@ -273,7 +273,8 @@ class GrpcFraming:
             self._control_frames += 1
             if handle is not None:
                 handle(self, event, events)
-        self._end_refused_calls(events)
+        if self._refused_calls:
+            self._end_refused_calls(events)
         if self._windows_changed:
             self._windows_changed = False
             events += self.send_queued_messages()
@@ -283,8 +284,8 @@ class GrpcFraming:
 
     def _end_refused_calls(self, events: list[GrpcEvent]) -> None:
         """End rejected calls. This runs after all events, because a later frame may have ended a call."""
-        while self._refused_calls:
-            call, status, text = self._refused_calls.pop()
+        refused, self._refused_calls = self._refused_calls, []
+        for call, status, text in refused:
             if not call.is_finished:
                 call.finish_call(status, text, drop_unsent=True)
                 events.append(CallCancelled(call))

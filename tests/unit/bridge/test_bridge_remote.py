@@ -1,0 +1,352 @@
+"""The bridge's client for the remote side, against a real Rollbook registry and a fake Nacos."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import pytest
+
+from fakenacos import FakeNacos
+from loginkit import SECRET, start_with_users
+from ports import free_port
+from registryfixtures import start, tls  # noqa: F401
+from rollbook._shared.configs.models import ConfigKey
+from rollbook._shared.model.identifiers import ServiceKey
+from rollbook._shared.nacos.messages import GrpcInstance
+from rollbook.errors import Problem
+from rollbook_bridge.remote import channel, connection, http_api
+from rollbook_bridge.remote.server import RemoteServer
+from rollbook_bridge.settings import BridgeSettings
+from serverkit import until
+
+ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
+STOCK = ServiceKey("public", "SHOP", "stock")
+CONFIG = ConfigKey("public", "SHOP", "orders.yaml")
+LOGIN = "/v1/auth/users/login"
+
+
+def instances(*ports, **fields):
+    return [GrpcInstance(ip="127.0.0.9", port=port, **fields) for port in ports]
+
+
+def ports_of(found):
+    return sorted(instance.port for instance in found)
+
+
+async def failure_of(call):
+    with pytest.raises(Problem) as caught:
+        await call
+    return caught.value
+
+
+@pytest.fixture
+async def stack():
+    async with contextlib.AsyncExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def open_remote(stack, tmp_path):
+    async def open_remote(*addresses, credentials="", **settings):
+        if credentials:
+            settings["remote_credentials_file"] = tmp_path / "credentials"
+            settings["remote_credentials_file"].write_text(credentials)
+        settings = BridgeSettings(registry=("127.0.0.1",), remote=addresses, name="east", **settings)
+        return await stack.enter_async_context(RemoteServer(settings))
+
+    return open_remote
+
+
+@pytest.fixture
+def open_rollbook(start, open_remote):  # noqa: F811
+    async def open_rollbook(registry=None, **settings):
+        registry = registry or await start(nacos_grpc=True, grpc_port=free_port())
+        return await open_remote(registry.url, remote_grpc_port=registry.server.grpc_port, **settings)
+
+    return open_rollbook
+
+
+@pytest.fixture
+async def nacos(stack):
+    return await stack.enter_async_context(FakeNacos())
+
+
+@pytest.fixture
+async def remote(nacos, open_remote):
+    return await open_remote(nacos.address)
+
+
+# --- against Rollbook --------------------------------------------------------------------------------------
+
+
+async def test_batches_replace_instances_and_reach_subscribers(open_rollbook):
+    remote, pushes = await open_rollbook(), []
+    writer, reader = await remote.connect("naming"), await remote.connect("naming", on_service=pushes.append)
+    await writer.set_instances(STOCK, instances(1, 2))
+    assert ports_of((await reader.subscribe(STOCK)).instances) == [1, 2]
+    assert await remote.list_services("public") == [STOCK]
+    await writer.set_instances(STOCK, instances(3, weight=2.5, healthy=False, metadata={"zone": "é"}))
+    await until(lambda: pushes and ports_of(pushes[-1].instances) == [3])
+    (found,) = pushes[-1].instances
+    assert (found.weight, found.healthy, found.metadata) == (2.5, False, {"zone": "é"})
+    await writer.aclose()
+    await until(lambda: not pushes[-1].instances)
+
+
+async def test_a_push_is_attributed_to_the_right_namespace(open_rollbook):
+    remote, lists, other = await open_rollbook(), {}, ORDERS._replace(namespace="staging")
+    link = await remote.connect("naming", on_service=lambda s: lists.update({s.key: ports_of(s.instances)}))
+    await asyncio.gather(link.subscribe(ORDERS), link.subscribe(other))
+    await link.set_instances(ORDERS, instances(1))
+    await link.set_instances(other, instances(2))
+    await until(lambda: lists == {ORDERS: [1], other: [2]})
+
+
+async def test_more_calls_and_bytes_than_the_server_accepts_at_once(open_rollbook):
+    remote = await open_rollbook()
+    link = await remote.connect("naming")
+    keys = [ORDERS._replace(name=f"service-{n}") for n in range(1100)]
+    large = instances(*range(1, 400), metadata={"padding": "x" * 4000})
+    await asyncio.gather(
+        link.set_instances(STOCK, large), *(link.set_instances(k, instances(1)) for k in keys)
+    )
+    assert len((await link.subscribe(STOCK)).instances) == len(large)
+    assert set(await remote.list_services("public")) == {STOCK, *keys}
+
+
+async def test_configurations_are_written_listed_and_watched(open_rollbook):
+    remote, changes = await open_rollbook(), []
+    link = await remote.connect("config", on_config=changes.append)
+    assert await link.read_config(CONFIG) is None
+    assert await link.listen_configs({CONFIG: ""}) == []
+    await link.publish_config(CONFIG, "a: é\r\n".encode(), type="yaml", details={"config_tags": "copy"})
+    await until(lambda: changes == [CONFIG])
+    found = await link.read_config(CONFIG)
+    assert (found.content, found.type) == ("a: é\r\n".encode(), "yaml")
+    assert "é" not in repr(found)
+    assert await link.listen_configs({CONFIG: "0"}) == [CONFIG]
+    assert (await remote.read_config_details(CONFIG))["config_tags"] == "copy"
+    assert list(await remote.list_configs("public")) == [CONFIG]
+    assert list(await remote.list_configs("public", group="SHOP")) == [CONFIG]
+    assert not await remote.list_configs("public", group="mapping")
+    assert (await failure_of(link.publish_config(CONFIG, b"b: 1", cas_md5="0"))).code == "precondition_failed"
+    await link.delete_config(CONFIG)
+    assert not await remote.list_configs("public")
+
+
+async def test_logging_in_to_rollbook(start, open_rollbook):  # noqa: F811
+    registry = await start_with_users(lambda **given: start(nacos_grpc=True, grpc_port=free_port(), **given))
+    denial = await failure_of((await open_rollbook(registry)).list_services("public"))
+    assert "set --remote-credentials-file" in denial.detail
+    remote = await open_rollbook(registry, credentials=f"root:{SECRET}\r\n")
+    link = await remote.connect("naming")
+    await link.set_instances(ORDERS, instances(1))
+    assert await remote.list_services("public") == [ORDERS]
+
+
+@pytest.mark.parametrize("tls", [True], indirect=True)
+async def test_tls_verifies_both_ports(start, open_rollbook, open_remote, tls):  # noqa: F811
+    registry = await start(nacos_grpc=True, grpc_port=free_port())
+    remote = await open_rollbook(registry, remote_ca_file=tls.file)
+    link = await remote.connect("naming")
+    await link.set_instances(ORDERS, instances(1))
+    assert await remote.list_services("public") == [ORDERS]
+    untrusting = await open_rollbook(registry)
+    for call in (untrusting.connect("naming"), untrusting.list_services("public")):
+        assert "check --remote-ca-file" in (await failure_of(call)).detail
+
+
+# --- connections -------------------------------------------------------------------------------------------
+
+
+async def test_unreachable_addresses_are_skipped_and_explained(nacos, open_remote):
+    unused = f"127.0.0.1:{free_port(1000)}"
+    remote = await open_remote(unused, nacos.address)
+    for _ in range(2):
+        await remote.connect("naming")
+        assert await remote.list_services("public") == []
+    problem = await failure_of((await open_remote(unused)).connect("naming"))
+    assert problem.code == "registry_unreachable"
+    assert "Connection refused; check --remote and --remote-grpc-port" in problem.detail
+
+
+async def test_wrong_ports_and_paths_name_the_flag(nacos, open_remote):
+    http_port = nacos.grpc_port - 1000
+    calls = {
+        "--remote-grpc-port": (await open_remote(nacos.address, remote_grpc_port=http_port)).connect(
+            "naming"
+        ),
+        "path in --remote": (await open_remote(f"http://{nacos.address}/other")).list_services("public"),
+        "should use https://": (await open_remote(f"https://{nacos.address}")).list_services("public"),
+    }
+    for hint, call in calls.items():
+        assert hint in (await failure_of(call)).detail
+
+
+async def test_health_checks_detect_a_silent_server(nacos, remote, monkeypatch):
+    monkeypatch.setattr(connection, "HEALTH_CHECK_INTERVAL", 0.01)
+    link = await remote.connect("naming")
+    await until(lambda: nacos.requests["HealthCheckRequest"] > 3)
+    monkeypatch.setattr(connection, "HEALTH_CHECK_TIMEOUT", 0.1)
+    await asyncio.sleep(0.02)
+    nacos.is_silent = True
+    problem = await failure_of(link.subscribe(ORDERS))
+    assert problem.code == "registry_unreachable"
+    assert "no response to a HealthCheckRequest" in await link.wait_closed()
+
+
+async def test_client_detection_is_answered_and_an_invalid_push_is_ignored(nacos, remote):
+    link = await remote.connect("naming")
+    nacos.connections[0].push("NotifySubscriberRequest", serviceInfo="invalid")
+    nacos.connections[0].push("ClientDetectionRequest")
+    await until(lambda: nacos.requests["ClientDetectionResponse"])
+    await link.subscribe(ORDERS)
+
+
+@pytest.mark.parametrize("signal", ["ConnectReset", "GOAWAY"])
+async def test_instances_outlast_a_request_to_reconnect(nacos, remote, signal, monkeypatch):
+    monkeypatch.setattr(channel, "HANDOVER_TIME", 1.0)
+    link = await remote.connect("naming")
+    await link.set_instances(ORDERS, instances(1))
+    if signal == "GOAWAY":
+        nacos.connections[0].framing.close_connection()
+    else:
+        nacos.connections[0].push("ConnectResetRequest")
+    await link.wait_closed()
+    await link.aclose()
+    await remote.connect("naming")
+    assert ports_of(nacos.instances(ORDERS)) == [1]
+    await until(lambda: not nacos.instances(ORDERS))
+
+
+async def test_an_older_list_never_follows_a_newer_one(nacos, remote):
+    pushes = []
+    link = await remote.connect("naming", on_service=pushes.append)
+
+    def push(time):
+        hosts = [{"ip": "127.0.0.9", "port": time}]
+        info = {"name": ORDERS.name, "groupName": ORDERS.group, "hosts": hosts, "lastRefTime": time}
+        nacos.connections[0].push("NotifySubscriberRequest", serviceInfo=info)
+
+    push(50)  # overtakes the response
+    assert ports_of((await link.subscribe(ORDERS)).instances) == [50]
+    push(40)
+    push(60)
+    await until(lambda: len(pushes) > 1)
+    assert [ports_of(found.instances) for found in pushes] == [[50], [60]]
+
+
+async def test_rejected_requests_leave_the_connection_usable(nacos, remote, monkeypatch):
+    monkeypatch.setattr(connection, "RATE_LIMIT_DELAYS", (0.001, 0.001))
+    link = await remote.connect("naming")
+    for size, text in ((1025, "should not exceed 1024"), (11 * 2**20, "at most 10485760 bytes")):
+        problem = await failure_of(link.set_instances(ORDERS, instances(1, metadata={"a": "x" * size})))
+        assert problem.code == "bad_value"
+        assert text in problem.detail
+    nacos.publish(CONFIG, "x" * 11 * 2**20)
+    assert (await failure_of(link.read_config(CONFIG))).code == "bad_value"
+    nacos.throttled = 5
+    assert (await failure_of(link.set_instances(ORDERS, instances(1)))).code == "limit_reached"
+    await link.set_instances(ORDERS, instances(2))
+    assert ports_of(nacos.instances(ORDERS)) == [2]
+
+
+async def test_instances_are_deregistered_if_batches_only_add(nacos, remote):
+    nacos.only_adds = True
+    link = await remote.connect("naming")
+    for batch in (instances(1, 2, weight=2), instances(2, 3, weight=1), []):
+        await link.set_instances(ORDERS, batch)
+        assert ports_of(nacos.instances(ORDERS)) == ports_of(batch)
+
+
+# --- logging in --------------------------------------------------------------------------------------------
+
+
+async def test_a_revoked_token_is_replaced_with_a_single_login(nacos, open_remote):
+    nacos.password = "first"
+    remote = await open_remote(nacos.address, credentials="nacos:first")
+    link = await remote.connect("naming")
+    for logins in (2, 3):
+        nacos.expire_tokens()
+        await asyncio.gather(remote.list_services("public"), *(link.subscribe(ORDERS) for _ in range(100)))
+        assert nacos.requests[LOGIN] == logins
+
+
+async def test_a_token_is_renewed_before_it_expires(nacos, open_remote):
+    nacos.token_ttl = 1
+    remote = await open_remote(nacos.address, credentials="nacos:any")
+    async with asyncio.timeout(10):
+        while nacos.requests[LOGIN] < 2:
+            await remote.list_services("public")
+            await asyncio.sleep(0.05)
+
+
+async def test_a_wrong_password_is_not_shown_or_retried_at_once(nacos, open_remote, tmp_path, monkeypatch):
+    monkeypatch.setattr(http_api, "LOGIN_RETRY_DELAY", 0.5)
+    nacos.password = "rotated"
+    remote = await open_remote(nacos.address, credentials="nacos:outdated")
+    for problem in await asyncio.gather(*(failure_of(remote.connect("naming")) for _ in range(5))):
+        assert problem.code == "unauthenticated"
+        assert "--remote-credentials-file" in problem.detail
+        assert "outdated" not in problem.detail
+    assert nacos.requests[LOGIN] == 1
+    (tmp_path / "credentials").write_text("nacos:rotated")
+    await asyncio.sleep(http_api.LOGIN_RETRY_DELAY + 0.05)
+    await remote.connect("naming")
+
+
+# --- listing -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("version", [2, 3])
+@pytest.mark.parametrize("page_size", [2, 100])
+async def test_listings_are_complete(nacos, open_remote, version, page_size):
+    nacos.version, nacos.max_page_size = version, page_size
+    services = [ServiceKey("public", f"group-{n}", "orders") for n in range(5)]
+    configs = [CONFIG._replace(data_id=f"file-{n}") for n in range(5)]
+    for service, config in zip(services, configs, strict=True):
+        nacos.register(service, instances(1))
+        nacos.publish(config, "text", desc="described")
+    remote = await open_remote(nacos.address, credentials="nacos:any")
+    assert await remote.list_services("public") == services
+    assert list(await remote.list_configs("public")) == configs
+    assert (await remote.read_config_details(configs[0]))["desc"] == "described"
+    assert not remote.warnings
+
+
+async def test_a_change_between_pages_does_not_hide_an_item(nacos, remote, monkeypatch):
+    nacos.max_page_size = 2
+    configs = [CONFIG._replace(data_id=f"file-{n}") for n in range(5)]
+    for config in configs[:4]:
+        nacos.publish(config, "text")
+    respond = nacos._respond_to_get
+
+    def respond_and_change(path, query):
+        page = respond(path, query)
+        nacos.publish(configs[0], None)
+        nacos.publish(configs[4], "text")
+        return page
+
+    monkeypatch.setattr(nacos, "_respond_to_get", respond_and_change)
+    assert list(await remote.list_configs("public", group="SHOP")) == configs[1:]
+
+
+async def test_a_truncated_listing_is_an_error(nacos, remote):
+    nacos.max_page_size = 0
+    nacos.register(ORDERS, instances(1))
+    assert "incomplete" in (await failure_of(remote.list_services("public"))).detail
+
+
+async def test_nacos_3_without_a_login_lists_the_known_groups_and_says_so(nacos, open_remote):
+    nacos.version = 3
+    for service in (ORDERS, STOCK, STOCK._replace(group="UNKNOWN")):
+        nacos.register(service, instances(1))
+    remote = await open_remote(nacos.address, services=("*", "SHOP@@*"))
+    for _ in range(2):
+        assert await remote.list_services("public") == [ORDERS, STOCK]
+    assert nacos.requests["/v1/ns/catalog/services"] == 1
+    (warning,) = remote.warnings.values()
+    assert "DEFAULT_GROUP, SHOP" in warning
+    assert "--remote-credentials-file" in warning
+    assert (await failure_of(remote.list_configs("public"))).code == "forbidden"
