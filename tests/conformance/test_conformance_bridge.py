@@ -1,0 +1,118 @@
+"""Dubbo applications call each other across a bridge, with a second Rollbook as the remote registry."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from types import SimpleNamespace
+
+import pytest
+import pytest_asyncio
+
+from bridgekit import BridgeProcess
+from sdks import Registry
+from sdks.frameworks import APPLICATION_LEVEL, INTERFACE, Applications, logged_errors, wait_for_providers
+from sdks.registry_process import until
+
+thorough = pytest.mark.thorough
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def sides(start_registry, tmp_path):
+    """Two registries, their applications, and two bridge replicas with the default settings."""
+    # A bridge waits for the registry's initial sync, which lasts as long as --remove-after.
+    local, clients = await start_registry(
+        "--heartbeat-interval=1s", "--unhealthy-after=8s", "--remove-after=8s"
+    )
+    clients.require("dubbo")
+    async with contextlib.AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        remote = await enter(Registry(tmp_path / "remote"))
+        flags = f"--registry={local.address}", f"--registry-http-port={local.http_port}"
+
+        async def start_bridge():
+            bridge = await enter(BridgeProcess(*flags, f"--remote={remote.server}", "--name=east"))
+            await bridge.wait_ready()
+            return bridge
+
+        yield SimpleNamespace(
+            registries=(local, remote),
+            local=await enter(Applications(local.server, tmp_path)),
+            remote=await enter(Applications(remote.server, tmp_path)),
+            bridges=await asyncio.gather(start_bridge(), start_bridge()),
+            start_bridge=start_bridge,
+        )
+
+
+async def wait_for_mapping(sides, *applications):
+    """Wait until both registries map the interface to these applications."""
+    for registry in sides.registries:
+        await until(
+            lambda registry=registry: registry.ask("GET", f"/configs/{INTERFACE}", group="mapping"),
+            lambda response: sorted(str(response[1]).split(",")) == sorted(applications),
+        )
+
+
+@pytest.mark.parametrize(
+    ("providing", "consuming", "replicas", "protocol"),
+    [
+        ("local", "remote", 1, "dubbo"),
+        ("remote", "local", 1, "dubbo"),
+        pytest.param("local", "remote", 3, "tri", marks=thorough),
+        pytest.param("remote", "local", 3, "tri", marks=thorough),
+    ],
+)
+async def test_no_call_fails_during_rolling_updates_of_the_providers_and_the_bridge(
+    sides, providing, consuming, replicas, protocol
+):
+    def start_provider(name):
+        return getattr(sides, providing).provider(name, {"dubbo.protocol.name": protocol})
+
+    providers = {f"old-{n}": await start_provider(f"old-{n}") for n in range(replicas)}
+    await wait_for_mapping(sides, "greeter")
+    consumer = await getattr(sides, consuming).consumer(APPLICATION_LEVEL)
+    await wait_for_providers(consumer, *providers)
+    await consumer.do("keep_calling")
+
+    async def wait_for_responses(*names):
+        """Wait until these providers have all responded, and fail at the first failed call."""
+        waiting = set(names)
+
+        async def report():
+            calls = await consumer.do("report")
+            assert calls["failures"] == {}
+            waiting.difference_update(calls["responses"])
+            return waiting
+
+        await until(report, lambda missing: not missing)
+
+    async def roll_providers():
+        for n in range(replicas):
+            providers[f"new-{n}"] = await start_provider(f"new-{n}")
+            await wait_for_responses(f"new-{n}")
+            await providers.pop(f"old-{n}").close()
+
+    async def roll_bridges():
+        for _ in range(2):
+            sides.bridges.append(await sides.start_bridge())
+            await sides.bridges.pop(0).end()
+
+    async with asyncio.TaskGroup() as tasks:
+        rolling = tasks.create_task(roll_providers())
+        while not rolling.done():
+            await roll_bridges()
+    await wait_for_responses(*providers)
+    for registry in sides.registries:
+        await registry.native_sees("greeter", lambda instances: len(instances) == replicas)
+    await wait_for_responses(*providers)
+    assert logged_errors(consumer) == []
+
+
+@thorough
+async def test_consumers_find_an_interface_that_different_applications_provide_on_each_side(sides):
+    await sides.local.provider()
+    await sides.remote.start("dubbo", "legacy-greeter", role="provider", properties={})
+    await wait_for_mapping(sides, "greeter", "legacy-greeter")
+    for applications in (sides.local, sides.remote):
+        await wait_for_providers(await applications.consumer(APPLICATION_LEVEL), "greeter", "legacy-greeter")
