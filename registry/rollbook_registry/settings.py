@@ -54,21 +54,7 @@ class RegistrySettings(RegistryFlags):
                 self.max_sessions,
                 f"less than --max-connections ({self.max_connections})",
             )
-        for flag, account in (
-            ("--operator-account", self.operator_account),
-            ("--bridge-account", self.bridge_account),
-        ):
-            if account and not _ACCOUNT_PATTERN.fullmatch(account):
-                raise bad_value(flag, account, "a service account in the form NAMESPACE/NAME")
-        for namespace in self.bridge_config_namespaces:
-            check_namespace(namespace, "--bridge-config-namespaces")
-        for account in self.administrator_accounts:
-            if not _ACCOUNT_PATTERN.fullmatch(account):
-                raise bad_value(
-                    "--administrator-accounts",
-                    account,
-                    "a comma-separated list of service accounts in the form NAMESPACE/NAME",
-                )
+        self._check_accounts()
         if not self.audience:
             raise missing_value("--audience", "the audience of the clients' service account tokens")
         NamespaceRules.parse_rules(self.kubernetes_namespaces, "--kubernetes-namespaces")
@@ -100,6 +86,23 @@ class RegistrySettings(RegistryFlags):
             relation = "at most" if may_be_equal else "less than"
             accepted = f"{relation} --{upper.replace('_', '-')} ({limit:g} s)"
             raise bad_value(f"--{lower.replace('_', '-')}", f"{seconds:g} s", accepted)
+
+    def _check_accounts(self) -> None:
+        for flag, account in (
+            ("--operator-account", self.operator_account),
+            ("--bridge-account", self.bridge_account),
+        ):
+            if account and not _ACCOUNT_PATTERN.fullmatch(account):
+                raise bad_value(flag, account, "a service account in the form NAMESPACE/NAME")
+        for namespace in self.bridge_config_namespaces:
+            check_namespace(namespace, "--bridge-config-namespaces")
+        for account in self.administrator_accounts:
+            if not _ACCOUNT_PATTERN.fullmatch(account):
+                raise bad_value(
+                    "--administrator-accounts",
+                    account,
+                    "a comma-separated list of service accounts in the form NAMESPACE/NAME",
+                )
 
     def _check_etcd(self) -> None:
         for url in self.etcd_endpoints:
