@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
-from rollbook._shared.model.bridge_report import BridgeReport, LinkReport
+from rollbook._shared.model.bridge_report import NOT_ATTEMPTED, BridgeReport, LinkReport
 from rollbook._shared.program.log_throttle import LogThrottle
 from rollbook_bridge.metrics import BridgeMetrics
 
@@ -63,7 +63,7 @@ class BridgeStatus:
 
     def expect_link(self, link: str) -> None:
         """Report a link as down until its first connection attempt has finished."""
-        self._links[link] = ("the first connection attempt has not finished", self._clock())
+        self._links[link] = (NOT_ATTEMPTED, self._clock())
         self.metrics.connected.labels(link).set(0)
 
     def set_connected(self, link: str, error: str) -> None:

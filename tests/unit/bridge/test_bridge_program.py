@@ -108,6 +108,7 @@ async def test_a_dry_run_fails_if_a_side_is_unreachable(local_only, flag):
     assert f"Error: cannot connect to {flag} 127.0.0.1:" in errors
 
 
+@pytest.mark.thorough
 async def test_doctor_reports_a_wrong_password_until_the_file_is_corrected(local_only, tmp_path):
     (file := tmp_path / "credentials").write_text("nacos:wrong")
     async with FakeNacos(password="right") as nacos:
@@ -125,6 +126,19 @@ async def test_a_remote_that_is_the_same_registry_is_rejected(local_only):
     bridge = await local_only.bridge(remote, "--configs=public=import", ready=False)
     assert "the same one as --registry" in (await bridge.says("cannot_start"))["detail"]
     assert await bridge.process.wait() == 2
+
+
+@pytest.mark.thorough
+async def test_shutdown_does_not_hang_on_unresponsive_sides(sides):
+    await register(sides, sides.remote, "billing")
+    await register(sides, sides.local, "orders")
+    bridge = await sides.bridge("--configs=public=import")
+    for registry in (sides.local, sides.remote):
+        registry.stop()
+    bridge.process.terminate()
+    assert await asyncio.wait_for(bridge.process.wait(), 20) == 0
+    for registry in (sides.local, sides.remote):
+        registry.go_on()
 
 
 async def test_a_port_that_is_in_use_is_named(tmp_path):

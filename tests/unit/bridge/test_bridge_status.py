@@ -65,6 +65,14 @@ def test_the_age_of_a_stuck_change_grows_without_further_reports():
     assert read("rollbook_bridge_pending_seconds", {"kind": "configs"}) == 0
 
 
+def test_doctor_does_not_blame_a_link_that_has_not_been_tried():
+    status = BridgeStatus()
+    status.expect_link("remote")
+    level, _, _, advice = diagnose(status)[-1]
+    assert (level, advice) == ("warning", "")
+    assert status.metrics.collector.get_sample_value("rollbook_bridge_connected", {"link": "remote"}) == 0
+
+
 @pytest.mark.parametrize(
     ("link", "error", "advice"),
     [

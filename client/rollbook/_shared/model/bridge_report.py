@@ -14,6 +14,9 @@ if TYPE_CHECKING:
 ORIGIN_KEY: Final = "sourceClusterId"
 """The metadata key that names the registry from which an instance was copied. nacos-sync also uses it."""
 
+NOT_ATTEMPTED: Final = "the first connection attempt has not finished"
+"""The initial error of a link. The bridge contacts the remote side only after it has reached Rollbook."""
+
 
 def get_origin(instance: Instance) -> str:
     """Return the registry that an instance was copied from, for display, or an empty string."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
+from rollbook._shared.model.bridge_report import NOT_ATTEMPTED
 from rollbook._shared.program.wording import format_count
 from rollbook.cli.output.formats import make_visible
 
@@ -36,8 +37,8 @@ _LINK_ADVICE: Final = (
         "",
         "Check that the registry is running and that --registry names its session port, usually 7848.",
         (
-            "Check that the remote side is running, and that firewalls and network policies allow both the HTTP "
-            "port in --remote and the gRPC port, which is 1000 higher unless --remote-grpc-port is set."
+            "Check that the remote side is running, and that firewalls and network policies allow both the "
+            "HTTP port in --remote and the gRPC port, which is 1000 higher by default."
         ),
     ),
 )
@@ -58,8 +59,8 @@ def check_bridge(subject: str, report: BridgeReport) -> Iterator[ClusterFinding]
         yield "warning", subject, f"{summary} has not finished its first synchronization", advice
     for name, link in report.links.items():
         about = f"{subject}, link to {name}"
-        if link.connected:
-            yield "ok", about, "connected", ""
+        if link.connected or link.error == NOT_ATTEMPTED:
+            yield "ok" if link.connected else "warning", about, link.error or "connected", ""
             continue
         local, remote = next(advice for pattern, *advice in _LINK_ADVICE if re.search(pattern, link.error))
         detail = f"down for {format_count(round(link.seconds), 'second')}: {make_visible(link.error)}"
