@@ -44,6 +44,7 @@ NAMES: Final = (
     "sidecar_lookups",
     "sidecar_life",
     "drains",
+    "bridge",
     "proxy",
     "catalog_size",
     "collector",

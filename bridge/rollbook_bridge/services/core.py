@@ -101,13 +101,15 @@ def _select_copies(sources: Iterable[Instance], target: Sequence[Instance], orig
             best[key] = max(best[key], source, key=_preference) if key in best else source
     if not best:
         return best
-    taken, served = set(), set()
+    # A copy turns unhealthy when its publisher stops, so a usable copy outranks any copy that is not.
+    blocks_usable, blocks_unusable = set(), set()
     for i in target:
-        if _is_native(i) or _is_nacos_sync_copy(i) or i.metadata[ORIGIN_KEY] < origin:
-            taken.add((i.ip, i.port))
-            # A copy turns unhealthy when its publisher stops, and must not block a healthy replacement.
-            if _is_native(i) or (i.healthy and i.enabled):
-                served.add((i.ip, i.port))
+        is_usable = _is_native(i) or (i.healthy and i.enabled)
+        has_priority = not _is_bridge_copy(i) or i.metadata[ORIGIN_KEY] < origin
+        if is_usable and has_priority:
+            blocks_usable.add((i.ip, i.port))
+        if has_priority or (is_usable and i.metadata[ORIGIN_KEY] != origin):
+            blocks_unusable.add((i.ip, i.port))
     return {
         key: Instance(
             key=key,
@@ -120,7 +122,7 @@ def _select_copies(sources: Iterable[Instance], target: Sequence[Instance], orig
             metadata={k: v for k, v in i.metadata.items() if k not in _DROPPED_KEYS} | {ORIGIN_KEY: origin},
         )
         for key, i in best.items()
-        if (i.ip, i.port) not in (served if i.healthy and i.enabled else taken)
+        if (i.ip, i.port) not in (blocks_usable if i.healthy and i.enabled else blocks_unusable)
     }
 
 

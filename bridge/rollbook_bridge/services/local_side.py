@@ -30,8 +30,6 @@ if TYPE_CHECKING:
 OVERFLOW_LISTING_INTERVAL: Final = 60.0
 """How often the bridge lists a namespace that has more services than one session can subscribe to."""
 
-_NO_ANSWER: Final = "the registry has not listed its services yet"
-
 
 class LocalListener(Protocol):
     def on_local_change(self, key: ServiceKey) -> None: ...
@@ -66,13 +64,16 @@ class LocalSide:
         for namespace in self._settings.namespace_map:
             client = self._watchers[namespace] = self._open_session([])
             for group, name in self._settings.service_patterns:
-                pattern = Pattern(namespace, group, name)
-                self._pattern_errors[pattern] = _NO_ANSWER
-                client.follow_matching(pattern)
+                client.follow_matching(Pattern(namespace, group, name))
 
     async def aclose(self) -> None:
         """Release this replica's copies. The other replica's identical copies stay registered."""
         await asyncio.gather(*(client.aclose() for client in self._clients))
+
+    @property
+    def has_answered(self) -> bool:
+        """Whether the registry has responded to every pattern at least once."""
+        return len(self._pattern_errors) == sum(len(c.session.patterns) for c in self._watchers.values())
 
     @property
     def read_error(self) -> str:
@@ -91,7 +92,8 @@ class LocalSide:
     def is_complete(self) -> bool:
         """Return whether the registry has settled and has sent every instance list."""
         return (
-            not self.read_error
+            self.has_answered
+            and not self.read_error
             and all(self._listings_due.values())
             and all(
                 view.settled or key in client.session.refused_services
@@ -126,7 +128,7 @@ class LocalSide:
                 client.put()  # attaches again
         for pattern, error in list(self._pattern_errors.items()):
             client = self._watchers[pattern.namespace]
-            if error not in {"", _NO_ANSWER} and not any(map(pattern.matches, client.session.views)):
+            if error and not any(map(pattern.matches, client.session.views)):
                 client.unfollow_matching(pattern)
                 client.follow_matching(pattern)
         for namespace, due in list(self._listings_due.items()):

@@ -47,7 +47,7 @@ class Publication:
         return bool((self._drift and now >= self._repair_at) or (self._rejected and now >= self._retry_at))
 
     def record_drift(self, drift: Drift | None, now: float, *, is_loss_urgent: bool = False) -> None:
-        """Schedule a repair. With ``is_loss_urgent``, a copy that has just disappeared is repaired at once."""
+        """Schedule a repair. With ``is_loss_urgent``, a copy that has just disappeared does not wait."""
         if drift != self._drift:
             is_lost = drift and set(drift.missing).difference(self._drift.missing if self._drift else ())
             self._drift, self._attempts = drift, 0

@@ -131,10 +131,9 @@ class ServiceSync:
         try:
             self._local.start()
             link = self._remote.add_link()
-            link.error = "the first connection attempt has not finished"
             for loop in (self._poll_remote_names, self._maintain_local_side, self._watch_deadlines):
                 self._spawn(loop())
-            while not self._is_local_usable or self._remote_names is None or link.error:
+            while not self._is_local_usable or self._remote_names is None or link.connection is None:
                 if fail_early and self._listing_problem:
                     raise self._listing_problem
                 if not self._crashes.empty():
@@ -373,8 +372,11 @@ class ServiceSync:
             remote_error = remote_error or self._find_denial()
             if not remote_error and not self._local.error and self._is_published():
                 self.synced.set()
-        self._status.set_connected("registry", self._local.error)
-        self._status.set_connected("remote", remote_error)
+        # A first attempt that is still under way is neither a success nor a failure.
+        if self._local.error or self._local.has_answered:
+            self._status.set_connected("registry", self._local.error)
+        if remote_error or self._remote.links[0].connection:
+            self._status.set_connected("remote", remote_error)
         self._status.set_pending(KIND, min(self._pending.values(), default=None))
         for direction, count in self._counts.items():
             self._status.set_count(KIND, direction, count)

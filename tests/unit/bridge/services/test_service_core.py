@@ -1,0 +1,228 @@
+"""The rules that select copies, checked by example and on random networks of registries."""
+
+from __future__ import annotations
+
+import dataclasses
+import random
+
+import pytest
+
+from rollbook._shared.model.identifiers import format_instance_key
+from rollbook.errors import Problem
+from rollbook.model import Instance
+from rollbook_bridge.services.core import RemoteList, find_drift
+from rollbook_bridge.services.publication import REJECTION_RETRY_INTERVAL, REPAIR_DELAYS, Publication
+from rollbook_bridge.services.remote_side import send_accepted
+
+NACOS_SYNC = {"sourceClusterId": "third", "destClusterId": "west", "syncSource": "NACOS"}
+
+
+def make(n, origin="", **fields):
+    ip, cluster, owner = f"10.0.0.{n}", fields.get("cluster", "DEFAULT"), fields.get("owner", "")
+    fields = {"port": 80, "metadata": {"sourceClusterId": origin} if origin else {}} | fields
+    key = format_instance_key(ip=ip, port=fields["port"], cluster=cluster, owner=owner)
+    return Instance(key=key, ip=ip, **fields)
+
+
+def by_key(*instances):
+    return {i.key: i for i in instances}
+
+
+def listing(*instances, is_protected=False):
+    remote = RemoteList()
+    remote.update(instances, is_protected=is_protected)
+    return remote
+
+
+def imports(remote, *local, previous=()):
+    selected = remote.select_imports(local, name="east", remote_name="west", previous=by_key(*previous))
+    return list(selected.values())
+
+
+def exports(remote, *local):
+    return list(remote.select_exports(local, name="east").values())
+
+
+def test_a_copy_has_the_values_of_its_instance_and_nothing_specific_to_a_pod_or_a_replica():
+    values = {"cluster": "zone-a", "weight": 3.0, "healthy": False, "enabled": False}
+    kept = {"v": "1", "preserved.register.source": "SPRING_CLOUD"}
+    dropped = {"preserved.ip.delete.timeout": "5", "preserved.instance.id.generator": "snowflake"}
+    pod = make(1, owner="uid", instance_id="pod-1", metadata=kept | dropped, **values)
+    assert exports(listing(), pod) == [make(1, metadata=kept | {"sourceClusterId": "east"}, **values)]
+    assert imports(listing(pod)) == [make(1, metadata=kept | {"sourceClusterId": "west"}, **values)]
+
+
+def test_copies_of_bridges_and_instances_without_a_port_are_not_copied():
+    others = make(1, "east"), make(2, "west"), make(3, "north"), make(4, port=0)
+    assert imports(listing(*others)) == exports(listing(), *others) == []
+
+
+def test_an_address_that_registered_on_the_target_is_not_copied_in_any_cluster_or_state():
+    assert exports(listing(make(1, cluster="other", healthy=False)), make(1)) == []
+    assert imports(listing(make(1)), make(1, enabled=False)) == []
+
+
+def test_replicas_choose_the_same_version_of_an_instance_that_is_listed_twice():
+    versions = [make(1, owner="old", healthy=False), make(1, owner="new"), make(1, owner="x", weight=0.5)]
+    assert exports(listing(), *versions) == exports(listing(), *reversed(versions)) == [make(1, "east")]
+
+
+def test_a_copy_from_nacos_sync_is_imported_unless_it_came_from_here():
+    assert imports(listing(make(1, metadata=NACOS_SYNC))) == [make(1, "west")]
+    assert imports(listing(make(1, metadata=NACOS_SYNC | {"sourceClusterId": "east"}))) == []
+    assert exports(listing(), make(1, metadata=NACOS_SYNC)) == []
+
+
+def test_a_copy_from_nacos_sync_does_not_bring_back_the_instance_that_it_was_made_from():
+    remote = listing(make(1, metadata=NACOS_SYNC))
+    assert imports(remote, make(1)) == exports(remote, make(1)) == []
+    assert imports(remote) == []
+
+
+def test_the_bridge_takes_over_when_a_copy_from_nacos_sync_turns_unhealthy():
+    assert exports(listing(make(1, metadata=NACOS_SYNC, healthy=False)), make(1)) == [make(1, "east")]
+
+
+def test_the_last_known_health_applies_while_the_protection_threshold_is_reached():
+    remote, down = listing(make(1), make(2), is_protected=True), make(1, "west", healthy=False)
+    assert imports(remote, previous=[down]) == imports(remote, down) == [down, make(2, "west")]
+
+
+def test_instances_are_retained_after_a_reconnection_until_they_return_or_their_time_runs_out():
+    remote = listing(make(1), make(2))
+    remote.retain(until=45)
+    remote.update([make(1, weight=2.0)])
+    remote.expire(44)
+    assert imports(remote) == [make(1, "west", weight=2.0), make(2, "west")]
+    remote.update([])
+    assert imports(remote) == [make(2, "west")]
+    remote.expire(45)
+    assert imports(remote) == []
+
+
+def test_drift_ignores_overrides_and_the_copies_of_other_origins():
+    published = by_key(make(1, "east"), make(2, "east", enabled=False))
+    assert find_drift(published, [make(1, "east", weight=9.0), make(3, "north"), make(4)], "east") is None
+
+
+def test_a_hidden_copy_is_reported_after_one_repair_has_failed_and_repairs_back_off():
+    publication, copy = Publication(), make(1, "east")
+    repairs = []
+    for now in range(100):
+        publication.record_drift(find_drift(by_key(copy), [], "east"), now)
+        if publication.start_repair(now):
+            repairs.append([reason for _, reason, _ in publication.list_problems()])
+    assert repairs == [[], *[["hidden"]] * (len(REPAIR_DELAYS) - 2)]
+
+
+def test_a_rejected_copy_is_offered_again_when_it_changes_or_after_a_while():
+    publication, copy = Publication(), make(1, "east")
+    for wanted, now in (by_key(make(1, "east", weight=2.0)), 1), (by_key(copy), REJECTION_RETRY_INTERVAL):
+        publication.record_rejection(copy, Problem("bad_value", "no"), 0)
+        assert publication.omit_rejected(by_key(copy), 1) == {}
+        assert publication.omit_rejected(wanted, now) == wanted
+
+
+@pytest.mark.parametrize("seed", range(20))
+async def test_finding_rejected_instances_never_removes_a_good_one(seed):
+    rng = random.Random(seed)
+    listed = by_key(*(make(n) for n in rng.sample(range(40), 20)))
+    wanted = by_key(*(make(n, weight=rng.choice([1.0] * 5 + [2.0, 13.0])) for n in rng.sample(range(40), 30)))
+    good = {key: i for key, i in wanted.items() if i.weight != 13}
+    accepted = [listed]
+
+    async def send(batch):
+        if any(i.weight == 13 for i in batch.values()):
+            raise Problem("bad_value", "unlucky")
+        assert batch.keys() >= good.keys() & listed.keys()
+        accepted.append(batch)
+
+    assert (await send_accepted(send, wanted, listed)).keys() == wanted.keys() - good.keys()
+    assert accepted[-1] == good
+
+
+@dataclasses.dataclass
+class Registry:
+    native: dict = dataclasses.field(default_factory=dict)
+    batches: dict = dataclasses.field(default_factory=dict)
+
+    @property
+    def instances(self):
+        """As in Nacos and Rollbook, only identical instances are merged."""
+        found = [*self.native.values(), *(i for batch in self.batches.values() for i in batch.values())]
+        return [i for n, i in enumerate(found) if i not in found[:n]]
+
+
+@dataclasses.dataclass(eq=False)
+class Replica:
+    local: Registry
+    remote: Registry
+    name: str
+    remote_name: str
+    local_list: list = dataclasses.field(default_factory=list)
+    remote_list: RemoteList = dataclasses.field(default_factory=RemoteList)
+
+    def read_local(self):
+        self.local_list = self.local.instances
+
+    def read_remote(self):
+        self.remote_list.update(self.remote.instances)
+
+    def write_local(self):
+        self.local.batches[self] = self.remote_list.select_imports(
+            self.local_list, name=self.name, remote_name=self.remote_name, previous={}
+        )
+
+    def write_remote(self):
+        self.remote.batches[self] = self.remote_list.select_exports(self.local_list, name=self.name)
+
+
+TOPOLOGIES = {
+    "one bridge": [(0, 1)],
+    "two remote sides": [(0, 1), (0, 2)],
+    "shared remote side": [(0, 2), (1, 2)],
+    "ring": [(0, 1), (1, 2), (2, 0)],
+    "pointing at each other": [(0, 1), (1, 0)],
+    "the same registry": [(0, 0)],
+}
+
+
+@pytest.mark.parametrize("topology", TOPOLOGIES)
+@pytest.mark.parametrize("seed", range(25))
+def test_random_changes_converge_without_loops_or_duplicates(topology, seed):
+    rng, edges = random.Random(seed), TOPOLOGIES[topology]
+    registries = [Registry() for _ in range(3)]
+    steps = []
+    for a, b in edges:
+        # A bridge need not know the remote side by the name that it uses for itself.
+        remote_name = rng.choice([f"name-{b}", f"host-{b}", f"other-{b}"])
+        for _ in range(2):
+            replica = Replica(registries[a], registries[b], f"name-{a}", remote_name)
+            steps += replica.read_local, replica.read_remote, replica.write_local, replica.write_remote
+
+    def settle():
+        for _ in range(8):
+            for step in rng.sample(steps, len(steps)):
+                step()
+        for n, registry in enumerate(registries):
+            neighbors = [registries[a + b - n] for a, b in edges if n in {a, b}]
+            expected = {i.ip for r in (registry, *neighbors) for i in r.native.values()}
+            assert sorted(i.ip for i in registry.instances) == sorted(expected)
+            for copy in (i for i in registry.instances if i.metadata):
+                sources = [(i.weight, i.healthy) for r in neighbors if (i := r.native.get(copy.key))]
+                assert (copy.weight, copy.healthy) in sources
+                assert copy.healthy == any(healthy for _, healthy in sources)
+
+    for _ in range(3):
+        for _ in range(60):
+            native = rng.choice(registries).native
+            instance = make(rng.randrange(4), weight=rng.choice([1.0, 2.0]), healthy=rng.random() < 0.7)
+            native[instance.key] = instance
+            if rng.random() < 0.4:
+                del native[instance.key]
+            for step in rng.sample(steps, 3):
+                step()
+        settle()
+    for registry in registries:
+        registry.native.clear()
+    settle()

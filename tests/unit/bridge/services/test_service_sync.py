@@ -1,0 +1,290 @@
+"""Services cross real bridge processes, to a second Rollbook or to a fake Nacos."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+
+import pytest
+
+from bridgekit import COMMAND, Sides, run_to_completion
+from fakenacos import FakeNacos
+from partskit import until
+from rollbook import Entry, ServiceKey, events
+from rollbook._shared.nacos.messages import GrpcInstance
+from rollbook_bridge.services.sync import MAX_ACK_DELAY
+
+ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
+STOCK = ServiceKey("public", "shop", "stock")
+
+
+def entry(n, key=ORDERS, **fields):
+    return Entry(
+        namespace=key.namespace, group=key.group, service=key.name, ip=f"10.0.0.{n}", port=80, **fields
+    )
+
+
+def host(n, **fields):
+    return GrpcInstance(ip=f"10.0.0.{n}", port=80, **fields)
+
+
+def number(instance):
+    return int(instance.ip.rpartition(".")[2])
+
+
+async def wait_for(read, expected, seconds=60):
+    async def look():
+        return read()
+
+    await until(look, lambda seen: seen == expected, expected, seconds)
+
+
+async def wait_listed(side, expected, key=ORDERS, *, field="", seconds=60):
+    """Wait until a client or a fake lists these instances, each with its origin or the value of a field."""
+
+    def read():
+        found = side.instances(key) if isinstance(side, FakeNacos) else side.follow(key).view.instances
+        return sorted(
+            (number(i), getattr(i, field) if field else i.metadata.get("sourceClusterId", "")) for i in found
+        )
+
+    await wait_for(read, sorted(expected.items()), seconds)
+
+
+def record_disruptions(client):
+    """Collect every removal and every unhealthy instance that a client sees from now on."""
+    seen = []
+
+    def on_event(event):
+        if isinstance(event, events.ListChanged):
+            seen.extend([*event.change.drop, *(i for i in event.change.put if not i.healthy)])
+
+    client.listen(on_event)
+    return seen
+
+
+@pytest.fixture
+async def sides(tmp_path):
+    async with Sides(tmp_path) as sides:
+        yield sides
+
+
+@pytest.fixture
+async def local_only(tmp_path):
+    async with Sides(tmp_path, with_remote=False) as sides:
+        yield sides
+
+
+@pytest.fixture
+async def nacos():
+    async with FakeNacos() as nacos:
+        yield nacos
+
+
+async def restart(sides, side, *flags):
+    await getattr(sides, side).end()
+    await sides.start_registry(side, *flags)
+
+
+async def test_two_replicas_copy_both_ways_and_one_can_stop_without_a_trace(sides):
+    east, west = await sides.client(sides.local), await sides.client(sides.remote)
+    east.put(entry(1), entry(3))
+    west.put(entry(2), entry(3))
+    first, second = await asyncio.gather(sides.bridge(), sides.bridge())
+    await wait_listed(east, {1: "", 2: "west", 3: ""})
+    await wait_listed(west, {1: "east", 2: "", 3: ""})
+
+    values = {"cluster": "a", "weight": 2.5, "metadata": {"v": "1", "preserved.ip.delete.timeout": "90000"}}
+    for source, target, n, origin in (east, west, 4, "east"), (west, east, 5, "west"):
+        source.put(entry(n, STOCK, **values))
+        await wait_listed(target, {n: {"v": "1", "sourceClusterId": origin}}, STOCK, field="metadata")
+        assert [(i.cluster, i.weight) for i in target.follow(STOCK).view.instances] == [("a", 2.5)]
+        source.put(entry(n, STOCK, alive=False, **values))
+        await wait_listed(target, {n: False}, STOCK, field="healthy")
+        source.remove(entry(n, STOCK, **values).ref)
+        await wait_listed(target, {}, STOCK)
+
+    east.remove(entry(3).ref)
+    await wait_listed(east, {1: "", 2: "west", 3: "west"})
+    east.put(entry(3))
+    west.remove(entry(3).ref)
+    await wait_listed(east, {1: "", 2: "west", 3: ""})
+    await wait_listed(west, {1: "east", 2: "", 3: "east"})
+    await second.wait_for_metric("rollbook_bridge_copies", 2, direction="export")
+
+    disruptions = record_disruptions(east), record_disruptions(west)
+    await first.end()
+    east.put(entry(1, weight=2.0))
+    west.put(entry(2, weight=2.0))
+    for client in east, west:
+        await wait_listed(client, {1: 2.0, 2: 2.0, 3: 1.0}, field="weight")
+    assert disruptions == ([], [])
+
+
+async def test_nacos_rejects_hides_loses_and_protects_instances(local_only, nacos):
+    east = await local_only.client(local_only.local)
+    east.put(entry(1), entry(2, metadata={"methods": "x" * 1024}), entry(3), entry(9, STOCK))
+    nacos.persistent.add(STOCK)
+    nacos.offline.add(("10.0.0.3", 80))
+    nacos.register(ORDERS, [host(4), host(5, healthy=False), host(6, cluster_name="not_valid")])
+    bridge = await local_only.bridge(f"--remote={nacos.address}")
+    await wait_listed(nacos, {1: "east", 4: "", 5: "", 6: ""})
+    await wait_listed(east, {1: True, 2: True, 3: True, 4: True, 5: False}, field="healthy")
+    await bridge.wait_for_metric("rollbook_bridge_skipped", 1, reason="hidden")
+    assert await bridge.metric("rollbook_bridge_skipped", reason="rejected", direction="export") == 2
+    assert await bridge.metric("rollbook_bridge_skipped", reason="rejected", direction="import") == 1
+
+    nacos.offline.clear()
+    east.put(entry(2))
+    nacos.thresholds[ORDERS] = 1.0
+    nacos.register(ORDERS, [host(4), host(5, healthy=False), host(7)])
+    await wait_listed(east, {1: True, 2: True, 3: True, 4: True, 5: False, 7: True}, field="healthy")
+    await bridge.wait_for_metric("rollbook_bridge_skipped", 1)
+
+    # The server forgets the bridge's batch, and tells nobody.
+    nacos._batches[ORDERS] = {None: nacos._batches[ORDERS][None]}
+    await wait_listed(nacos, {1: "east", 2: "east", 3: "east", 4: "", 5: "", 7: ""})
+
+    batches = nacos.requests["BatchInstanceRequest"]
+    nacos.register(ORDERS, [host(8)])
+    await wait_listed(east, {1: "", 2: "", 3: "", 8: "west"})
+    assert nacos.requests["BatchInstanceRequest"] == batches
+
+
+@pytest.mark.thorough
+async def test_a_drain_waits_for_the_remote_side_but_not_indefinitely(local_only, nacos):
+    east = await local_only.client(local_only.local)
+    east.put(entry(1), entry(2), entry(3))
+    await local_only.bridge(f"--remote={nacos.address}")
+
+    nacos.throttled = 3
+    await east.deregister(entry(1).ref)
+    assert await east.barrier(ORDERS, timeout=30)
+    assert sorted(map(number, nacos.instances(ORDERS))) == [2, 3]
+
+    nacos.is_silent = True
+    began = time.monotonic()
+    await east.deregister(entry(2).ref)
+    assert await east.barrier(ORDERS, timeout=30)
+    assert MAX_ACK_DELAY / 2 < time.monotonic() - began < 10
+
+    nacos.is_silent = False
+    nacos.disconnect()
+    await wait_listed(nacos, {3: "east"})
+
+
+@pytest.mark.thorough
+async def test_the_survivor_cleans_up_after_a_killed_replica_long_before_its_copies_expire(local_only, nacos):
+    await restart(local_only, "local", "--unhealthy-after=10s", "--remove-after=25s")
+    east = await local_only.client(local_only.local)
+    nacos.register(ORDERS, [host(1), host(2), host(3)])
+    victim, _ = await asyncio.gather(*(local_only.bridge(f"--remote={nacos.address}") for _ in range(2)))
+    await wait_listed(east, {1: "west", 2: "west", 3: "west"})
+    victim.process.kill()
+    await victim.process.wait()
+    nacos.register(ORDERS, [host(1, weight=2.0), host(3)])
+    await wait_listed(east, {1: 2.0, 3: 1.0}, field="weight", seconds=5)
+
+    # The dead replica's remaining copy turns unhealthy and is listed separately, until it is superseded.
+    view = east.follow(ORDERS).view
+    await wait_for(lambda: len(view.instances), 3)
+    assert sorted(number(i) for i in view.instances if i.healthy) == [1, 3]
+    await wait_listed(east, {1: True, 3: True}, field="healthy", seconds=8)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("side", "other", "origin"), [("remote", "local", "west"), ("local", "remote", "east")]
+)
+async def test_copies_outlast_a_restart_of_their_side_but_not_a_long_outage(sides, side, other, origin):
+    source, target = await sides.client(getattr(sides, side)), await sides.client(getattr(sides, other))
+    source.put(entry(1), entry(2))
+    await sides.bridge("--keep-for=15s")
+    await wait_listed(target, {1: origin, 2: origin})
+    disruptions = record_disruptions(target)
+    getattr(sides, side).kill()
+    await source.aclose()
+    await asyncio.to_thread(shutil.rmtree, getattr(sides, side).directory)
+    await restart(sides, side, "--remove-after=12s")
+    source = await sides.client(getattr(sides, side))
+    source.put(entry(3))
+    await wait_listed(target, {1: origin, 2: origin, 3: origin})
+    source.put(entry(1))
+    assert not disruptions
+    await wait_listed(target, {1: origin, 3: origin})
+
+    began = time.monotonic()
+    getattr(sides, side).kill()
+    await wait_listed(target, {})
+    assert time.monotonic() - began >= 15
+    await restart(sides, side)
+    await wait_listed(target, {1: origin, 3: origin})
+
+
+@pytest.mark.thorough
+async def test_more_services_and_instances_than_one_session_allows(sides):
+    for side in "local", "remote":
+        await restart(sides, side, "--max-entries=5", "--max-subscriptions=4")
+    keys = [ServiceKey("public", "DEFAULT_GROUP", f"s{n}") for n in range(7)]
+    pairs = [(await sides.client(sides.local), await sides.client(sides.remote), key) for key in keys]
+    for east, west, key in pairs[:-1]:
+        east.put(entry(1, key))
+        west.put(entry(11, key))
+    bridge = await sides.bridge()
+    assert await bridge.metric("rollbook_bridge_copies") == 12
+    for east, west, key in pairs:
+        east.put(*(entry(n, key) for n in (1, 2, 3)))
+        west.put(*(entry(n, key) for n in (11, 12, 13)))
+    for east, west, key in pairs:
+        await wait_listed(east, {1: "", 2: "", 3: "", 11: "west", 12: "west", 13: "west"}, key)
+        await wait_listed(west, {1: "east", 2: "east", 3: "east", 11: "", 12: "", 13: ""}, key)
+    for east, west, key in pairs:
+        await east.aclose()
+        await wait_listed(west, {11: "", 12: "", 13: ""}, key)
+
+
+@pytest.mark.thorough
+async def test_bridges_that_point_at_each_other_list_each_instance_once(sides):
+    east, west = await sides.client(sides.local), await sides.client(sides.remote)
+    east.put(entry(1))
+    west.put(entry(2))
+    await sides.bridge()
+    await sides.bridge(
+        f"--registry={sides.remote.address}",
+        f"--registry-http-port={sides.remote.http_port}",
+        f"--remote=127.0.0.1:{sides.local.http_port}",
+        *("--name=west", "--remote-name=a-different-name"),
+    )
+    await wait_listed(east, {1: "", 2: "west"})
+    await wait_listed(west, {1: "a-different-name", 2: ""})
+    east.remove(entry(1).ref)
+    west.remove(entry(2).ref)
+    await wait_listed(east, {})
+    await wait_listed(west, {})
+
+
+@pytest.mark.thorough
+async def test_a_dry_run_and_a_real_run_respect_the_direction_the_patterns_and_the_namespaces(
+    local_only, nacos
+):
+    east = await local_only.client(local_only.local)
+    east.put(entry(1), entry(2, STOCK))
+    remote_orders, remote_stock = ORDERS._replace(namespace="prod"), STOCK._replace(namespace="prod")
+    nacos.register(remote_orders, [host(3), host(4, cluster_name="not_valid")])
+    nacos.register(remote_stock, [host(5)])
+    flags = f"--remote={nacos.address}", "--namespaces=public=prod", "--services=ord*"
+    status, output, errors = await run_to_completion(*COMMAND, *local_only.flags, *flags, "--dry-run")
+    assert status == 0, errors
+    assert [n for n in range(1, 6) if f"10.0.0.{n}:" in output] == [1, 3, 4]
+    assert "invalid cluster" in output
+    assert not nacos.requests["BatchInstanceRequest"]
+
+    importer = await local_only.bridge(*flags, "--direction=import")
+    await wait_listed(east, {1: "", 3: "west"})
+    assert not nacos.requests["BatchInstanceRequest"]
+    await importer.end()
+    await local_only.bridge(*flags, "--direction=export")
+    await wait_listed(nacos, {1: "east", 3: "", 4: ""}, remote_orders)
+    await wait_listed(nacos, {5: ""}, remote_stock)
+    await wait_listed(east, {1: ""})
