@@ -148,11 +148,11 @@ class Catalog(QuotaCommands, ExpiryCommands, ReplicationCommands):
         entries: Iterable[Entry],
         now: float,
         *,
-        replaced_service: ServiceKey | None = None,
+        replaced: Collection[Entry] = (),
     ) -> int:
         """Register or update instances under an attached lease, and return the lease's term.
 
-        If ``replaced_service`` is given, the lease's other entries for that service are removed.
+        The entries in ``replaced`` are removed, unless they are among the new ones.
 
         Raises:
             Problem: 409 ``lease_ended`` or ``epoch_superseded``, 410 for a terminating or fenced pod, or 429
@@ -162,10 +162,10 @@ class Catalog(QuotaCommands, ExpiryCommands, ReplicationCommands):
         entries = list(entries)
         self._check_new_entries(id_, entries, now, limited=lease.expires)
         registered = [self._register_entry(lease, entry, now) for entry in entries]
-        if replaced_service is not None:
+        if replaced:
             refs = {entry.ref for entry in entries}
-            for ref, lease_entry in list(lease.entries.items()):
-                if ref not in refs and ref.service_key == replaced_service:
+            for ref in (entry.ref for entry in replaced):
+                if ref not in refs and (lease_entry := lease.find_entry(ref)) is not None:
                     self._remove_lease_entry(lease, lease_entry, EventReason.DEREGISTERED, now)
         return self._finish_registration(lease, registered, now)
 

@@ -27,7 +27,13 @@ def connect(state, *leases):
 
 
 def publish(state, lease, *entries, service=ORDERS):
-    return state.do(lambda c, now: c.register_entries(lease, entries, now, replaced_service=service))
+
+    def replace_entries(catalog, now):
+        known = catalog.get_lease(lease)
+        former = [e.entry for e in known.entries.values() if e.ref.service_key == service] if known else []
+        return catalog.register_entries(lease, entries, now, replaced=former)
+
+    return state.do(replace_entries)
 
 
 def leaves_by_silence(state, *, healthy_for):

@@ -404,8 +404,9 @@ class NacosConnection:
 
     def _write_entries(self, key: ServiceKey, entries: Sequence[Entry]) -> None:
         lease_id = self._ensure_lease()
+        former = self.published_entries.get(key, ())
         self._context.registry.apply(
-            lambda c, now: c.register_entries(lease_id, entries, now, replaced_service=key)
+            lambda c, now: c.register_entries(lease_id, entries, now, replaced=former)
         )
 
     def _ensure_lease(self) -> LeaseId:
