@@ -16,7 +16,7 @@ from rollbook._shared.configs.models import (
     make_config_key,
     make_precondition,
 )
-from rollbook._shared.configs.responses import ConfigHistory
+from rollbook._shared.configs.responses import ConfigHistory, ConfigInfo
 from rollbook._shared.net.http_client import config_url_path, make_scope_query
 from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook.errors import Problem
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
     from rollbook import Client
     from rollbook._shared.configs.models import ConfigKey
-    from rollbook._shared.configs.responses import ConfigInfo
     from rollbook._shared.net.http_client import HttpClient
     from rollbook.configs import ConfigSubscription
     from rollbook_bridge.remote.connection import RemoteConnection
@@ -37,6 +36,10 @@ CREATE_ONLY: Final = "0"
 """Nacos accepts any expected hash for a configuration that does not exist, and no content has this hash."""
 MAX_WATCHED: Final = 10_000
 """The registry's default limit for one session. Changes to further configurations are found by polling."""
+
+
+def make_stamp(info: ConfigInfo) -> Hashable:
+    return hash((info.version, info.md5))
 
 
 class LocalSide:
@@ -79,8 +82,8 @@ class LocalSide:
         details = info.type, data_key, info.description, info.tags, info.app
         return Version(response.body, info.md5, *details, info.source, info.version), history
 
-    async def write(self, key: ConfigKey, version: Version | None, replaced: Version | None) -> None:
-        """Publish a version, or delete a copy, provided that ``replaced`` is still the current version."""
+    async def write(self, key: ConfigKey, version: Version | None, replaced: Version | None) -> Hashable:
+        """Publish a version or delete a copy if ``replaced`` is still current, and return the new stamp."""
         http, path, query = await self._get_http(), config_url_path(key.data_id), make_scope_query(key)
         headers = make_precondition(replaced.md5 if replaced else "")
         if replaced:
@@ -89,7 +92,7 @@ class LocalSide:
             await http.delete_if_present(
                 path, query, headers | {SOURCE_HEADER: replaced.source if replaced else ""}
             )
-            return
+            return None
         if version.source:
             headers[SOURCE_HEADER] = version.source
         elif replaced and replaced.source:
@@ -98,7 +101,8 @@ class LocalSide:
         tags = None if version.tags is None else ",".join(version.tags)
         details = {"type": version.type, "description": version.description, "tags": tags, "app": version.app}
         query |= {name: value for name, value in details.items() if value is not None}
-        await http.write("PUT", path, version.content, query, headers)
+        response = await http.send("PUT", path, version.content, query=query, headers=headers)
+        return make_stamp(http.decode(response, ConfigInfo))
 
     def watch(self, key: ConfigKey, md5: str) -> None:
         if key not in self._watched and len(self._watched) < MAX_WATCHED:

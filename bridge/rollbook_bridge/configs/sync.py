@@ -28,7 +28,7 @@ from rollbook_bridge.configs.planner import (
     is_mass_deletion,
     plan_config,
 )
-from rollbook_bridge.configs.sides import LocalSide, RemoteSide
+from rollbook_bridge.configs.sides import LocalSide, RemoteSide, make_stamp
 from rollbook_bridge.status import Planned, Skipped
 
 if TYPE_CHECKING:
@@ -79,7 +79,9 @@ class _Namespace:
 class _Config:
     guard: WriteGuard
     is_changed: bool = False
-    is_queued: bool = False
+    is_urgent: bool = False
+    is_running: bool = False
+    local_stamp: Hashable = None
     timer: asyncio.TimerHandle | None = None
     failures: int = 0
     listened_md5: str | None = None
@@ -111,7 +113,7 @@ class ConfigSync:
         }
         self._is_required = bool(settings.config_directions)
         self._configs: dict[ConfigKey, _Config] = {}
-        self._queue: asyncio.Queue[ConfigKey] = asyncio.Queue()
+        self._queue: asyncio.PriorityQueue[tuple[bool, float, ConfigKey]] = asyncio.PriorityQueue()
         self._pending: dict[ConfigKey, float] = {}
         self._exported: set[ConfigKey] = set()
         self._listed_at: float | None = None
@@ -189,7 +191,7 @@ class ConfigSync:
         tasks.create_task(self._close_after(connection.wait_closed))
         for key, config in self._configs.items():
             config.listened_md5, config.was_pushed, config.deletion_was_pushed = None, False, False
-            self._mark_changed(key)
+            self._mark_changed(key, is_urgent=False)
         return ""
 
     async def _poll_namespace(self, namespace: _Namespace) -> None:
@@ -213,16 +215,18 @@ class ConfigSync:
         copies = set()
         for info in await self._local.list_configs(namespace.name, group):
             key = ConfigKey(info.namespace, info.group, info.data_id)
-            local[key] = hash((info.version, info.md5))
+            local[key] = make_stamp(info)
             if info.source == policy.source:
                 copies.add(key)
         remote = await self._list_remote(namespace, group, uses_dubbo=bool(local))
-        changes = (local.items() ^ namespace.local.items()) | (remote.items() ^ namespace.remote.items())
-        for key, _ in changes:
+        remote_changes = {key for key, _ in remote.items() ^ namespace.remote.items()}
+        for key in remote_changes.union(key for key, _ in local.items() ^ namespace.local.items()):
             if key not in self._configs:
                 is_foreign = key in local and (key in copies) != (policy.direction == IMPORT)
                 self._configs[key] = _Config(WriteGuard(can_claim=is_foreign and not namespace.listed_at))
-            self._mark_changed(key)
+            # A local version that this replica has written or read does not need another look.
+            if key in remote_changes or key not in local or local[key] != self._configs[key].local_stamp:
+                self._mark_changed(key, is_urgent=False)
         missing = len(copies - remote.keys())
         namespace.has_lost_data = is_mass_deletion(missing, len(copies) - missing)
         namespace.local, namespace.remote, namespace.copies = local, remote, copies
@@ -263,15 +267,15 @@ class ConfigSync:
             self._configs[key].was_pushed = True
             self._mark_changed(key)
 
-    def _mark_changed(self, key: ConfigKey) -> None:
+    def _mark_changed(self, key: ConfigKey, *, is_urgent: bool = True) -> None:
+        """Queue a configuration. Urgent changes overtake the backlog from a listing or a new connection."""
         config = self._configs.get(key)
         if config is None:
             return
-        config.is_changed = True
         self._pending.setdefault(key, time.monotonic())
-        if not config.is_queued:
-            config.is_queued = True
-            self._queue.put_nowait(key)
+        if not config.is_changed or is_urgent > config.is_urgent:
+            config.is_changed, config.is_urgent = True, is_urgent
+            self._queue.put_nowait((not is_urgent, time.monotonic(), key))
 
     def _report_progress(self) -> None:
         oldest = next(iter(self._pending.values()), None)
@@ -284,19 +288,21 @@ class ConfigSync:
 
     async def _work(self) -> None:
         while True:
-            key = await self._queue.get()
-            config = self._configs[key]
-            config.is_changed = False
+            *_, key = await self._queue.get()
+            config = self._configs.get(key)
+            if config is None or config.is_running or not config.is_changed:
+                continue
+            config.is_changed, config.is_running = False, True
             if config.timer is not None:
                 config.timer.cancel()
             # Without a connection, the configuration stays pending until the next one marks it as changed.
             if self._remote.connection is not None:
                 await self._process(key, config)
                 self._report_progress()
-            config.is_queued = config.is_changed
+            config.is_running = False
             if config.is_changed:
-                self._pending.setdefault(key, time.monotonic())
-                self._queue.put_nowait(key)
+                config.is_changed = False
+                self._mark_changed(key, is_urgent=config.is_urgent)
 
     async def _process(self, key: ConfigKey, config: _Config) -> None:
         try:
@@ -338,6 +344,7 @@ class ConfigSync:
         except Problem:
             config.was_pushed |= was_pushed
             raise
+        config.local_stamp = make_stamp(history[0]) if local else None
         config.deletion_was_pushed = remote is None and (was_pushed or config.deletion_was_pushed)
         steps = plan_config(key, local, remote, history, namespace.policy)
         return [self._check_deletion(key, step) for step in steps], local, remote
@@ -363,9 +370,8 @@ class ConfigSync:
         """Return the steps that were skipped, and the delay until the next attempt, or 0 if none is due."""
         namespace, guard = self._namespaces[key.namespace], config.guard
         steps, local, remote = await self._read_and_plan(key)
-        is_exported = local and remote and namespace.policy.tag in (remote.tags or ())
         self._exported.discard(key)
-        if is_exported and namespace.policy.direction == EXPORT:
+        if local and remote and local.md5 == remote.md5 and namespace.policy.direction == EXPORT:
             self._exported.add(key)
         is_newly_missing = remote is None and bool(config.listened_md5) and key in namespace.remote
         if await self._watch(key, config, local, remote):
@@ -392,7 +398,10 @@ class ConfigSync:
         return [], 0.0
 
     async def _write(self, key: ConfigKey, config: _Config, step: Step, replaced: Version | None) -> None:
-        await (self._remote if step.writes_remote else self._local).write(key, step.version, replaced)
+        if step.writes_remote:
+            await self._remote.write(key, step.version, replaced)
+        else:
+            config.local_stamp = await self._local.write(key, step.version, replaced)
         config.guard.record_write(step)
         self._status.observe_lag(KIND, step.direction, time.monotonic() - self._pending[key])
         report = log.warning if step.action == "overwrite" and step.detail else log.info
@@ -400,7 +409,7 @@ class ConfigSync:
             "config_copied", config=str(key), direction=step.direction, action=step.action, detail=step.detail
         )
         if step.action == "detach":
-            self._mark_changed(key)
+            self._mark_changed(key, is_urgent=False)
 
     async def _watch(
         self, key: ConfigKey, config: _Config, local: Version | None, remote: Version | None
