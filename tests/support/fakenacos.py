@@ -44,6 +44,7 @@ class FakeNacos:
         offline: The ``(ip, port)`` pairs that an operator has taken offline.
         thresholds: The protection threshold of each service whose settings have been saved.
         throttled: The number of upcoming gRPC requests that exceed the rate limit.
+        is_failing: Whether HTTP requests fail with status 500.
         is_silent: Whether gRPC messages are ignored.
         max_page_size: The largest page that an HTTP listing returns.
         requests: Counts gRPC messages by type, and HTTP requests by path.
@@ -53,7 +54,7 @@ class FakeNacos:
         self.version, self.password, self.only_adds = version, password, only_adds
         self.configs, self.details, self.thresholds = {}, {}, {}
         self.persistent, self.offline = set(), set()
-        self.throttled, self.is_silent = 0, False
+        self.throttled, self.is_silent, self.is_failing = 0, False, False
         self.token_ttl, self.max_page_size = 18_000, 1_000_000
         self.requests = collections.Counter()
         self.connections = []
@@ -218,6 +219,8 @@ class FakeNacos:
             }
         if kind == "ConfigPublishRequest" and not body["content"].strip():
             raise RejectedError(400, "content is blank")
+        if kind == "ConfigRemoveRequest" and key not in self.configs and self.version > 2:
+            raise RejectedError(500, '"configAdvance" is null')
         if body.get("casMd5") and self._md5(key) not in {"", body["casMd5"]}:
             raise RejectedError(500, "Cas publish fail, server md5 may have changed.")
         self.publish(key, body.get("content"), **body.get("additionMap", {}))
@@ -228,6 +231,8 @@ class FakeNacos:
     async def _handle_http(self, request):
         path, query = "/" + request.match_info["path"], request.query
         self.requests[path] += 1
+        if self.is_failing:
+            raise web.HTTPInternalServerError
         if path == "/v1/auth/users/login":
             form = await request.post()
             if form["username"] != USER or self.password not in {"", form["password"]}:

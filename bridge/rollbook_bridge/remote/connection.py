@@ -37,6 +37,9 @@ MAX_CONCURRENT_CALLS: Final = 64
 RATE_LIMIT_DELAYS: Final = (0.2, 0.5, 1.0, 2.0)
 """Approximate seconds to wait before each retry of a request that was rate limited."""
 
+READ_LAG: Final = 0.3
+"""Seconds until a write is visible to queries, which Nacos serves from a cache."""
+
 LISTEN_BATCH_SIZE: Final = 3000
 """Configurations per listen request, as in the Nacos SDKs."""
 
@@ -122,7 +125,7 @@ class RemoteConnection:
     async def set_up(self, module: str) -> None:
         _, response = await self._exchange("ServerCheckRequest", messages.NacosRequest())
         if response.error_code:
-            self.channel.close(f"the server is not ready: {response.message}")
+            raise Problem("not_ready", f"{self.channel.name} is not ready: {response.message}")
         setup = messages.ConnectionSetup(
             client_version=f"Rollbook-Bridge:v{__version__}",
             labels={"source": "sdk", "module": module, "AppName": "rollbook-bridge"},
@@ -277,7 +280,15 @@ class RemoteConnection:
         await self._request("ConfigPublishRequest", request, key)
 
     async def delete_config(self, key: ConfigKey) -> None:
-        await self._request("ConfigRemoveRequest", messages.ConfigRemoveRequest(**_name_config(key)), key)
+        try:
+            await self._request("ConfigRemoveRequest", messages.ConfigRemoveRequest(**_name_config(key)), key)
+        except Problem as problem:
+            if problem.code != "internal":
+                raise
+            # Nacos 3.0 fails if the other replica has just deleted the configuration.
+            await asyncio.sleep(READ_LAG)
+            if await self.read_config(key) is not None:
+                raise
 
     async def listen_configs(self, md5s: Mapping[ConfigKey, str], *, listen: bool = True) -> list[ConfigKey]:
         """Return the configurations whose MD5 hash differs, and report later changes to ``on_config``."""

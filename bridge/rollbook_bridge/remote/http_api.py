@@ -38,11 +38,6 @@ DENIAL_GRACE: Final = 15.0
 
 UNSUPPORTED_STATUSES: Final = {HTTPStatus.NOT_FOUND, HTTPStatus.GONE, HTTPStatus.NOT_IMPLEMENTED}
 _DENIED_STATUSES: Final = {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}
-_FAILOVER_STATUSES: Final = {
-    HTTPStatus.BAD_GATEWAY,
-    HTTPStatus.SERVICE_UNAVAILABLE,
-    HTTPStatus.GATEWAY_TIMEOUT,
-}
 _SHOWN_LENGTH: Final = 300
 
 
@@ -121,7 +116,8 @@ class RemoteHttpApi:
                     response = HttpResponse(url, sent.status, await sent.read())
             except (aiohttp.ClientError, OSError) as error:
                 raise explain_connection_error(address.url, error, "--remote") from None
-            if response.status in _FAILOVER_STATUSES:
+            # Some versions of Nacos respond to a login for an unknown user with status 500.
+            if response.status > HTTPStatus.NOT_IMPLEMENTED or (method, response.status) == ("GET", 500):
                 raise Problem("registry_unreachable", self._describe_response(response))
             return response
 

@@ -133,6 +133,8 @@ class RemoteServer:
                         channel.close("it does not respond like a Nacos gRPC port")
                         raise
             except (OSError, Problem) as error:
+                if isinstance(error, Problem) and error.code == "not_ready":
+                    raise Problem("registry_unreachable", error.detail) from None
                 cause = OSError(channel.reason) if isinstance(error, Problem) else error
                 raise explain_connection_error(f"the gRPC port {channel.name}", cause, _GRPC_FLAGS) from None
             self._connections.add(connection)

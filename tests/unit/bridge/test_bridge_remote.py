@@ -171,6 +171,17 @@ async def test_unreachable_addresses_are_skipped_and_explained(nacos, open_remot
     assert "Connection refused; check --remote and --remote-grpc-port" in problem.detail
 
 
+async def test_listing_and_reconnecting_move_to_another_server(stack, nacos, open_remote):
+    other = await stack.enter_async_context(FakeNacos())
+    remote = await open_remote(nacos.address, other.address)
+    for _ in range(2):
+        await remote.connect("naming")
+    assert len(nacos.connections) == len(other.connections) == 1
+    for failing in (nacos, other):
+        nacos.is_failing, other.is_failing = failing is nacos, failing is other
+        assert await remote.list_services("public") == []
+
+
 async def test_wrong_ports_and_paths_name_the_flag(nacos, open_remote):
     http_port = nacos.grpc_port - 1000
     calls = {
@@ -250,6 +261,14 @@ async def test_rejected_requests_leave_the_connection_usable(nacos, remote, monk
     assert (await failure_of(link.set_instances(ORDERS, instances(1)))).code == "limit_reached"
     await link.set_instances(ORDERS, instances(2))
     assert ports_of(nacos.instances(ORDERS)) == [2]
+
+
+async def test_both_replicas_can_delete_a_configuration_in_nacos_3(nacos, remote):
+    nacos.version = 3
+    nacos.publish(CONFIG, "text")
+    link = await remote.connect("config")
+    await asyncio.gather(link.delete_config(CONFIG), link.delete_config(CONFIG))
+    assert not nacos.configs
 
 
 async def test_instances_are_deregistered_if_batches_only_add(nacos, remote):
