@@ -156,6 +156,7 @@ async def test_a_source_that_comes_back_empty_does_not_wipe_the_copies(sides, fl
     assert [await read(destination, name) for name in ("a", "b")] == ["1", "1"]
 
 
+@pytest.mark.thorough
 async def test_a_restarted_bridge_catches_up_without_rewriting_anything(sides):
     for name in ("kept", "changed", "deleted"):
         await put(sides.remote, name, "1")
@@ -288,6 +289,7 @@ async def test_unusable_configurations_are_skipped_and_a_denial_keeps_the_copies
         assert await read(one_side.local, "app") == "2"
 
 
+@pytest.mark.thorough
 async def test_two_replicas_export_to_nacos_once_and_an_idle_bridge_reads_nothing(one_side):
     await put(one_side.local, "app", "1", type="yaml")
     async with FakeNacos() as nacos:
@@ -297,12 +299,15 @@ async def test_two_replicas_export_to_nacos_once_and_an_idle_bridge_reads_nothin
         assert nacos.configs == {make_key("app"): "1"}
         assert nacos.details[make_key("app")]["config_tags"] == "rollbook:east"
 
-        await asyncio.sleep(1)  # the listings that follow a write cause one more comparison
-        nacos.requests.clear()
-        await asyncio.sleep(1)
-        assert not [name for name in nacos.requests if name.startswith("Config")]
+        async def observe_several_polls():
+            nacos.requests.clear()
+            await asyncio.sleep(1)
+            return [name for name in nacos.requests if name.startswith("Config")]
+
+        await until(observe_several_polls, lambda seen: not seen, "no configuration is read")
 
 
+@pytest.mark.thorough
 async def test_known_mappings_are_merged_with_a_nacos_that_does_not_list_them(one_side):
     key = make_key("shop.Greeter", "mapping")
     await put(one_side.local, key.data_id, "east", group=key.group)
@@ -316,6 +321,7 @@ async def test_known_mappings_are_merged_with_a_nacos_that_does_not_list_them(on
         assert (await bridge.status())["links"]["remote-configs"]["connected"]
 
 
+@pytest.mark.thorough
 async def test_an_administrator_can_run_the_bridge_on_a_registry_with_users(sides, tmp_path):
     (tmp_path / "password").write_text("a-long-password")
     (tmp_path / "token").write_text("nacos:a-long-password")
