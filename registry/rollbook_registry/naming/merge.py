@@ -16,6 +16,8 @@ depend on the order in which their entries arrive, so all replicas compute the s
   therefore has to check its application again.
 - As in Nacos, entries that do not belong to a pod are not merged, although identical entries appear only
   once. Every instance after the first has a digest of its lease ID appended to its key.
+- The silence of a bridge replica says nothing about the instances that it copied. Its entries are therefore
+  hidden while another replica publishes identical ones, instead of being listed again as unhealthy.
 - A persistent instance takes its health from the newest check result, preferring results from live replicas.
 - Entries from a lost replica are used only if no other publisher reports the same endpoint.
 """
@@ -30,6 +32,7 @@ import xxhash
 
 from rollbook._session.digest import format_digest
 from rollbook._shared.kubernetes.pods import NOT_LISTED_KEY
+from rollbook._shared.model.bridge_report import ORIGIN_KEY
 from rollbook._shared.model.identifiers import InstanceKey, ServiceKey, format_instance_key
 from rollbook.model import EntryRef, Instance
 from rollbook_registry.naming.leases import LeaseEntry, LeaseKind
@@ -238,11 +241,19 @@ def _merge_endpoint_entries(entries: Collection[LeaseEntry]) -> Iterator[MergeDe
             yield MergeDecision(lease_entry, MergeRule.ORPHAN)
             continue
         decision = _list_entry(lease_entry, _liveness_rule(lease_entry), alive=lease_entry.alive)
-        if decision.listed_instance in seen:
+        if decision.listed_instance in seen or _is_superseded_copy(lease_entry, publishers):
             yield MergeDecision(lease_entry, MergeRule.EQUAL)
             continue
         seen.append(decision.listed_instance)
         yield decision if len(seen) == 1 else _list_separately(decision)
+
+
+def _is_superseded_copy(lease_entry: LeaseEntry, publishers: list[LeaseEntry]) -> bool:
+    return (
+        lease_entry.silent
+        and ORIGIN_KEY in lease_entry.entry.metadata
+        and any(not e.silent and not e.orphan and e.entry == lease_entry.entry for e in publishers)
+    )
 
 
 def _merge_persistent_instance(definition: LeaseEntry, check_results: list[LeaseEntry]) -> MergeDecision:

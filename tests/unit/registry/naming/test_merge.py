@@ -247,6 +247,23 @@ def test_equal_entries_without_an_owner_are_shown_once(state):
     assert state.shown() == {}
 
 
+@pytest.mark.parametrize("survivor", ["a", "b"])
+def test_a_silent_bridge_replica_changes_nothing_while_another_publishes_the_same_copy(state, survivor):
+    for lease in ("a", "b"):
+        state.enter(lease, an_entry(metadata={"sourceClusterId": "west"}))
+    state.take()
+    state.wait(40.0, survivor)
+    assert state.changes() == []
+    assert state.only().healthy
+
+
+def test_a_copy_becomes_unhealthy_when_all_bridge_replicas_are_silent(state):
+    for lease in ("a", "b"):
+        state.enter(lease, an_entry(metadata={"sourceClusterId": "west"}))
+    state.wait(20.0)
+    assert not state.only().healthy
+
+
 def test_different_ones_stand_side_by_side(state):
     state.enter("a", an_entry(weight=1.0))
     state.enter("b", an_entry(weight=2.0))
