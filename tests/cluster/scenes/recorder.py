@@ -1,4 +1,4 @@
-"""Runs in a pod: a caller that follows a service at its own sidecar and logs each state."""
+"""Runs in a pod: a caller that follows a service at its sidecar or at ``ADDRESS``, and logs each state."""
 
 import http.client
 import json
@@ -12,7 +12,7 @@ def say(**what):
     print(json.dumps({"t": time.time(), **what}), flush=True)
 
 
-connection = http.client.HTTPConnection("127.0.0.1", 8849, timeout=30)
+connection = http.client.HTTPConnection(os.environ.get("ADDRESS", "127.0.0.1:8849"), timeout=30)
 last, revision = None, ""
 while True:
     path = f"/services/{SERVICE}"
