@@ -112,7 +112,7 @@ async def _measure_catalog(services: int, options: Options, *, with_changes: boo
         began = time.monotonic()
         bridge.start()
         try:
-            await asyncio.to_thread(bridge.wait_ready)
+            await asyncio.to_thread(bridge.wait_ready, 0.1)
             seconds, cpu = time.monotonic() - began, machine.cpu_seconds(bridge.pid) or 0.0
             await asyncio.sleep(IDLE_SECONDS / 3)  # the last pushes are still arriving
             before = machine.cpu_seconds(bridge.pid) or 0.0

@@ -46,12 +46,14 @@ class Publication:
         """Return whether it is time to repair the drift or to retry the rejected copies."""
         return bool((self._drift and now >= self._repair_at) or (self._rejected and now >= self._retry_at))
 
-    def record_drift(self, drift: Drift | None, now: float, *, is_loss_urgent: bool = False) -> None:
-        """Schedule a repair. With ``is_loss_urgent``, a copy that has just disappeared does not wait."""
+    def has_lost_copies(self, drift: Drift | None) -> bool:
+        """Return whether copies that were listed at the last comparison are now missing."""
+        return bool(drift and set(drift.missing).difference(self._drift.missing if self._drift else ()))
+
+    def record_drift(self, drift: Drift | None, now: float, *, is_urgent: bool = False) -> None:
         if drift != self._drift:
-            is_lost = drift and set(drift.missing).difference(self._drift.missing if self._drift else ())
             self._drift, self._attempts = drift, 0
-            self._repair_at = now if is_lost and is_loss_urgent else now + REPAIR_DELAYS[0]
+            self._repair_at = now if is_urgent else now + REPAIR_DELAYS[0]
             self._hidden = tuple(set(self._hidden).intersection(drift.missing)) if drift else ()
 
     def start_repair(self, now: float) -> Drift | None:

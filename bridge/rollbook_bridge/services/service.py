@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
     from rollbook_bridge.remote.connection import RemoteConnection, RemoteService
-    from rollbook_bridge.services.core import Copies
+    from rollbook_bridge.services.core import Copies, Drift
     from rollbook_bridge.services.local_side import LocalSide
     from rollbook_bridge.services.remote_side import Link, RemoteSide
     from rollbook_bridge.settings import BridgeSettings
@@ -105,7 +105,10 @@ class BridgedService:
         """Update the copies in Rollbook, and return whether any of them changed."""
         now, imports, origin = time.monotonic(), self.imports, self._settings.remote_name
         local = self._local_side.get_instances(self.key)
-        imports.record_drift(find_drift(imports.copies, local, origin), now)
+        drift = find_drift(imports.copies, local, origin)
+        # A client that tells instances apart by address could take a dead replica's unhealthy copy for ours.
+        is_urgent = bool(drift and drift.doubled) and not all(i.healthy for i in local)
+        imports.record_drift(drift, now, is_urgent=is_urgent)
         drift = imports.start_repair(now) if can_repair else None
         before, wanted = imports.copies, imports.omit_rejected(self.select_imports(local), now)
         if wanted == before and drift is None:
@@ -127,7 +130,8 @@ class BridgedService:
         if self._writer is None or self._writer.connection is not self._published_on:
             exports.copies, self._is_batch_unknown = {}, False
         # r-nacos removes an instance when either replica disconnects, so a loss cannot wait.
-        self._compare_exports(now, is_loss_urgent=True)
+        drift = self._find_export_drift()
+        exports.record_drift(drift, now, is_urgent=exports.has_lost_copies(drift))
         drift = exports.start_repair(now) if can_repair else None
         wanted = exports.omit_rejected(self.remote.select_exports(local, name=origin), now)
         limit = self._remote_side.limits.entries
@@ -136,14 +140,15 @@ class BridgedService:
             exports.record_rejection(wanted.pop(key), problem, now)
         if wanted != exports.copies or drift or self._is_batch_unknown:
             await self._replace_batch(wanted, drift.strays if drift else None)
-            self._compare_exports(time.monotonic(), is_loss_urgent=False)
+            exports.record_drift(self._find_export_drift(), time.monotonic())
         elif self._writer is not None:
             self._writer.set_batch_size(self.key, len(wanted))
         return exports.copies != before
 
-    def _compare_exports(self, now: float, *, is_loss_urgent: bool) -> None:
-        drift = find_drift(self.exports.copies, self.remote.instances, self._settings.name)
-        self.exports.record_drift(None if self.read_problem else drift, now, is_loss_urgent=is_loss_urgent)
+    def _find_export_drift(self) -> Drift | None:
+        if self.read_problem:
+            return None
+        return find_drift(self.exports.copies, self.remote.instances, self._settings.name)
 
     async def _replace_batch(self, wanted: Copies, strays: Copies | None) -> None:
         old_link, old_connection = self._writer, self._published_on

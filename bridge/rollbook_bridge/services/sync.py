@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import time
 from collections import Counter
 from typing import TYPE_CHECKING, Final
@@ -46,7 +45,7 @@ RESTART_GRACE: Final = 45.0
 """How long clients have to register again with a restarted remote side. Some SDKs need over 30 seconds."""
 
 COMPARE_INTERVAL: Final = 120.0
-"""Each remote list is read again within this time, in case the server has changed it without a push."""
+"""Each remote list is read again at about this interval, in case the server has changed it without a push."""
 
 
 class ServiceSync:
@@ -80,7 +79,7 @@ class ServiceSync:
         self._failures: dict[ServiceKey, str] = {}
         self._unpublished: set[ServiceKey] = set()  # services that have never been brought up to date
         self._damaged: set[BridgedService] = set()
-        self._acks: dict[ServiceKey, list[tuple[Callable[[], None], asyncio.TimerHandle]]] = {}
+        self._acks: dict[ServiceKey, dict[Callable[[], None], asyncio.TimerHandle]] = {}
         self._counts = Counter({"import": 0, "export": 0})
         self._tasks: set[asyncio.Task[None]] = set()
         self._crashes: asyncio.Queue[BaseException] = asyncio.Queue()
@@ -172,10 +171,18 @@ class ServiceSync:
         service = self._services.get(key)
         if service is None or not service.is_exported:
             return False
-        timer = asyncio.get_running_loop().call_later(MAX_ACK_DELAY, send)
-        self._acks.setdefault(key, []).append((send, timer))
+        timer = asyncio.get_running_loop().call_later(MAX_ACK_DELAY, self._release_ack, key, send)
+        self._acks.setdefault(key, {})[send] = timer
         self._enqueue(key)
         return True
+
+    def _release_ack(self, key: ServiceKey, send: Callable[[], None]) -> None:
+        held = self._acks.get(key, {})
+        if send in held:
+            held.pop(send).cancel()
+            send()
+            if not held:
+                del self._acks[key]
 
     def _on_push(self, found: RemoteService) -> None:
         key = found.key._replace(namespace=self._local_namespaces.get(found.key.namespace, ""))
@@ -249,15 +256,13 @@ class ServiceSync:
             if can_import and service.import_copies(can_repair=can_repair and not self._local.read_error):
                 self._observe_lag(key, "import")
         # Acknowledgments that arrive during the export belong to a later list, and wait for the next one.
-        acks = self._acks.pop(key, ())
+        acks = list(self._acks.get(key, ()))
         if self._is_exporting and (is_connected or service.is_exported):
             local = self._local.get_instances(key) if self._is_local_usable else ()
-            # If this fails, the timers send the acknowledgments.
             if await service.export_copies(local, can_repair=can_repair and is_connected):
                 self._observe_lag(key, "export")
-        for send, timer in acks:
-            timer.cancel()
-            send()
+        for send in acks:
+            self._release_ack(key, send)
         return is_connected
 
     @property
@@ -316,16 +321,15 @@ class ServiceSync:
             await asyncio.sleep(self._settings.poll_interval)
 
     async def _compare_remote_lists(self) -> None:
-        interval = min(self._settings.poll_interval, COMPARE_INTERVAL)
         while True:
+            await asyncio.sleep(self._settings.poll_interval)
+            # Reading one list at a time keeps real changes from queuing behind the comparisons.
             keys = list(self._services)
-            step = max(1, math.ceil(len(keys) * interval / COMPARE_INTERVAL))
-            for start in range(0, max(1, len(keys)), step):
-                await asyncio.sleep(interval)
-                for key in keys[start : start + step]:
-                    if key in self._services:
-                        self._services[key].needs_read = True
-                        self._enqueue(key)
+            for key in keys:
+                await asyncio.sleep(min(self._settings.poll_interval, COMPARE_INTERVAL / len(keys)))
+                if key in self._services:
+                    self._services[key].needs_read = True
+                    self._enqueue(key)
 
     async def _maintain_local_side(self) -> None:
         while True:

@@ -187,10 +187,9 @@ async def test_the_survivor_cleans_up_after_a_killed_replica_long_before_its_cop
     await wait_listed(east, {1: 2.0, 3: 1.0}, field="weight", seconds=5)
 
     # The dead replica's remaining copy turns unhealthy and is listed separately, until it is superseded.
-    view = east.follow(ORDERS).view
-    await wait_for(lambda: len(view.instances), 3)
-    assert sorted(number(i) for i in view.instances if i.healthy) == [1, 3]
-    await wait_listed(east, {1: True, 3: True}, field="healthy", seconds=8)
+    disruptions = record_disruptions(east)
+    await wait_for(lambda: bool(disruptions), True)
+    await wait_listed(east, {1: True, 3: True}, field="healthy", seconds=5)
 
 
 @pytest.mark.thorough
@@ -288,3 +287,31 @@ async def test_a_dry_run_and_a_real_run_respect_the_direction_the_patterns_and_t
     await wait_listed(nacos, {1: "east", 3: "", 4: ""}, remote_orders)
     await wait_listed(nacos, {5: ""}, remote_stock)
     await wait_listed(east, {1: ""})
+
+
+@pytest.mark.thorough
+async def test_nothing_is_published_until_the_registry_has_settled(local_only, nacos):
+    await restart(local_only, "local", "--remove-after=10m")
+    east = await local_only.client(local_only.local)
+    east.put(entry(1))
+    nacos.register(ORDERS, [host(2)])
+    bridge = await local_only.bridge(f"--remote={nacos.address}", ready=False)
+    await bridge.wait_for_metric("rollbook_bridge_connected", 1, link="registry")
+    await wait_for(lambda: nacos.requests["/v1/ns/catalog/services"] > 5, True)
+    await wait_listed(east, {1: ""}, seconds=5)
+    assert not nacos.requests["BatchInstanceRequest"]
+    assert (await bridge.get("/readyz"))[0] == 503
+    assert not bridge.said("link_down")
+
+
+@pytest.mark.thorough
+async def test_a_rollbook_quota_skips_only_the_instances_beyond_it(sides):
+    for side in "local", "remote":
+        await restart(sides, side, "--max-instances=4")
+    east, west = await sides.client(sides.local), await sides.client(sides.remote)
+    east.put(entry(1), entry(2), entry(3))
+    west.put(entry(4), entry(5), entry(6))
+    bridge = await sides.bridge()
+    for direction in "import", "export":
+        await bridge.wait_for_metric("rollbook_bridge_skipped", 2, direction=direction, reason="limit")
+        await bridge.wait_for_metric("rollbook_bridge_copies", 1, direction=direction)
