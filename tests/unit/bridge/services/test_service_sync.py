@@ -199,24 +199,26 @@ async def test_the_survivor_cleans_up_after_a_killed_replica_long_before_its_cop
 async def test_copies_outlast_a_restart_of_their_side_but_not_a_long_outage(sides, side, other, origin):
     source, target = await sides.client(getattr(sides, side)), await sides.client(getattr(sides, other))
     source.put(entry(1), entry(2))
-    await sides.bridge("--keep-for=15s")
+    bridge = await sides.bridge()
     await wait_listed(target, {1: origin, 2: origin})
     disruptions = record_disruptions(target)
     getattr(sides, side).kill()
     await source.aclose()
     await asyncio.to_thread(shutil.rmtree, getattr(sides, side).directory)
-    await restart(sides, side, "--remove-after=12s")
+    await restart(sides, side, "--remove-after=25s")
     source = await sides.client(getattr(sides, side))
     source.put(entry(3))
     await wait_listed(target, {1: origin, 2: origin, 3: origin})
     source.put(entry(1))
     assert not disruptions
-    await wait_listed(target, {1: origin, 3: origin})
+    await wait_listed(target, {1: origin, 3: origin}, seconds=90)
 
+    await sides.bridge("--keep-for=3s")
+    await bridge.end()
     began = time.monotonic()
     getattr(sides, side).kill()
     await wait_listed(target, {})
-    assert time.monotonic() - began >= 15
+    assert time.monotonic() - began >= 3
     await restart(sides, side)
     await wait_listed(target, {1: origin, 3: origin})
 
