@@ -242,23 +242,18 @@ def test_a_rollout_of_the_bridge_and_a_killed_replica_remove_no_instance(
 def test_the_bridge_works_with_tls_logins_and_roles_and_skips_reserved_services(
     install, stage, remote, release
 ):
-    remote.register("orders")
+    remote.register("payments")
     install(
         CONFIGS,
         "--set=tls.existingSecret=registry-tls,registry.nacos.auth=true,registry.serviceRoles=true",
         f"--set=bridge.remote.addresses={{https://{remote.host}:8848}}",
         "--set=bridge.remote.tls.existingSecret=nacos-ca",
-        f"--set=kubernetesNamespaces={{{stage.namespace}=public/orders}}",
+        f"--set=kubernetesNamespaces={{{stage.namespace}=public/orders,pay=public/payments}}",
     )
-    stage.orders("orders", replicas=1)
-    stage.caller("caller", "legacy")
-    stage.rolled_out("orders")
-    remote.wait_for("orders", {remote.ip, *stage.ips("orders")})
-    stage.until_listed("caller", lambda seen: seen == {remote.ip: True}, "the remote instance", PATIENCE)
+    start_applications(stage, remote)
     wait_for_config(stage, "pool: 10\n")
     assert "--kubernetes-namespaces reserves it" in read_status(release)
-    _, orders = stage.ask("caller", "http://localhost:8849/services/orders")
-    assert {instance["ip"] for instance in orders["instances"]} == stage.ips("orders")
+    assert stage.ask("caller", "http://localhost:8849/services/payments")[1]["instances"] == []
 
 
 @pytest.mark.thorough
