@@ -105,10 +105,7 @@ class BridgedService:
         """Update the copies in Rollbook, and return whether any of them changed."""
         now, imports, origin = time.monotonic(), self.imports, self._settings.remote_name
         local = self._local_side.get_instances(self.key)
-        drift = find_drift(imports.copies, local, origin)
-        # A client that tells instances apart by address could take a dead replica's unhealthy copy for ours.
-        is_urgent = bool(drift and drift.doubled) and not all(i.healthy for i in local)
-        imports.record_drift(drift, now, is_urgent=is_urgent)
+        imports.record_drift(find_drift(imports.copies, local, origin), now)
         drift = imports.start_repair(now) if can_repair else None
         before, wanted = imports.copies, imports.omit_rejected(self.select_imports(local), now)
         if wanted == before and drift is None:

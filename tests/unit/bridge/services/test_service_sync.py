@@ -186,11 +186,6 @@ async def test_the_survivor_cleans_up_after_a_killed_replica_long_before_its_cop
     nacos.register(ORDERS, [host(1, weight=2.0), host(3)])
     await wait_listed(east, {1: 2.0, 3: 1.0}, field="weight", seconds=5)
 
-    # The dead replica's remaining copy turns unhealthy and is listed separately, until it is superseded.
-    disruptions = record_disruptions(east)
-    await wait_for(lambda: bool(disruptions), True)
-    await wait_listed(east, {1: True, 3: True}, field="healthy", seconds=5)
-
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
