@@ -60,6 +60,7 @@ nav:
       - reference/http-api.md
       - reference/sidecar-api.md
       - reference/nacos-compatibility.md
+      - reference/bridge.md
       - reference/cli.md
       - reference/sdk.md
       - reference/settings.md
