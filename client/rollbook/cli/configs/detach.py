@@ -10,7 +10,7 @@ import click
 from rollbook._shared.configs.models import BRIDGE_SOURCE_PREFIX, IF_VERSION_HEADER
 from rollbook._shared.net.http_client import config_url_path
 from rollbook._shared.program.wording import format_count
-from rollbook.cli.command import api_command
+from rollbook.cli.command import api_command, is_option_given
 from rollbook.cli.configs.commands import change_after_question, data_id_pattern_argument, fetch_config_pages
 from rollbook.patterns import WILDCARD, matches_wildcards
 
@@ -26,9 +26,11 @@ async def detach_configs(api: ApiClient, data_id: str, *, yes: bool) -> None:
     """Make the read-only copies that a bridge has imported writable.
 
     Run this after you have removed the bridge, because a bridge that still imports the namespace takes the
-    copies back. DATAID can contain the wildcard '*'. The content does not change. Requires an administrator.
+    copies back. DATAID can contain the wildcard '*', and matches in all groups unless you set --group. The
+    content does not change. Requires an administrator.
     """
-    listed = await fetch_config_pages(api, source=BRIDGE_SOURCE_PREFIX)
+    group = api.scope["group"] if is_option_given("group") else WILDCARD
+    listed = await fetch_config_pages(api, source=BRIDGE_SOURCE_PREFIX, group=group)
     found = {f"{c.group}/{c.data_id}": c for c in listed if matches_wildcards(data_id, c.data_id)}
     if not found and data_id != WILDCARD:
         raise click.ClickException(f"no imported configurations match {data_id}")

@@ -149,7 +149,7 @@ async def _skip_foreign_records(prune_set: PruneSet, deletions: list[Change]) ->
     remaining = []
     for change in deletions:
         if change.present is not None and change.present.source:
-            click.echo(f"{change.identity} kept: it is managed by {change.present.source} in Kubernetes")
+            click.echo(f"{change.identity} kept: it is managed by {change.present.source}")
         elif change.identity in owners:
             click.echo(f"{change.identity} kept: it also belongs to the set {owners[change.identity]}")
         else:
@@ -255,7 +255,7 @@ async def _find_refusals(api: ApiClient, changes: Sequence[Change]) -> dict[str,
 
     async def find_refusal(change: Change) -> str:
         if change.present is not None and change.present.source:
-            return f"it is managed by {change.present.source} in Kubernetes; edit that resource instead"
+            return f"it is managed by {change.present.source}; make the change there instead"
         try:
             await _write(trial, change)
         except RefusedError as error:

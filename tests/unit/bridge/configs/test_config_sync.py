@@ -230,6 +230,7 @@ async def test_each_manager_can_replace_only_its_own_configurations(tmp_path):
         registry = sides.local
         bridge, config_map = {"Rollbook-Source": SOURCE}, {"Rollbook-Source": "configmap shop/orders"}
         await put(registry, "copy", "1", bridge, description="Orders")
+        await put(registry, "copy", "1", bridge, group="SHOP")
         await put(registry, "managed", "1", config_map)
 
         for name, headers in [
@@ -254,7 +255,7 @@ async def test_each_manager_can_replace_only_its_own_configurations(tmp_path):
             "--yes",
         )
         status, output, errors = await run_to_completion(*command)
-        assert (status, output.splitlines()[-1:]) == (0, ["1 configuration detached"]), errors
+        assert (status, output.splitlines()[-1:]) == (0, ["2 configurations detached"]), errors
         assert (await history(registry, "copy"))[0]["description"] == "Orders"
         assert [await put(registry, name, "2") for name in ("copy", "managed")] == [200, 403]
 

@@ -269,7 +269,7 @@ async def test_records_of_custom_resources_are_left_to_kubernetes(run, registry)
     }
     assert (await registry.request("POST", "/services/db/instances", json=body))[0] == 201
     status, output = await apply(run, DATABASE)
-    assert (status, "it is managed by ExternalInstance shop/db in Kubernetes" in output) == (1, True)
+    assert (status, "it is managed by ExternalInstance shop/db; make the change" in output) == (1, True)
     assert await run("export") == (0, "")
 
 
