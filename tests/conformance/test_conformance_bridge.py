@@ -22,9 +22,8 @@ pytestmark = pytest.mark.timeout(600)
 async def sides(start_registry, tmp_path):
     """Two registries, their applications, and two bridge replicas with the default settings."""
     # A bridge waits for the registry's initial sync, which lasts as long as --remove-after.
-    local, clients = await start_registry(
-        "--heartbeat-interval=1s", "--unhealthy-after=8s", "--remove-after=8s"
-    )
+    # An idle Java client can be silent for 10 seconds, so it must not be much shorter than this.
+    local, clients = await start_registry("--remove-after=15s")
     clients.require("dubbo")
     async with contextlib.AsyncExitStack() as stack:
         enter = stack.enter_async_context
