@@ -152,6 +152,20 @@ TABLES: Final = {
         Measurement("Memory per session, 10,000 sessions", "sessions", "each of them"),
         Measurement("Registry start to ready", "startup", "registry: until"),
     ),
+    "bridge": (
+        Measurement("Change to a subscriber on the remote side, p50", "bridge", "export of a change: p50"),
+        Measurement("Remote change to a local subscriber, p50", "bridge", "import of a change: p50"),
+        *(
+            Measurement(f"{label}, {size}", "bridge", f"{size}: {row}")
+            for size in ("1,000 services, 10,000 instances", "10,000 services, 100,000 instances")
+            for label, row in (
+                ("Start to ready", "from start to ready"),
+                ("CPU time until ready", "CPU time until ready"),
+                ("Memory", "memory"),
+                ("Idle CPU", "idle CPU"),
+            )
+        ),
+    ),
     "kubernetes": (
         Measurement(
             "Pod readiness to another pod's sidecar, p50", "pods", "Ready -> in another pod's sidecar, p50"
