@@ -372,14 +372,15 @@ class ServiceSync:
         errors = [link.error for link in self._remote.links]
         errors += self._listing_problem.detail if self._listing_problem else "", *self._failures.values()
         remote_error = next(filter(None, errors), "")
-        if not self.synced.is_set() and not self._unpublished:
+        is_connected = self._remote.links[0].connection is not None
+        if not self.synced.is_set() and not self._unpublished and is_connected:
             remote_error = remote_error or self._find_denial()
             if not remote_error and not self._local.error and self._is_published():
                 self.synced.set()
         # A first attempt that is still under way is neither a success nor a failure.
         if self._local.error or self._local.has_answered:
             self._status.set_connected("registry", self._local.error)
-        if remote_error or self._remote.links[0].connection:
+        if remote_error or is_connected:
             self._status.set_connected("remote", remote_error)
         self._status.set_pending(KIND, min(self._pending.values(), default=None))
         for direction, count in self._counts.items():

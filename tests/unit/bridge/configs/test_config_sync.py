@@ -221,7 +221,7 @@ async def test_a_side_without_configurations_does_not_disturb_a_bridge_for_servi
     bridge = await sides.bridge()
 
     status = await bridge.status()
-    assert all(link["connected"] for link in status["links"].values())
+    assert all(link["connected"] for link in status["links"].values()), status["links"]
     assert not status["skipped"]
 
 
