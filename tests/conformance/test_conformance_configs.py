@@ -182,13 +182,15 @@ async def test_every_client_ends_with_the_last_of_back_to_back_publishes(start_r
         config = {"dataId": data_id, "group": "DEFAULT_GROUP", "tenant": ""}
         for client in clients:
             await client.listen_config(data_id)
-        async with connected(registry.http_port + OFFSET) as raw:
-            for number in range(100 // len(data_ids)):
-                await raw.ask("ConfigPublishRequest", **config, content=f"first: {number}")
+        for number in range(100 // len(data_ids)):
+            # Connect for each round, because the registry drops a connection that stays silent.
+            async with connected(registry.http_port + OFFSET) as raw:
+                _, first = await raw.ask("ConfigPublishRequest", **config, content=f"first: {number}")
                 # The second publish must sometimes arrive while a client is fetching the first.
                 await asyncio.sleep(gaps.uniform(0, 0.015))
-                await raw.ask("ConfigPublishRequest", **config, content=f"last: {number}")
-                await asyncio.gather(*(each.sees_text(data_id, f"last: {number}") for each in clients))
+                _, last = await raw.ask("ConfigPublishRequest", **config, content=f"last: {number}")
+            assert (first["success"], last["success"]) == (True, True)
+            await asyncio.gather(*(each.sees_text(data_id, f"last: {number}") for each in clients))
 
     async def find_stale_clients():
         lists = [(await registry.ask("GET", f"/configs/{data_id}/clients"))[1] for data_id in data_ids]
