@@ -21,7 +21,7 @@ ORDERS = "/configs/orders.yaml"
 STORED = (
     *(ORDERS, f"{ORDERS}?tag=blue", f"{ORDERS}/history/1"),
     *("/configs/large.yaml", "/configs/deleted.yaml/history/1"),
-    *("/users", "/roles", "/persistent-instances"),
+    *("/users", "/persistent-instances"),
 )
 """Requests whose responses must be the same before and after the upgrade."""
 
@@ -98,6 +98,7 @@ def test_an_upgrade_from_the_previous_release_keeps_all_data_and_fails_no_reques
     assert release_tags() == image_tags(stage.pods("orders")) == {PREVIOUS_RELEASE}
     instances, states_seen = stage.last("watcher"), len(stage.seen("watcher"))
     responses = {path: registry.call("GET", path) for path in STORED}
+    roles = json.loads(registry.call("GET", "/roles"))["roles"]
     records = registry.records("export")
     requests_before = {caller: answered(stage, caller) for caller in callers}
 
@@ -107,6 +108,8 @@ def test_an_upgrade_from_the_previous_release_keeps_all_data_and_fails_no_reques
     assert release_tags() == {"dev"}
     assert registry.records("export").splitlines()[1:] == records.splitlines()[1:]
     assert {path: registry.call("GET", path) for path in STORED} == responses
+    # This response also says whether service permissions are enforced, which the previous release did not.
+    assert json.loads(registry.call("GET", "/roles"))["roles"] == roles
     assert as_alice("GET", "orders.yaml") == (200, responses[ORDERS])
     assert as_alice("GET", "large.yaml")[0] == 403
     assert registry.nacos("POST", "/auth/login", **ALICE)[0] == 200
