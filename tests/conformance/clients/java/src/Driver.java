@@ -374,6 +374,9 @@ public final class Driver {
                 properties.put(name, options.get(name).asText());
             }
         }
+        if (options.has("request_timeout_ms")) {
+            properties.put("namingRequestTimeout", options.get("request_timeout_ms").asText());
+        }
         Driver driver = new Driver(properties);
         emit(message("event", "ready", "client", "nacos-client " + options.get("version").asText()));
         ExecutorService workers = Executors.newCachedThreadPool();
