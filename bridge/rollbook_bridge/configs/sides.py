@@ -42,7 +42,7 @@ def make_stamp(info: ConfigInfo) -> Hashable:
     return hash((info.version, info.md5))
 
 
-class LocalSide:
+class LocalConfigs:
     """Rollbook's side. It uses the HTTP API for data, and the session only to learn of changes."""
 
     def __init__(self, client: Client, on_change: Callable[[ConfigKey], None]) -> None:
@@ -124,7 +124,7 @@ class LocalSide:
             self._on_change(event.config.key)
 
 
-class RemoteSide:
+class RemoteConfigs:
     """The remote side, which is connected only once there is a configuration to synchronize."""
 
     def __init__(self, server: RemoteServer, namespace_map: dict[str, str]) -> None:

@@ -28,7 +28,7 @@ from rollbook_bridge.configs.planner import (
     is_mass_deletion,
     plan_config,
 )
-from rollbook_bridge.configs.sides import LocalSide, RemoteSide, make_stamp
+from rollbook_bridge.configs.sides import LocalConfigs, RemoteConfigs, make_stamp
 from rollbook_bridge.status import Planned, Skipped
 
 if TYPE_CHECKING:
@@ -103,8 +103,8 @@ class ConfigSync:
         self._poll_interval = settings.poll_interval
         self._status = status
         self._client = make_client()
-        self._local = LocalSide(self._client, self._mark_changed)
-        self._remote = RemoteSide(remote, settings.namespace_map)
+        self._local = LocalConfigs(self._client, self._mark_changed)
+        self._remote = RemoteConfigs(remote, settings.namespace_map)
         services = frozenset(d for d in (IMPORT, EXPORT) if settings.direction in {d, "both"})
         self._namespaces = {
             name: _Namespace(name, Policy(direction, services, settings.name, settings.remote_name))
