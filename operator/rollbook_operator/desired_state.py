@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from rollbook._shared.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook._shared.kubernetes.pods import (
     NOT_LISTED_KEY,
     awaits_readiness_gate,
@@ -37,7 +38,6 @@ if TYPE_CHECKING:
     from rollbook.model import EntryRef
     from rollbook_operator.resources.service_registrations import Selection
 
-SIDECAR_CONTAINER: Final = "rollbook-sidecar"
 REGION_KEY: Final = "region"
 
 # Reasons for excluding a pod from all services. They are stored under NOT_LISTED_KEY and shown to users.

@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from rollbook._shared.configs import delivery
+from rollbook._shared.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook.errors import Problem
-from rollbook_operator.desired_state import SIDECAR_CONTAINER, PodState
+from rollbook_operator.desired_state import PodState
 from rollbook_operator.event_recorder import ObjectReference
 
 if TYPE_CHECKING:
