@@ -6,9 +6,8 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook._shared.model.identifiers import check_ip
 from rollbook_registry.console.page import Page
-from rollbook_registry.console.service_pages import REPLICA_TIMEOUT
 from rollbook_registry.console.views.client import build_client_view
-from rollbook_registry.replication.client_reports import collect_reports
+from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
 
 if TYPE_CHECKING:
     from aiohttp import web

@@ -35,8 +35,8 @@ from rollbook_registry.records.kinds import Override
 if TYPE_CHECKING:
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
-    from rollbook_registry.auth.config_access import ServiceAccess
     from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.service_roles import ServiceAccess
     from rollbook_registry.console.action_pages import ActionPages
     from rollbook_registry.console.api_calls import ApiCall
     from rollbook_registry.console.page import Page, PageRequest

@@ -7,7 +7,7 @@ instance, so they yield to the event loop between batches.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from aiohttp import web
 
@@ -45,7 +45,7 @@ from rollbook_registry.console.views.service_list import (
 from rollbook_registry.console.views.subscribers import MAX_SUBSCRIBERS
 from rollbook_registry.naming.namespaces import find_namespaces
 from rollbook_registry.pacing import run_paced
-from rollbook_registry.replication.client_reports import collect_reports
+from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
 
 if TYPE_CHECKING:
     from rollbook._shared.configs.models import ConfigKey
@@ -55,9 +55,6 @@ if TYPE_CHECKING:
     from rollbook_registry.subscriptions.progress import SubscriberReport
 
 SERVICE_PATH = "/console/services/{namespace}/{group}/{service}"
-
-REPLICA_TIMEOUT: Final = 0.5
-"""Seconds to wait for other replicas to report their clients."""
 
 
 class SearchResults(NamedTuple):

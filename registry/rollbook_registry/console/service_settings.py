@@ -23,7 +23,7 @@ from rollbook_registry.console.rendering import make_service_url
 
 if TYPE_CHECKING:
     from rollbook._shared.model.identifiers import ServiceKey
-    from rollbook_registry.auth.config_access import ServiceAccess
+    from rollbook_registry.auth.service_roles import ServiceAccess
     from rollbook_registry.console.action_pages import ActionPages
     from rollbook_registry.console.api_calls import ApiCall
     from rollbook_registry.console.page import Page, PageRequest

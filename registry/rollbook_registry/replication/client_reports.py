@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
@@ -15,6 +15,9 @@ if TYPE_CHECKING:
     from rollbook_registry.replication.replicator import Replication
 
 R = TypeVar("R")
+
+REPLICA_TIMEOUT: Final = 0.5
+"""Seconds to wait for other replicas to report their clients."""
 
 
 class ClientReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

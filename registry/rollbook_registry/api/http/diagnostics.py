@@ -20,7 +20,7 @@ from rollbook_registry.auth.identity import Role
 from rollbook_registry.naming.diagnostics import MAX_EVENTS_PER_SERVICE, explain_instance, find_drifting_pods
 from rollbook_registry.pacing import paced
 from rollbook_registry.rejections import merge_rejections
-from rollbook_registry.replication.client_reports import collect_reports
+from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from rollbook_registry.replication.replicator import Replication
 
 _DIGESTS_PER_STEP: Final = 100
-_REPLICA_TIMEOUT: Final = 0.5
 
 EVENT_LIMIT: Final = parameters.make_integer_parameter(
     "limit",
@@ -50,7 +49,7 @@ async def collect_rejections(
     """Return the recent rejections on all replicas, with example clients only for an administrator."""
     reports = await collect_reports(
         replication,
-        lambda others: others.ask_rejections(timeout=_REPLICA_TIMEOUT),
+        lambda others: others.ask_rejections(timeout=REPLICA_TIMEOUT),
         lambda: RejectionReport(rejections=registry.metrics.rejections.list_rejections()),
     )
     found = merge_rejections(r for report in reports.values() if report for r in report.rejections)

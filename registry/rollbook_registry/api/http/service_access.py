@@ -14,7 +14,8 @@ from aiohttp import web
 
 from rollbook_registry.api.http.parameters import build_service_key
 from rollbook_registry.api.http.requests import authenticate_request
-from rollbook_registry.auth.config_access import READ, WRITE, ServiceAccess
+from rollbook_registry.auth.config_access import READ, WRITE
+from rollbook_registry.auth.service_roles import ServiceAccess
 from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.pacing import paced
 

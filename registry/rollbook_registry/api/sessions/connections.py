@@ -43,8 +43,8 @@ if TYPE_CHECKING:
 
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook_registry.api.http.routes import ParameterValues
-    from rollbook_registry.auth.config_access import ServiceAccess
     from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.service_roles import ServiceAccess
     from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.registry import Registry
     from rollbook_registry.steps import Steps

@@ -56,8 +56,8 @@ if TYPE_CHECKING:
     from rollbook.model import Entry, EntryRef
     from rollbook.patterns import Pattern
     from rollbook_registry.api.sessions.configs import ConfigServices
-    from rollbook_registry.auth.config_access import ServiceAccess
     from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.service_roles import ServiceAccess
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.leases import Lease
     from rollbook_registry.registry import Registry
