@@ -265,6 +265,11 @@ class OperatorApp:
             watch = ConfigMapWatch(kube, publisher, metrics, namespace_rules=rules)
             tasks["configurations"] = publisher.publish_changes
             tasks["ConfigMap watch"] = watch.follow_changes
+        if chosen.endpoint_slices:
+            from rollbook_operator.endpoint_slices.controller import SliceController  # noqa: PLC0415
+
+            slice_controller = SliceController(kube, client, event_recorder, metrics, chosen)
+            tasks["EndpointSlices"] = slice_controller.reconcile_services
         return _LeaderComponents(
             client, pod_controller, reconciler, managed, registry_client, elector.epoch, tasks
         )

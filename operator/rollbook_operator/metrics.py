@@ -60,6 +60,19 @@ class OperatorMetrics:
             "ConfigMap configurations that were published (ready=true) or failed to publish (ready=false)",
             ["ready"],
         )
+        self.slice_services = gauge(
+            "rollbook_operator_endpoint_slice_services",
+            "Number of Services whose EndpointSlices the operator maintains",
+        )
+        self.slice_writes = counter(
+            "rollbook_operator_endpoint_slice_writes_total",
+            "Successful EndpointSlice writes, by operation (create, update, or delete)",
+            ["operation"],
+        )
+        self.skipped_instances = gauge(
+            "rollbook_operator_endpoint_slice_skipped_instances",
+            "Number of instances that cannot be endpoints, summed over all Services",
+        )
         self.forbidden_kinds = gauge(
             "rollbook_operator_resources_withheld",
             "1 if the operator lacks permission to read this kind of custom resource",

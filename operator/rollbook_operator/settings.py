@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import ipaddress
 import os
 import re
 import socket
@@ -20,6 +21,7 @@ from rollbook.errors import bad_value, missing_value
 from rollbook_operator import leader_election
 
 _OBJECT_NAME = re.compile(r"[a-z0-9](?:[a-z0-9.-]*[a-z0-9])?")
+_NAMESPACE_NAME = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -56,6 +58,21 @@ class OperatorSettings:
         default=False,
         help="Publish ConfigMaps labeled rollbook.io/publish as configurations. Requires RBAC permission to "
         "list and watch ConfigMaps.",
+    )
+    endpoint_slices: bool = setting(
+        default=False,
+        help="Maintain the EndpointSlices of Services that have the annotation rollbook.io/endpoints-from. "
+        "Requires RBAC permission to list and watch Services and to manage EndpointSlices.",
+        danger="Anyone who can create a Service can then send traffic to any registered address. Restrict "
+        "this with --endpoint-slices-namespaces and --endpoint-slices-networks.",
+    )
+    endpoint_slices_namespaces: tuple[str, ...] = setting(
+        (), "Kubernetes namespaces whose Services can use rollbook.io/endpoints-from. Defaults to all."
+    )
+    endpoint_slices_networks: tuple[str, ...] = setting(
+        (),
+        "Networks, in CIDR notation, whose instances can become endpoints. Defaults to all. Loopback, "
+        "link-local, and multicast addresses are always skipped.",
     )
     pod_namespace: str = setting(
         "", "Kubernetes namespace of the leader election Lease. In a pod, defaults to the pod's namespace."
@@ -117,6 +134,15 @@ class OperatorSettings:
         if self.pod_namespace:
             check_object_name("--pod-namespace", self.pod_namespace)
         NamespaceRules.parse_rules(self.kubernetes_namespaces, "--kubernetes-namespaces")
+        for namespace in self.endpoint_slices_namespaces:
+            if not _NAMESPACE_NAME.fullmatch(namespace):
+                raise bad_value("--endpoint-slices-namespaces", namespace, "a Kubernetes namespace name")
+        for network in self.endpoint_slices_networks:
+            try:
+                ipaddress.ip_network(network)
+            except ValueError:
+                accepted = "a network in CIDR notation with no host bits set, such as 10.0.0.0/8 or fd00::/8"
+                raise bad_value("--endpoint-slices-networks", network, accepted) from None
 
     @property
     def namespace_rules(self) -> NamespaceRules:

@@ -1,0 +1,290 @@
+"""Keeps the EndpointSlices of annotated Services in sync with the registry.
+
+The controller is level-triggered. A change to a Service, to one of its slices, or to its instances starts a
+task for that Service, which compares the slices with the instances until nothing is left to do. A Service
+whose writes fail therefore delays no other Service.
+
+The watch is the only source of the cached slices. After writing, a task waits until the watch has reported
+its writes, because a plan based on the older state would create the same slices again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import secrets
+import time
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from rollbook import events
+from rollbook._shared.kubernetes.kubernetes_api import WATCH_READ_TIMEOUT, KubeError
+from rollbook_operator import retry
+from rollbook_operator.endpoint_slices import planner
+from rollbook_operator.endpoint_slices.endpoints import EndpointBuilder
+from rollbook_operator.endpoint_slices.services import ExposedService, RejectedService, parse_service
+from rollbook_operator.endpoint_slices.watch import StateWatch
+from rollbook_operator.event_recorder import ObjectReference
+from rollbook_operator.resources.kinds import ResourceName, resource_name
+
+if TYPE_CHECKING:
+    from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.client import Client
+    from rollbook.model import Instance
+    from rollbook.subscription import Subscription
+    from rollbook_operator.endpoint_slices.planner import Json, SliceWrite
+    from rollbook_operator.event_recorder import EventRecorder
+    from rollbook_operator.metrics import OperatorMetrics
+    from rollbook_operator.settings import OperatorSettings
+
+log = structlog.get_logger("rollbook.operator")
+
+DISCOVERY_PATH: Final = "/apis/discovery.k8s.io/v1"
+
+MIN_PAUSE: Final = 0.05
+MAX_PAUSE: Final = 1.0
+"""Seconds between two updates of a Service. The pause doubles for as long as changes arrive in bursts."""
+
+MAX_CONCURRENT_WRITES: Final = 8
+
+MAX_WARNINGS: Final = 5
+WARNING_WINDOW: Final = 300.0
+"""An unchanged Service receives at most ``MAX_WARNINGS`` Events in this many seconds."""
+
+REPEAT_AFTER: Final = 1800.0
+"""Seconds after which a lasting problem is reported again, because Events expire after an hour."""
+
+
+@dataclasses.dataclass(slots=True)
+class _TrackedService:
+    parsed: ExposedService | RejectedService
+    skipped: int = 0
+    warnings: dict[str, tuple[str, float]] = dataclasses.field(default_factory=dict)
+    warned_at: tuple[float, ...] = ()
+
+
+@dataclasses.dataclass(slots=True)
+class _Source:
+    """A registry service, the Services that expose it, and its last complete instance list."""
+
+    subscription: Subscription
+    users: set[ResourceName] = dataclasses.field(default_factory=set)
+    settled_list: tuple[tuple[Instance, ...], float | None] | None = None
+
+
+class SliceController:
+    def __init__(
+        self,
+        kube: KubeApi,
+        client: Client,
+        event_recorder: EventRecorder,
+        metrics: OperatorMetrics,
+        settings: OperatorSettings,
+    ) -> None:
+        self._kube = kube
+        self._client = client
+        self._event_recorder = event_recorder
+        self._metrics = metrics
+        self._settings = settings
+        self._rules = settings.namespace_rules
+        self._builder = EndpointBuilder(settings.endpoint_slices_networks)
+        self._services: dict[ResourceName, _TrackedService] = {}
+        self._sources: dict[ServiceKey, _Source] = {}
+        self._slices: dict[ResourceName, dict[ResourceName, Json]] = {}  # by Service, then by slice
+        self._slice_owners: dict[ResourceName, ResourceName] = {}
+        self._unseen_writes: dict[ResourceName, asyncio.Event] = {}
+        self._pending_changes: dict[ResourceName, int] = {}
+        self._running: set[ResourceName] = set()
+        self._due: asyncio.Queue[ResourceName] = asyncio.Queue()
+        self._write_slots = asyncio.Semaphore(MAX_CONCURRENT_WRITES)
+        client.listen(self._handle_session_event)
+        metrics.slice_services.set_function(lambda: sum(len(s.users) for s in self._sources.values()))
+        metrics.skipped_instances.set_function(lambda: sum(s.skipped for s in self._services.values()))
+
+    async def reconcile_services(self) -> None:
+        services = StateWatch(
+            self._kube,
+            "/api/v1/services",
+            self._metrics,
+            kind="Service",
+            known=self._services,
+            observe=self._observe_service,
+        )
+        slices = StateWatch(
+            self._kube,
+            f"{DISCOVERY_PATH}/endpointslices",
+            self._metrics,
+            kind="EndpointSlice",
+            known=self._slice_owners,
+            observe=self._observe_slice,
+            selector=f"{planner.MANAGED_BY_LABEL}={planner.MANAGER}",
+        )
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(services.follow_changes())
+            tasks.create_task(slices.follow_changes())
+            tasks.create_task(self._resync_periodically())
+            # With an incomplete list, valid slices would be deleted or duplicated.
+            await services.listed.wait()
+            await slices.listed.wait()
+            while True:
+                tasks.create_task(self._sync_until_idle(await self._due.get()))
+
+    async def _resync_periodically(self) -> None:
+        """Revisit all Services, so that postponed and expiring Events are recorded."""
+        while True:
+            await asyncio.sleep(self._settings.reconcile_interval)
+            for name in self._services:
+                self._request_sync(name)
+
+    def _request_sync(self, name: ResourceName, changes: int = 0) -> None:
+        self._pending_changes[name] = self._pending_changes.get(name, 0) + changes
+        if name not in self._running:
+            self._running.add(name)
+            self._due.put_nowait(name)
+
+    def _handle_session_event(self, event: events.Event) -> None:
+        if isinstance(event, events.ListChanged | events.NotListed) and event.service in self._sources:
+            changes = sum(map(len, event.change)) if isinstance(event, events.ListChanged) else 0
+            for name in self._sources[event.service].users:
+                self._request_sync(name, changes)
+
+    def _observe_service(self, name: ResourceName, item: Json | None) -> None:
+        allowed = self._settings.endpoint_slices_namespaces
+        new = parse_service(item, rules=self._rules, allowed_namespaces=allowed) if item else None
+        old = self._services[name].parsed if name in self._services else None
+        if new == old:
+            return
+        if new is None:
+            del self._services[name]
+        else:
+            self._services[name] = _TrackedService(new)
+        if isinstance(old, ExposedService):
+            self._sources[old.source].users.remove(name)
+        if isinstance(new, ExposedService):
+            if new.source not in self._sources:
+                self._sources[new.source] = _Source(self._client.follow(new.source))
+            self._sources[new.source].users.add(name)
+        if isinstance(old, ExposedService) and not self._sources[old.source].users:
+            del self._sources[old.source]
+            self._client.unfollow(old.source)
+        self._request_sync(name)
+
+    def _observe_slice(self, name: ResourceName, item: Json | None) -> None:
+        if name in self._unseen_writes:
+            self._unseen_writes[name].set()
+        if owner := self._slice_owners.pop(name, None):
+            del self._slices[owner][name]
+            if not self._slices[owner]:
+                del self._slices[owner]
+            self._request_sync(owner)
+        if item and (owner := planner.find_service_name(item)):
+            self._slice_owners[name] = owner
+            self._slices.setdefault(owner, {})[name] = {**item, "endpoints": item.get("endpoints") or []}
+            self._request_sync(owner)
+
+    async def _sync_until_idle(self, name: ResourceName) -> None:
+        pause, failures = 0.0, 0
+        while name in self._pending_changes:
+            is_burst = self._pending_changes.pop(name) > 1
+            pause = min(max(2 * pause, MIN_PAUSE), MAX_PAUSE) if is_burst else MIN_PAUSE
+            if await self._apply_writes(name, self._plan_writes(name)):
+                failures = 0
+            else:
+                self._request_sync(name)
+                await retry.wait_before_retry(failures)
+                failures += 1
+            await asyncio.sleep(pause)
+        self._running.remove(name)
+
+    def _plan_writes(self, name: ResourceName) -> list[SliceWrite]:
+        existing, tracked = self._slices.get(name, {}).values(), self._services.get(name)
+        if tracked is None or isinstance(tracked.parsed, RejectedService):
+            if tracked and isinstance(tracked.parsed, RejectedService):
+                self._record_warning(name, tracked.parsed.reason, tracked.parsed.note)
+            return [planner.SliceWrite("delete", item) for item in existing]
+        service = tracked.parsed
+        source = self._sources[service.source]
+        view, problem = source.subscription.view, source.subscription.problem
+        if problem is not None:
+            self._record_warning(
+                name, "SubscriptionFailed", f"cannot watch {service.source}: {problem.detail}"
+            )
+        if view.settled and view.confirmed:
+            source.settled_list = view.instances, view.protect_threshold
+        if source.settled_list is None:
+            return []
+        desired = self._builder.build_endpoints(service, *source.settled_list)
+        tracked.skipped = sum(map(len, desired.skipped.values()))
+        if desired.skipped:
+            self._record_warning(name, "InstancesSkipped", desired.describe_skipped())
+        return planner.plan_writes(
+            name, service, groups=desired.groups, existing=existing, make_suffix=lambda: secrets.token_hex(4)
+        )
+
+    async def _apply_writes(self, name: ResourceName, writes: list[SliceWrite]) -> bool:
+        """Send the writes and wait for the watch to report them. Return whether all of them succeeded."""
+        seen = {resource_name(write.body): asyncio.Event() for write in writes}
+        self._unseen_writes.update(seen)
+        written, is_complete = [], True
+        for write in writes:
+            try:
+                if await self._send_write(write):
+                    written.append(seen[resource_name(write.body)])
+            except retry.API_ERRORS as error:
+                is_complete, detail = False, str(error) or repr(error)
+                self._metrics.retries.labels("endpointslice").inc()
+                status = error.status if isinstance(error, KubeError) else None
+                if status in {HTTPStatus.CONFLICT, HTTPStatus.NOT_FOUND}:
+                    continue  # someone else changed the slice, and the watch is about to report it
+                log.warning("endpoint_slice_not_written", service=str(name), error=detail)
+                # Each attempt to create a slice uses a new name, which must not make the Event look new.
+                detail = detail.replace(write.body["metadata"]["name"], f"{name.name}-*")
+                self._record_warning(name, "SliceWriteFailed", f"cannot {write.operation} a slice: {detail}")
+                if status not in {
+                    HTTPStatus.FORBIDDEN,
+                    HTTPStatus.UNPROCESSABLE_ENTITY,
+                    HTTPStatus.BAD_REQUEST,
+                }:
+                    break  # the API server is unavailable or overloaded
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(WATCH_READ_TIMEOUT):
+                for event in written:
+                    await event.wait()
+        for slice_name in seen:
+            self._unseen_writes.pop(slice_name, None)
+        return is_complete
+
+    async def _send_write(self, write: SliceWrite) -> bool:
+        """Send a write, and return whether it changed anything."""
+        metadata = write.body["metadata"]
+        path = f"{DISCOVERY_PATH}/namespaces/{metadata['namespace']}/endpointslices"
+        version = metadata.get("resourceVersion")
+        # The resource version protects a slice that another controller has taken over in the meantime.
+        method, path, body = {
+            "create": ("POST", path, write.body),
+            "update": ("PUT", f"{path}/{metadata['name']}", write.body),
+            "delete": (
+                "DELETE",
+                f"{path}/{metadata['name']}",
+                {"preconditions": {"resourceVersion": version}},
+            ),
+        }[write.operation]
+        async with self._write_slots:
+            response = await self._kube.request(method, path, body=body)
+        self._metrics.slice_writes.labels(write.operation).inc()
+        return method != "PUT" or response["metadata"]["resourceVersion"] != version
+
+    def _record_warning(self, name: ResourceName, reason: str, note: str) -> None:
+        tracked, now = self._services.get(name), time.monotonic()
+        if tracked is None:
+            return
+        last_note, last_at = tracked.warnings.get(reason, ("", 0.0))
+        recent = tuple(at for at in tracked.warned_at if now - at < WARNING_WINDOW)
+        if len(recent) < MAX_WARNINGS and (note != last_note or now - last_at >= REPEAT_AFTER):
+            tracked.warnings[reason], tracked.warned_at = (note, now), (*recent, now)
+            regarding = ObjectReference("v1", "Service", *name, tracked.parsed.uid)
+            self._event_recorder.record_event(regarding, reason=reason, note=note, is_warning=True)

@@ -1,0 +1,69 @@
+"""A watch that reports each object's current state, including deletions that only a new list reveals."""
+
+from __future__ import annotations
+
+import asyncio
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any
+
+import structlog
+
+from rollbook._shared.kubernetes.kubernetes_api import KubeError
+from rollbook_operator import retry
+from rollbook_operator.object_watch import ObjectWatch
+from rollbook_operator.resources.kinds import ResourceName, resource_name
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Collection
+
+    from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+    from rollbook_operator.metrics import OperatorMetrics
+
+log = structlog.get_logger("rollbook.operator")
+
+
+class StateWatch(ObjectWatch):
+    """Calls ``observe`` with each object that changes, or with ``None`` if the object is gone.
+
+    Args:
+        known: A live view of the names that the caller tracks. Those missing from a list are gone.
+    """
+
+    def __init__(
+        self,
+        kube: KubeApi,
+        path: str,
+        metrics: OperatorMetrics,
+        *,
+        kind: str,
+        known: Collection[ResourceName],
+        observe: Callable[[ResourceName, dict[str, Any] | None], None],
+        selector: str = "",
+    ) -> None:
+        super().__init__(kube, path, labelSelector=selector)
+        self._metrics = metrics
+        self._kind = kind
+        self._known = known
+        self._observe = observe
+        self._unlisted: set[ResourceName] = set()
+        self.listed = asyncio.Event()
+
+    def list_pages(self) -> AsyncIterator[dict[str, Any]]:
+        self._unlisted = set(self._known)
+        return super().list_pages()
+
+    def handle_list_end(self) -> None:
+        while self._unlisted:
+            self._observe(self._unlisted.pop(), None)
+        self.listed.set()
+
+    def handle_event(self, change: str, item: dict[str, Any]) -> None:
+        item["metadata"].pop("managedFields", None)
+        self._unlisted.discard(resource_name(item))
+        self._observe(resource_name(item), None if change == "DELETED" else item)
+
+    async def handle_error(self, error: Exception, failures: int) -> None:
+        if not (isinstance(error, KubeError) and error.status == HTTPStatus.GONE):
+            log.warning("watch_failed", kind=self._kind, attempt=failures, error=str(error) or repr(error))
+            self._metrics.retries.labels("watch").inc()
+        await retry.wait_before_retry(failures)
