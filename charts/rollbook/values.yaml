@@ -49,6 +49,14 @@ configs:
   # -- Require a persistent volume or etcd when configurations are enabled. Disable this only in test clusters, because a new registry pod would start without configurations, and clients would then delete their copies.
   persistenceRequired: true
 
+endpointSlices:
+  # -- Maintain the EndpointSlices of Services that have no selector and are annotated with `rollbook.io/endpoints-from`. This grants the operator read access to all Services and write access to all EndpointSlices.
+  enabled: false
+  # -- Kubernetes namespaces whose Services can use the annotation. If empty, Services in all namespaces can use it.
+  namespaces: []
+  # -- Networks, in CIDR notation, whose addresses can become endpoints. If empty, all networks are allowed, so any client that can register an instance can direct a Service's traffic to any address.
+  networks: []
+
 # -- Security context for all pods. On OpenShift, set `runAsUser`, `runAsGroup`, and `fsGroup` to `null`.
 podSecurityContext:
   runAsNonRoot: true

@@ -71,6 +71,7 @@ EVERYTHING = {
         "extraVolumeMounts": [{"name": "more", "mountPath": "/more"}],
     },
     "configs": {"enabled": True, "anonymousAccess": "read"},
+    "endpointSlices": {"enabled": True, "namespaces": ["shop"], "networks": ["10.20.0.0/16", "fd00:20::/64"]},
     "etcd": {
         "enabled": True,
         "persistence": {"storageClass": "fast"},
@@ -555,6 +556,36 @@ def test_values_of_releases_without_configurations_can_be_reused(objects):
     assert flags_of(found, "StatefulSet/rollbook-registry")["--configs"] == "false"
 
 
+@pytest.mark.parametrize("values", [None, {"namespaces": ["shop"], "networks": ["10.20.0.0/16"]}])
+def test_disabled_endpoint_slices_add_no_flag_and_no_permission(objects, values):
+    found = objects({"endpointSlices": values})
+    assert not [flag for flag in flags_of(found, "Deployment/rollbook-operator") if "slices" in flag]
+    assert not [rule for *_, rule in rules(found) if {"services", "endpointslices"} & {*rule["resources"]}]
+
+
+@pytest.mark.parametrize(
+    ("values", "flags"),
+    [
+        # With --reuse-values, the lists are absent.
+        ({"namespaces": None, "networks": None}, {}),
+        (
+            {"namespaces": ["shop", "7"], "networks": ["10.20.0.0/16", "::/0"]},
+            {"--endpoint-slices-namespaces": "shop,7", "--endpoint-slices-networks": "10.20.0.0/16,::/0"},
+        ),
+    ],
+)
+def test_endpoint_slices_change_only_the_operators_flags_and_permissions(objects, values, flags):
+    before, after = objects(), objects({"endpointSlices": {"enabled": True, **values}})
+    operator, role = "Deployment/rollbook-operator", "ClusterRole/rollbook-operator"
+    assert {key for key in after if after[key] != before.get(key)} == {operator, role}
+    assert flags_of(after, operator) == flags_of(before, operator) | {"--endpoint-slices": "true"} | flags
+    added = [rule for rule in after[role]["rules"] if rule not in before[role]["rules"]]
+    assert [(*rule["resources"], rule["verbs"]) for rule in added] == [
+        ("services", ["list", "watch"]),
+        ("endpointslices", ["list", "watch", "create", "update", "delete"]),
+    ]
+
+
 def test_a_new_operator_is_ready_before_the_old_one_stops(objects):
     deployment = objects({"operator": {"replicas": 2}})["Deployment/rollbook-operator"]["spec"]
     assert deployment["replicas"] == 2
@@ -822,6 +853,8 @@ def test_object_names_come_from_the_release(objects, name, values, fullname):
         ),
         ({"configs": {"enabled": True}}, r"clients would delete their copies\. Set registry\.persistence"),
         ({"configs": {"anonymousAccess": "all"}}, r"/configs/anonymousAccess'"),
+        ({"endpointSlices": {"namespaces": ["shop,web"]}}, r"/endpointSlices/namespaces/0'.*does not match"),
+        ({"endpointSlices": {"networks": ["10.20.0.0/33"]}}, r"/endpointSlices/networks/0'.*does not match"),
         # As with --reuse-values, from a release without configurations.
         ({"configs": {"enabled": True, "persistenceRequired": None}}, r"Use --reset-then-reuse-values"),
         (
@@ -1173,6 +1206,13 @@ def test_the_notes_list_unauthenticated_apis(notes, values, expected, unexpected
 def test_the_notes_explain_a_move_to_another_namespace(notes, installed):
     text = notes("--set", f"crds.install={str(installed).lower()}")
     assert ("--take-ownership" in text) is installed
+
+
+@pytest.mark.parametrize("more", [(), ("--set=endpointSlices.networks={10.20.0.0/16}",)])
+def test_the_notes_warn_if_any_address_can_become_an_endpoint(notes, more):
+    text = notes("--set=endpointSlices.enabled=true", *more)
+    assert "rollbook.io/endpoints-from=orders" in text
+    assert ("WARNING: endpointSlices.networks is empty" in text) == (not more)
 
 
 def test_the_notes_warn_of_an_unauthenticated_registry(notes):

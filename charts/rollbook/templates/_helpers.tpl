@@ -197,6 +197,11 @@ upgrades a release that predates the feature.
 {{- if (.Values.configs | default dict).enabled -}}true{{- end -}}
 {{- end -}}
 
+{{/* Non-empty if the operator maintains EndpointSlices. The values can be absent with --reuse-values. */}}
+{{- define "rollbook.endpointSlices" -}}
+{{- if (.Values.endpointSlices | default dict).enabled -}}true{{- end -}}
+{{- end -}}
+
 {{/* The NetworkPolicy egress rule that allows access to DNS and the Kubernetes API server. */}}
 {{- define "rollbook.egress" -}}
 - ports:

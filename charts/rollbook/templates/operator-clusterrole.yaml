@@ -34,6 +34,16 @@ rules:
     resources: ["configmaps"]
     verbs: ["list", "watch"]
   {{- end }}
+  {{- if include "rollbook.endpointSlices" . }}
+  # The operator maintains the EndpointSlices of Services annotated with rollbook.io/endpoints-from. It changes
+  # only the slices that carry its managed-by label, but RBAC cannot restrict access by label.
+  - apiGroups: [""]
+    resources: ["services"]
+    verbs: ["list", "watch"]
+  - apiGroups: ["discovery.k8s.io"]
+    resources: ["endpointslices"]
+    verbs: ["list", "watch", "create", "update", "delete"]
+  {{- end }}
   # The operator reports the result of reconciling each custom resource in its status.
   - apiGroups: ["rollbook.io"]
     resources: ["serviceregistrations/status", "externalinstances/status", "servicepolicies/status"]

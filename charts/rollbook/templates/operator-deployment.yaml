@@ -39,6 +39,15 @@ spec:
             {{- if include "rollbook.configs" . }}
             - --configs=true
             {{- end }}
+            {{- if include "rollbook.endpointSlices" . }}
+            - --endpoint-slices=true
+            {{- with .Values.endpointSlices.namespaces }}
+            - {{ printf "--endpoint-slices-namespaces=%s" (join "," .) | quote }}
+            {{- end }}
+            {{- with .Values.endpointSlices.networks }}
+            - {{ printf "--endpoint-slices-networks=%s" (join "," .) | quote }}
+            {{- end }}
+            {{- end }}
             - --lease-name={{ include "rollbook.fullname" . }}-operator
             - --health-port=8080
             - --log-level={{ .Values.logLevel }}

@@ -18,6 +18,7 @@ webhooks:
         expression: >-
           has(object.metadata.annotations) &&
           ('rollbook.io/configs' in object.metadata.annotations ||
+          'rollbook.io/xds' in object.metadata.annotations ||
           ['rollbook.io/register', 'rollbook.io/inject'].exists(key,
           key in object.metadata.annotations && object.metadata.annotations[key] == 'true'))
   {{- if ne (.Values.webhook.configsFailurePolicy | default "Fail") "Ignore" }}
