@@ -92,12 +92,12 @@ FROM base AS sidecar
 LABEL org.opencontainers.image.title="rollbook-sidecar" \
       org.opencontainers.image.description="Rollbook sidecar, which sends heartbeats and serves cached lookups"
 COPY --from=sidecar-build /opt/rollbook /opt/rollbook
-# Also skip the modules that need PyYAML, h2, or protobuf, which this image does not include.
+# Also skip the modules that need PyYAML or protobuf, which this image does not include.
 RUN PYTHONDONTWRITEBYTECODE= python -c "import importlib, pkgutil; \
 [importlib.import_module(m.name) for p in ('rollbook', 'rollbook_sidecar') \
 for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') \
 if not m.name.endswith(('__main__', 'kubernetes_api', 'kubeconfig')) and '.yaml_' not in m.name \
-and not m.name.startswith(('rollbook._shared.grpc', 'rollbook._shared.nacos'))]"
+and not m.name.startswith('rollbook._shared.nacos')]"
 USER 65532:65532
 EXPOSE 8849 8850
 ENTRYPOINT ["rollbook-sidecar"]

@@ -9,6 +9,7 @@ the configuration code and prometheus_client are all imported on first use.
 - ``registration``, ``health`` and ``drain`` manage the lifecycle of the application's own instances.
 - ``cache``, ``cache_file``, ``lookups`` and ``picker`` serve lookups of other services.
 - ``proxy`` forwards HTTP requests to other services, with load balancing and retries.
+- ``xds`` sends instance lists to gRPC clients, which balance their calls themselves.
 - ``configs`` provides configurations on localhost and as files.
 - ``http_server`` listens on the lookup and hooks ports, and ``kubelet_hooks`` implements the hooks.
 """

@@ -111,7 +111,8 @@ class Sidecar:
         if settings.configs or (settings.copies_dir is not None and settings.copies_dir.is_dir()):
             self.open_configs()
         async with contextlib.AsyncExitStack() as stack:
-            self.lookup_port = await self._open_lookup_port(stack)
+            xds_bootstrap = await self._open_xds_port(stack) if settings.xds_port else ""
+            self.lookup_port = await self._open_lookup_port(stack, xds_bootstrap)
             stack.callback(self.cache.close)
             stack.push_async_callback(self._close_configs)
             if self.cache_file:
@@ -125,13 +126,34 @@ class Sidecar:
                 "serving",
                 lookups=f"{settings.lookup_host} port {self.lookup_port}",
                 hooks=f"{settings.hooks_address} port {self.hooks_port}" if self.hooks_port else "none",
+                xds=f"port {settings.xds_port}" if settings.xds_port else "none",
                 registry=list(settings.registry),
                 service=settings.service or "none",
             )
             async with self._background_tasks():
                 yield
 
-    async def _open_lookup_port(self, stack: contextlib.AsyncExitStack) -> int:
+    async def _open_xds_port(self, stack: contextlib.AsyncExitStack) -> str:
+        """Start the xDS server, and return the bootstrap configuration for its clients."""
+        from rollbook._shared.grpc.xds_bootstrap import make_xds_bootstrap  # noqa: PLC0415  # saves memory
+        from rollbook_sidecar.xds.server import XdsServer  # noqa: PLC0415
+        from rollbook_sidecar.xds.watches import TargetWatches  # noqa: PLC0415
+
+        watches = TargetWatches(
+            self.settings,
+            client=self.client,
+            cache=self.cache,
+            detect_zone=lambda: self._zone_detector.detect_zone(self.cache),
+        )
+        # The watches read from the cache, so this listener must run after the one that updates it.
+        self.client.listen(watches.handle_client_event)
+        self.client.session.defer_ack = watches.defer_ack
+        server = XdsServer(watches, self.metrics)
+        await server.listen_on(self.settings.xds_port)
+        stack.callback(server.close)
+        return make_xds_bootstrap(self.settings.xds_port)
+
+    async def _open_lookup_port(self, stack: contextlib.AsyncExitStack, xds_bootstrap: str) -> int:
         settings = self.settings
         lookup_api = LookupApi(
             self.cache,
@@ -140,6 +162,7 @@ class Sidecar:
             home_namespace=settings.home_namespace,
             open_configs=self.open_configs_for_lookups,
             describe_configs=lambda: self.configs.describe_state() if self.configs is not None else {},
+            xds_bootstrap=xds_bootstrap,
         )
         proxy = Proxy(settings, self.cache, self.metrics) if settings.proxy else None
         if proxy is not None:

@@ -189,12 +189,17 @@ class ServiceCache:
             self._replace_snapshot(cached)
         return cached
 
+    def open_service(self, service: ServiceKey) -> CachedService:
+        """Return a service's entry, subscribing to it if necessary. Its list may not be known yet."""
+        cached = self._services.get(service) or self._follow_service(service)
+        self._services.move_to_end(service)
+        return cached
+
     async def wait_for_initial_list(self, service: ServiceKey) -> CachedService:
         # While disconnected, only the first lookup of a service waits; later lookups fail immediately. An
         # empty list received during initial sync is ignored, because the service's instances may not have
         # registered again yet.
-        cached = self._services.get(service) or self._follow_service(service)
-        self._services.move_to_end(service)
+        cached = self.open_service(service)
         timeout = (
             self._first_list_timeout
             if self._client.connected or service not in self._unanswered_services

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger("rollbook.sidecar")
 
 PROXY_CONNECTIONS: Final = 65_536
-"""Number of connections to reserve file descriptors for when the proxy is enabled.
+"""Number of connections to reserve file descriptors for when the proxy or xDS is enabled.
 
 Many systems default to a soft limit of 1024, but allow a process to raise it.
 """
@@ -62,7 +62,7 @@ OPTION_GROUPS: Final = (
     ),
     OptionGroup(
         "Load balancing and proxy",
-        common="--strategy --proxy",
+        common="--strategy --proxy --xds-port",
         advanced="--prefer-zone --slow-start --outlier-* --proxy-*",
     ),
     OptionGroup("Lifecycle hooks and draining", advanced="--hooks-* --drain-* --linger --grace-period"),
@@ -79,7 +79,7 @@ OPTION_GROUPS: Final = (
 )
 def main(settings: SidecarSettings) -> None:
     logs.configure_logging(settings.log_level, settings.log_format)
-    if settings.proxy:
+    if settings.proxy or settings.xds_port:
         raise_descriptor_limit(PROXY_CONNECTIONS)
     try:
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:

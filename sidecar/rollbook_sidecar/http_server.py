@@ -20,7 +20,7 @@ from rollbook_sidecar.http_responses import SidecarResponse, respond_with_proble
 from rollbook_sidecar.kubelet_hooks import DRAIN_SECRET_HEADER
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Collection
+    from collections.abc import Awaitable, Callable, Collection
 
     from aiohttp import web
 
@@ -182,15 +182,7 @@ class SidecarHttpServer:
         Raises:
             ListenError: the port is in use, or the address does not belong to this machine.
         """
-        loop = asyncio.get_running_loop()
-        try:
-            self._listener = await loop.create_server(
-                lambda: SidecarConnection(self), host, port, backlog=128
-            )
-        except OSError as error:
-            raise ListenError(
-                f"cannot listen on {host} port {port} ({flag}): {error.strerror or error}"
-            ) from None
+        self._listener = await open_listener(lambda: SidecarConnection(self), host=host, port=port, flag=flag)
         self.port = int(self._listener.sockets[0].getsockname()[1])
 
     async def aclose(self) -> None:
@@ -243,6 +235,17 @@ class SidecarHttpServer:
             # The import can fail temporarily if file descriptors run out, so let the next request retry.
             self._loading = None
             raise
+
+
+async def open_listener(
+    make_connection: Callable[[], asyncio.Protocol], *, host: str, port: int, flag: str
+) -> asyncio.Server:
+    try:
+        return await asyncio.get_running_loop().create_server(make_connection, host, port, backlog=128)
+    except OSError as error:
+        raise ListenError(
+            f"cannot listen on {host} port {port} ({flag}): {error.strerror or error}"
+        ) from None
 
 
 async def _start_aiohttp_server(server: SidecarHttpServer) -> AiohttpServer:

@@ -116,11 +116,13 @@ class LookupApi:
         home_namespace: str,
         open_configs: Callable[[], ConfigService],
         describe_configs: Callable[[], dict[str, Any]],
+        xds_bootstrap: str = "",
     ) -> None:
         """``open_configs`` returns the configuration service, loading it on the first call."""
         self._cache = cache
         self._open_configs = open_configs
         self._describe_configs = describe_configs
+        self._xds_bootstrap = xds_bootstrap
         self._registrar = registrar
         self._metrics = metrics
         self._home_namespace = home_namespace
@@ -163,9 +165,16 @@ class LookupApi:
                 response = self._metrics.respond_with_metrics(accept)
             case "GET" | "HEAD", ["healthz"]:
                 response = self._respond_with_health()
+            case "GET" | "HEAD", ["xds", "bootstrap"]:
+                response = self._respond_with_xds_bootstrap()
             case _:
                 response = respond_unknown_route(method, path)
         return response
+
+    def _respond_with_xds_bootstrap(self) -> SidecarResponse:
+        if not self._xds_bootstrap:
+            raise Problem("not_found", "xDS is disabled; start the sidecar with --xds-port to enable it")
+        return SidecarResponse(200, JSON_HEADER, self._xds_bootstrap.encode())
 
     def _cache_query(self, target: str, query: ListQuery | PickQuery) -> ListQuery | PickQuery:
         if isinstance(query, PickQuery) and (query.key or query.tried):

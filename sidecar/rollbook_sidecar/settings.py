@@ -394,6 +394,14 @@ class SidecarSettings:
         danger="A web page served from one of these names can read instance lists and call services through "
         "a browser on this machine.",
     )
+    xds_port: int = setting(
+        0,
+        "Port on 127.0.0.1 for the xDS server, which lets gRPC clients dial xds:///{service}. 0 disables it. "
+        "Set GRPC_XDS_BOOTSTRAP_CONFIG in the application to the response from /xds/bootstrap on "
+        "--lookup-port.",
+        minimum=0,
+        maximum=MAX_PORT,
+    )
     token_file: Path | None = setting(
         None,
         "File that contains a registry token or a user's NAME:PASSWORD. It is read again for each "
@@ -502,6 +510,10 @@ class SidecarSettings:
             )
         if self.hooks_port and self.hooks_port == self.lookup_port:
             raise bad_value("--hooks-port", self.hooks_port, "a different port from --lookup-port")
+        if self.xds_port and self.xds_port in {self.lookup_port, self.hooks_port}:
+            raise bad_value(
+                "--xds-port", self.xds_port, "a different port from --lookup-port and --hooks-port"
+            )
 
     def _check_config_options(self) -> None:
         files = self.config_files

@@ -95,6 +95,11 @@ def _parse_host_service(authority: str, home_namespace: str) -> ServiceKey:
         raise bad_value(
             "host", authority, "a host without a port, because the proxy uses the instance's port"
         )
+    return parse_service_host(host, home_namespace)
+
+
+def parse_service_host(host: str, home_namespace: str) -> ServiceKey:
+    """Return the service for a host name that ends with ``.rollbook``."""
     name = host[: -len(SERVICE_HOST_SUFFIX)]
     name, namespace = _split_host_suffix(name, "ns", home_namespace)
     name, group = _split_host_suffix(name, "group", identifiers.DEFAULT_GROUP)

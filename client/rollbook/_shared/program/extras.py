@@ -19,7 +19,7 @@ _UVLOOP: Final = () if sys.platform == "win32" else ("uvloop",)
 
 REQUIRED_MODULES: Final = {
     "registry": ("cryptography", "google.protobuf", "h2", "jwt", "prometheus_client", *_UVLOOP),
-    "sidecar": ("prometheus_client",),
+    "sidecar": ("h2", "prometheus_client"),
     "operator": ("cryptography", "kopf", "kubernetes", "prometheus_client", "yaml", *_UVLOOP),
     "bridge": ("google.protobuf", "h2", "prometheus_client", *_UVLOOP),
 }
@@ -27,7 +27,7 @@ REQUIRED_MODULES: Final = {
 # Supported versions of the packages whose private APIs are used. The upper bound is exclusive.
 SUPPORTED_VERSIONS: Final[dict[str, dict[str, tuple[tuple[int, ...], tuple[int, ...]]]]] = {
     "registry": {"aiohttp": ((3, 14, 4), (3, 15)), "h2": ((4, 4), (4, 5))},
-    "sidecar": {"aiohttp": ((3, 14, 4), (3, 15))},
+    "sidecar": {"aiohttp": ((3, 14, 4), (3, 15)), "h2": ((4, 4), (4, 5))},
     "operator": {"kopf": ((1, 45, 2), (1, 46))},
     "bridge": {"h2": ((4, 4), (4, 5))},
 }

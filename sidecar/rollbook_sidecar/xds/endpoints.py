@@ -1,0 +1,126 @@
+"""Turns a service's instances into endpoints that every gRPC client accepts.
+
+A client rejects the entire list if it contains a host name, the same address twice, or weights whose sum
+overflows 32 bits. Clients also ignore the weights of endpoints and honor only those of localities, so
+instances with the same weight form one locality, which is weighted by their sum.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from rollbook._shared.grpc.xds_bootstrap import GRPC_PORT_KEY
+from rollbook._shared.model.identifiers import MAX_PORT, NO_PORT, match_ipv4_address, strip_zone
+from rollbook.balance.weights import compute_local_share, compute_zone_factors
+from rollbook.errors import Problem, bad_value
+from rollbook.model import is_protected
+from rollbook_sidecar.registration import PORT_NAME_KEY
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from rollbook._shared.model.identifiers import InstanceKey
+    from rollbook.model import Instance
+
+PORT_KEYS: Final = (GRPC_PORT_KEY, "gRPC_port", "gRPC.port")
+"""Metadata keys for the gRPC port, in order of precedence. grpc-spring sets the last two."""
+
+GRPC_PORT_NAME: Final = "grpc"
+
+TOTAL_WEIGHT: Final = 1_000_000_000
+"""The approximate sum of the locality weights in a priority. It also fits in Java's signed integers."""
+
+_MIN_FRACTION: Final = 1e-6
+"""Lower bound for weights and the zone preference, which keeps the zone arithmetic from dividing by zero."""
+
+
+class Locality(NamedTuple):
+    zone: str
+    sub_zone: str
+    priority: int
+    weight: int
+    addresses: list[tuple[str, int]]
+
+
+def find_grpc_instances(instances: Sequence[Instance]) -> tuple[list[Instance], dict[InstanceKey, str]]:
+    """Return the instances with their gRPC addresses, and the reasons why others cannot be endpoints."""
+    named_hosts = {i.ip for i in instances if i.metadata.get(PORT_NAME_KEY) == GRPC_PORT_NAME}
+    found, skipped = [], {}
+    for instance in instances:
+        # An application registers each named port as an instance, but only one of them speaks gRPC.
+        if instance.ip in named_hosts and instance.metadata.get(PORT_NAME_KEY) not in {None, GRPC_PORT_NAME}:
+            continue
+        try:
+            ip, port = _normalize_address(instance.ip), _find_grpc_port(instance)
+        except Problem as problem:
+            skipped[instance.key] = problem.detail
+            continue
+        if port != NO_PORT:
+            weight = instance.weight and max(instance.weight, _MIN_FRACTION)
+            found.append(msgspec.structs.replace(instance, ip=ip, port=port, weight=weight))
+    return found, skipped
+
+
+def group_into_localities(
+    instances: Sequence[Instance], *, protect_threshold: float | None, zone: str, prefer_zone: float
+) -> list[Locality]:
+    """Group the eligible instances so that clients distribute calls as the sidecar's picker would.
+
+    Args:
+        instances: The result of :func:`find_grpc_instances`.
+        protect_threshold: The service's protect threshold.
+        zone: The caller's zone, or an empty string if no zone is preferred.
+        prefer_zone: The fraction of that zone that must be eligible for all calls to stay in it.
+    """
+    protected = is_protected(instances, protect_threshold)
+    listed = _merge_duplicates([i for i in instances if i.enabled and i.weight > 0], protected=protected)
+    eligible = [i for i in listed if i.healthy or protected]
+    local_share = compute_local_share(eligible, listed, zone, max(prefer_zone, _MIN_FRACTION))
+    local_factor, other_factor = compute_zone_factors(eligible, zone, local_share)
+    # Clients reconnect when an endpoint moves to another locality, so localities are named after properties
+    # that do not depend on the other instances.
+    groups: dict[tuple[str, float], list[tuple[str, int]]] = {}
+    for i in eligible:
+        groups.setdefault((zone if i.cluster == zone else "", i.weight), []).append((i.ip, i.port))
+    total = sum(i.weight for i in eligible)
+    localities = []
+    for (group_zone, weight), addresses in sorted(groups.items()):
+        factor = local_factor if group_zone else other_factor
+        share = weight * len(addresses) * (factor or 1.0) / total
+        # Zones that should receive no calls are a fallback, in case the client cannot reach the local zone.
+        priority = 0 if factor else 1
+        scaled = max(1, round(share * TOTAL_WEIGHT))
+        localities.append(Locality(group_zone, f"weight-{weight}", priority, scaled, sorted(addresses)))
+    return localities
+
+
+def _merge_duplicates(instances: list[Instance], *, protected: bool) -> list[Instance]:
+    """Keep one instance for each address, preferring an eligible instance and then the highest weight."""
+    ranked = sorted(instances, key=lambda i: (i.healthy or protected, i.weight))
+    return list({(i.ip, i.port): i for i in ranked}.values())
+
+
+def _normalize_address(host: str) -> str:
+    if match_ipv4_address(host):
+        return host
+    try:
+        address = ipaddress.IPv6Address(strip_zone(host))
+    except ValueError:
+        raise bad_value("ip", host, "an IP address, because xDS does not support host names") from None
+    if address.ipv4_mapped is None and address.is_link_local:
+        raise bad_value("ip", host, "a routable address, because xDS cannot name a network interface")
+    return str(address.ipv4_mapped or address)
+
+
+def _find_grpc_port(instance: Instance) -> int:
+    for key in PORT_KEYS:
+        if key in instance.metadata:
+            text = instance.metadata[key].strip()
+            if text.isdecimal() and len(text) <= len(str(MAX_PORT)) and 0 < int(text) <= MAX_PORT:
+                return int(text)
+            # The registered port is no substitute, because it probably speaks another protocol.
+            raise bad_value(f"metadata.{key}", text, f"an integer between 1 and {MAX_PORT}")
+    return instance.port
