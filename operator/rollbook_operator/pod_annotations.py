@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rollbook._shared.configs import files as config_files
 from rollbook._shared.configs.models import ACCEPTED_CONFIG_TAG, check_config_tag
+from rollbook._shared.grpc.xds_bootstrap import GRPC_PORT_KEY
 from rollbook._shared.kubernetes import pods
 from rollbook._shared.model import identifiers, limits
 from rollbook._shared.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
@@ -64,6 +65,8 @@ DRAIN_TIMEOUT: Final = f"{PREFIX}drain-timeout"
 LINGER: Final = f"{PREFIX}linger"
 READINESS_GATE: Final = f"{PREFIX}readiness-gate"
 SIDECAR_RESOURCES: Final = f"{PREFIX}sidecar-resources"
+XDS: Final = f"{PREFIX}xds"
+GRPC_PORT: Final = f"{PREFIX}grpc-port"
 CONFIGS: Final = f"{PREFIX}configs"
 CONFIGS_PATH: Final = f"{PREFIX}configs-path"
 CONFIGS_CONTAINERS: Final = f"{PREFIX}configs-containers"
@@ -147,8 +150,8 @@ class PodConfig:
     """The parsed annotations of a pod. All durations are in seconds.
 
     Attributes:
-        inject: Whether to inject a sidecar. If ``None``, the pod gets a sidecar when it registers a service
-            or mounts configurations.
+        inject: Whether to inject a sidecar. If ``None``, the pod gets a sidecar when it registers a service,
+            mounts configurations, or uses xDS.
         ports: Ports to register, each as a separate instance.
         cluster: Instance cluster. If empty, the node's zone is used.
         metadata: Instance metadata, including the Nacos ``preserved.*`` timeouts in milliseconds.
@@ -159,6 +162,7 @@ class PodConfig:
         drain_timeout: How long to wait for subscribers. If ``None``, it is derived from the grace period.
         linger: How long to wait for late requests. If ``None``, it is derived from the grace period.
         sidecar_resources: Quantities keyed by section and resource, such as ``("requests", "cpu")``.
+        xds: Whether the sidecar serves xDS to the pod's gRPC clients.
         configs: Configurations to mount as files, in the syntax that the sidecar expects.
         configs_path: Mount path of the configuration files in the application's containers.
         configs_containers: Containers that mount the files. If empty, all containers mount them, or only the
@@ -187,6 +191,7 @@ class PodConfig:
     linger: float | None = None
     readiness_gate: bool = False
     sidecar_resources: Mapping[tuple[str, str], str] = dataclasses.field(default_factory=dict)
+    xds: bool = False
     configs: tuple[str, ...] = ()
     configs_path: str = DEFAULT_CONFIGS_PATH
     configs_containers: tuple[str, ...] = ()
@@ -196,7 +201,7 @@ class PodConfig:
     @property
     def has_sidecar(self) -> bool:
         """Whether the annotations request a sidecar. The webhook may still be unable to inject it."""
-        return (self.register or bool(self.configs)) if self.inject is None else self.inject
+        return (self.register or self.xds or bool(self.configs)) if self.inject is None else self.inject
 
 
 class _InvalidValue(Exception):  # noqa: N818  # internal control flow, not an error
@@ -348,6 +353,7 @@ _FORMATS: Final = {
         _parse_resources,
         "a list of quantities such as requests.cpu=20m,limits.memory=256Mi",
     ),
+    XDS: _Format("xds", _parse_bool, '"true" or "false"'),
     CONFIGS: _Format("configs", _parse_configs, config_files.ACCEPTED_CONFIG_FILES),
     CONFIGS_PATH: _Format(
         "configs_path",
@@ -361,7 +367,7 @@ _FORMATS: Final = {
     CONFIGS_TAG: _Format("configs_tag", check_config_tag, ACCEPTED_CONFIG_TAG),
 }
 
-KNOWN_ANNOTATIONS: Final = tuple(dict.fromkeys((REGISTER, SERVICE, PORT, *_FORMATS)))
+KNOWN_ANNOTATIONS: Final = tuple(dict.fromkeys((REGISTER, SERVICE, PORT, GRPC_PORT, *_FORMATS)))
 """All supported annotations except ``metadata.rollbook.io/<key>``."""
 
 
@@ -384,7 +390,9 @@ def parse_annotations(
         *_find_instances(pod, annotations, values),
         *_find_metadata_problems(annotations),
     ]
-    config = PodConfig(**values, metadata=_read_metadata(annotations, values))
+    metadata = _read_metadata(annotations, values)
+    problems += _find_grpc_port(pod, annotations, metadata)
+    config = PodConfig(**values, metadata=metadata)
     problems += _compare_timings(config, annotations)
     problems += [
         AnnotationProblem(annotation, text, _suggest_annotation(annotation))
@@ -427,6 +435,28 @@ def _find_instances(
             values["ports"] = pods.parse_pod_ports(annotations.get(PORT), pod.get("spec") or {})
         except ValueError as error:
             yield AnnotationProblem(PORT, annotations.get(PORT, ""), str(error))
+
+
+def _find_grpc_port(
+    pod: Mapping[str, Any], annotations: Mapping[str, str], metadata: dict[str, str]
+) -> Iterator[AnnotationProblem]:
+    """Add the port that xDS clients connect to, if the pod specifies one, to the instance metadata."""
+    if GRPC_PORT not in annotations:
+        return
+    text = annotations[GRPC_PORT].strip()
+    declared = pods.declared_ports(pod.get("spec") or {})
+    by_name = {
+        p["name"]: p["containerPort"] for p in declared if p.get("name") and p.get("protocol", "TCP") == "TCP"
+    }
+    number = int(text) if re.fullmatch(r"[0-9]{1,5}", text) else by_name.get(text, 0)
+    if 1 <= number <= identifiers.MAX_PORT:
+        metadata[GRPC_PORT_KEY] = str(number)
+    else:
+        accepted = (
+            f"a port number between 1 and {identifiers.MAX_PORT} or the name of a TCP container port "
+            f"(declared port names: {', '.join(sorted(by_name)) or 'none'})"
+        )
+        yield AnnotationProblem(GRPC_PORT, annotations[GRPC_PORT], accepted)
 
 
 def _compare_timings(config: PodConfig, annotations: Mapping[str, str]) -> Iterator[AnnotationProblem]:

@@ -49,6 +49,8 @@ FILES_WITHIN_MEMORY_LIMIT: Final = 12
 MEMORY_PER_FILE_MIB: Final = 10
 """Covers a file's old and new content in the sidecar and on the volume, and its copy in the cache."""
 
+XDS_MEMORY_MIB: Final = 8
+
 DEFAULT_MEMORY_LIMIT_MIB: Final = 256
 
 MIN_SPARE_VERSIONS: Final = 8
@@ -87,7 +89,7 @@ def make_config_volume(name: str, config: PodConfig, resources: Mapping[str, Any
     """
     count = len(config.configs)
     limit = parse_quantity((resources.get("limits") or {}).get("memory"))
-    spare = int(limit / MEBI) - DEFAULT_MEMORY_LIMIT_MIB if limit else 0
+    spare = int(limit / MEBI) - DEFAULT_MEMORY_LIMIT_MIB - config.xds * XDS_MEMORY_MIB if limit else 0
     spare += (FILES_WITHIN_MEMORY_LIMIT - count) * MEMORY_PER_FILE_MIB
     return make_memory_volume(name, 2 * count + max(spare, count + MIN_SPARE_VERSIONS))
 
@@ -96,14 +98,15 @@ def make_memory_volume(name: str, size_mib: int = 1) -> dict[str, Any]:
     return {"name": name, "emptyDir": {"medium": "Memory", "sizeLimit": f"{size_mib}Mi"}}
 
 
-def add_memory_for_files(resources: Mapping[str, Any], config: PodConfig) -> Mapping[str, Any]:
-    """Raise the sidecar's memory limit for a pod that mounts many files, because they are never evicted."""
+def raise_memory_limit(resources: Mapping[str, Any], config: PodConfig) -> Mapping[str, Any]:
+    """Raise the sidecar's memory limit for xDS and for many mounted files, which are never evicted."""
     limits = resources.get("limits") or {}
     limit = parse_quantity(limits.get("memory"))
-    extra_files = len(config.configs) - FILES_WITHIN_MEMORY_LIMIT
-    if not limit or extra_files <= 0:
+    extra_files = max(len(config.configs) - FILES_WITHIN_MEMORY_LIMIT, 0)
+    extra = extra_files * MEMORY_PER_FILE_MIB + config.xds * XDS_MEMORY_MIB
+    if not limit or not extra:
         return resources
-    memory = f"{math.ceil(limit / MEBI) + extra_files * MEMORY_PER_FILE_MIB}Mi"
+    memory = f"{math.ceil(limit / MEBI) + extra}Mi"
     return {**resources, "limits": {**limits, "memory": memory}}
 
 

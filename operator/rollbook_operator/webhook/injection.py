@@ -19,7 +19,7 @@ from rollbook._shared.model.identifiers import DEFAULT_CLUSTER, DEFAULT_NAMESPAC
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook_operator import pod_annotations
 from rollbook_operator.desired_state import InvalidAnnotationsError, create_entries
-from rollbook_operator.webhook import config_volume
+from rollbook_operator.webhook import config_volume, xds_bootstrap
 from rollbook_operator.webhook.sidecar_resources import (
     UNKNOWN_POLICIES,
     NoResourcesLeftError,
@@ -114,7 +114,7 @@ class InjectionObstacle(NamedTuple):
     Attributes:
         reason: ``host_network``, ``windows``, ``static``, ``name_taken``, or ``no_room``.
         expected: Whether this kind of pod never supports a sidecar. If so, an Event is recorded only if the
-            pod explicitly requests one with the ``inject`` or ``configs`` annotation.
+            pod explicitly requests one with the ``inject``, ``xds`` or ``configs`` annotation.
     """
 
     reason: str
@@ -158,6 +158,7 @@ def inject_sidecar(
             f"{annotation} has no effect without a sidecar; see {pod_annotations.INJECT}"
             for annotation, value in (
                 (pod_annotations.SUBSCRIBE, config.subscribe),
+                (pod_annotations.XDS, config.xds),
                 (pod_annotations.CONFIGS, config.configs),
             )
             if value
@@ -181,7 +182,7 @@ def inject_sidecar(
     if config.register:
         text += "; the operator will register the pod instead"
     patch = _create_label_patch(metadata) + _create_gate_patch(spec, config)
-    if config.inject or config.configs or not obstacle.expected:
+    if config.inject or config.xds or config.configs or not obstacle.expected:
         patch += _create_annotation_patch(metadata, pod_annotations.NO_SIDECAR, text)
     return Injection(patch=patch, warnings=[f"rollbook: {text}"], reason=obstacle.reason)
 
@@ -423,9 +424,15 @@ def _create_sidecar_patch(
         if copied in (metadata.get("annotations") or {})
     ]
     present = _find_sidecar(spec)
+    xds_port = xds_bootstrap.find_port(spec, config, present)
+    warnings = _find_warnings(spec, times, xds_port)
+    if xds_port:
+        bootstrap_patch, bootstrap_warnings = xds_bootstrap.create_bootstrap_patch(spec, xds_port)
+        patch += bootstrap_patch
+        warnings += bootstrap_warnings
     if present is None:
         patch += _create_container_patch(
-            metadata, spec, config, settings, drain_secret, times, default_namespace, policies
+            metadata, spec, config, settings, drain_secret, times, default_namespace, policies, xds_port
         )
     else:
         drain_secret = _read_drain_secret(present)
@@ -441,7 +448,6 @@ def _create_sidecar_patch(
                     patch.append({"op": "add", "path": f"{path}/preStop", "value": pre_stop})
                 else:
                     patch.append({"op": "add", "path": path, "value": {"preStop": pre_stop}})
-    warnings = _find_warnings(spec, times)
     if config.configs and present is None:
         warnings += config_volume.find_config_warnings(metadata, spec, config)
     return patch, warnings
@@ -456,12 +462,15 @@ def _create_container_patch(
     times: TerminationTimes,
     default_namespace: str,
     policies: ResourcePolicies,
+    xds_port: int,
 ) -> list[PatchOperation]:
     """Build the operations that add the sidecar container, its volumes, and its image pull secrets."""
     patch: list[PatchOperation] = []
     made = make_sidecar_container(config, settings, drain_secret, times, default_namespace)
     made["securityContext"] = make_security_context(metadata, spec)
-    defaults = config_volume.add_memory_for_files(settings.resources, config)
+    if xds_port:
+        made["env"].append({"name": xds_bootstrap.PORT_VARIABLE, "value": str(xds_port)})
+    defaults = config_volume.raise_memory_limit(settings.resources, config)
     if resources := fit_sidecar_resources(
         spec, merge_resources(defaults, config.sidecar_resources), policies
     ):
@@ -511,7 +520,7 @@ def _read_drain_secret(sidecar: Mapping[str, Any]) -> str:
     return next(found, None) or ""
 
 
-def _find_warnings(spec: Mapping[str, Any], times: TerminationTimes) -> list[str]:
+def _find_warnings(spec: Mapping[str, Any], times: TerminationTimes, xds_port: int) -> list[str]:
     warnings = []
     if times.drain + times.linger > times.grace:
         warnings.append(
@@ -519,7 +528,7 @@ def _find_warnings(spec: Mapping[str, Any], times: TerminationTimes) -> list[str
             f"{times.drain + times.linger:g} s, which exceeds terminationGracePeriodSeconds "
             f"({times.grace:g}); the application may be killed before draining completes"
         )
-    taken = {p["containerPort"] for p in declared_ports(spec)} & {LOOKUP_PORT, HOOKS_PORT}
+    taken = {p["containerPort"] for p in declared_ports(spec)} & {LOOKUP_PORT, HOOKS_PORT, xds_port}
     warnings += [
         f"rollbook: a container declares port {port}, which is reserved for the sidecar"
         for port in sorted(taken)
