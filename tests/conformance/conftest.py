@@ -19,7 +19,7 @@ import pytest_asyncio
 import etcdkit
 from clusters.api import ClusterError
 from rollbook import Client
-from sdks import BUILDS, KINDS, BuildError, FaultyProxy, MissingError, Registry, Replicas, Sdk
+from sdks import BUILDS, GRPC_BUILDS, KINDS, BuildError, FaultyProxy, MissingError, Registry, Replicas, Sdk
 
 HERE = Path(__file__).parent
 PROBLEMS = pytest.StashKey[dict[str, Exception]]()
@@ -54,7 +54,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         return
     capture = session.config.pluginmanager.getplugin("capturemanager")
     with capture.global_and_fixture_disabled() if capture else contextlib.nullcontext():
-        for name, build in BUILDS.items():
+        wanted = {item.callspec.params.get("library") for item in session.items if hasattr(item, "callspec")}
+        for name, build in (BUILDS | {k: v for k, v in GRPC_BUILDS.items() if k in wanted}).items():
             try:
                 build.ready()
             except (MissingError, BuildError) as error:

@@ -1,6 +1,6 @@
 """Official Nacos clients as processes, and the interface to them."""
 
-from sdks.builds import BUILDS, BuildError, MissingError
+from sdks.builds import BUILDS, GRPC_BUILDS, BuildError, MissingError
 from sdks.client_process import GoneError, ReceivedList, Sdk, SdkError, addresses, entry
 from sdks.faulty_proxy import FaultyProxy
 from sdks.registry_process import Registry, Replicas, until
@@ -8,6 +8,7 @@ from sdks.registry_process import Registry, Replicas, until
 __all__ = [
     "BUILDS",
     "GRPC",
+    "GRPC_BUILDS",
     "HTTP",
     "KINDS",
     "BuildError",

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import sys
 
-from sdks.builds import BUILDS, BuildError, MissingError
+from sdks.builds import BUILDS, GRPC_BUILDS, BuildError, MissingError
 
 
 def main() -> int:
     """Build them. Returns the number of failures."""
     failed = 0
-    for build in BUILDS.values():
+    for build in (BUILDS | GRPC_BUILDS).values():
         try:
             print(f"{build.name}: {build.ready()}")
         except MissingError as error:

@@ -258,3 +258,28 @@ BUILDS = {
 ``spring`` is an application without a driver, and ``spring1`` the same with an older version of Spring Cloud
 Alibaba: later ones never read ``shared-configs`` and ``extension-configs``;
 ``dubbo`` is a Dubbo 3 provider or consumer, and ``gateway`` is a Spring Cloud Gateway."""
+
+GRPC_BUILDS = {
+    build.name: build
+    for build in (
+        Build(
+            name="grpc-go",
+            sources="grpc-go",
+            inputs=("go.mod", "go.sum", "main.go"),
+            programs=("go",),
+            make=_make_go,
+            command=lambda home, _directory: [str(home / "driver")],
+            options=lambda _: {},
+        ),
+        Build(
+            name="grpc-java",
+            sources="grpc-java",
+            inputs=("pom.xml", "src/Driver.java"),
+            programs=("mvn", "java", "javac"),
+            make=_make_java("src/Driver.java"),
+            command=_start_java("Driver"),
+            options=lambda _: {},
+        ),
+    )
+}
+"""The xDS clients. They are slow to build, so a test session builds only those that its tests need."""

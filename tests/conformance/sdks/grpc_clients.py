@@ -1,0 +1,76 @@
+"""Runs the gRPC libraries' xDS clients, and the servers that they call, as processes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import sys
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from sdks.builds import CLIENTS, GRPC_BUILDS
+from sdks.registry_process import until
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+PYTHON_SOURCES = CLIENTS / "grpc-python"
+
+
+@contextlib.asynccontextmanager
+async def _running(*command: str, **variables: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    # gRPC would prefer an inherited bootstrap file, and would send its calls through an HTTP proxy.
+    inherited = {k: v for k, v in os.environ.items() if not re.fullmatch(r"(?i)grpc_xds_.*|.*_proxy", k)}
+    process = await asyncio.create_subprocess_exec(
+        *command, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, env=inherited | variables
+    )
+    try:
+        yield process
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.communicate()
+
+
+@contextlib.asynccontextmanager
+async def grpc_servers(count: int) -> AsyncIterator[list[int]]:
+    """Start gRPC servers on loopback, and yield their ports."""
+    command = (sys.executable, str(PYTHON_SOURCES / "server.py"), "127.0.0.1", "0", *["0"] * count)
+    async with _running(*command) as process:
+        yield [int((await process.stdout.readline()).split(b":")[1]) for _ in range(count)]
+
+
+class GrpcClient:
+    """A client process that keeps one channel for each target."""
+
+    def __init__(self, process: asyncio.subprocess.Process) -> None:
+        self._process = process
+
+    async def try_calls(self, host: str, count: int) -> list[str]:
+        """Call ``xds:///HOST`` repeatedly, and return ``ok ADDRESS`` or ``error MESSAGE`` for each call."""
+        self._process.stdin.write(f"xds:///{host}\n".encode() * count)
+        return [(await self._process.stdout.readline()).decode().strip() for _ in range(count)]
+
+    async def call(self, host: str, count: int) -> Counter[int]:
+        """Make calls that must all succeed, and return how many of them each port served."""
+        results = await self.try_calls(host, count)
+        assert [result for result in results if not result.startswith("ok ")] == []
+        return Counter(int(result.rpartition(":")[2]) for result in results)
+
+    async def reaches(self, host: str, *ports: int) -> None:
+        """Keep calling, without any failure, until exactly these ports serve the calls."""
+        await until(lambda: self.call(host, 50), lambda served: served.keys() == set(ports))
+
+
+@contextlib.asynccontextmanager
+async def grpc_client(library: str, bootstrap: str, directory: Path) -> AsyncIterator[GrpcClient]:
+    """Start the client for ``grpcio``, ``grpc-go`` or ``grpc-java``."""
+    if build := GRPC_BUILDS.get(library):
+        command = build.command(build.ready(), directory)
+    else:
+        command = [sys.executable, str(PYTHON_SOURCES / "driver.py")]
+    async with _running(*command, GRPC_XDS_BOOTSTRAP_CONFIG=bootstrap) as process:
+        yield GrpcClient(process)

@@ -1,0 +1,208 @@
+"""Unmodified gRPC libraries balance their calls across the instances that a sidecar serves through xDS."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import sys
+
+import pytest
+import pytest_asyncio
+
+from ports import free_port
+from processkit import LoggedProcess
+from rollbook import Client, Entry
+from rollbook._shared.grpc.xds_bootstrap import make_xds_bootstrap
+from sdks import GRPC_BUILDS, until
+from sdks.grpc_clients import grpc_client, grpc_servers
+
+
+@pytest.fixture(
+    scope="module",
+    params=["grpcio", *(pytest.param(name, marks=pytest.mark.thorough) for name in GRPC_BUILDS)],
+)
+def library(request):
+    return request.param
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def ports():
+    """The ports of four gRPC servers."""
+    async with grpc_servers(4) as ports:
+        yield ports
+
+
+@contextlib.asynccontextmanager
+async def running_sidecar(registry, port, *flags):
+    async with LoggedProcess(
+        sys.executable, "-c", "from rollbook_sidecar.cli import main; main()", "--registry", registry.address,
+        "--lookup-port", "0", "--hooks-port", "0", "--xds-port", str(port), *flags,
+    ) as sidecar:  # fmt: skip
+        await sidecar.says("serving")
+        yield sidecar
+    assert [entry for entry in sidecar.log if entry.get("level") in {"error", "critical"}] == []
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def client(library, registry, client_pool, tmp_path_factory):
+    """A gRPC client with its own sidecar, which prefers the instances in zone ``a``."""
+    client_pool.require(library)
+    port = free_port()
+    async with (
+        running_sidecar(registry, port, "--cluster", "a", "--prefer-zone", "0.1") as sidecar,
+        grpc_client(library, make_xds_bootstrap(port), tmp_path_factory.mktemp(library)) as client,
+    ):
+        yield client
+    assert sidecar.said("xds_update_rejected") == []
+
+
+def instance(service, port, **fields):
+    return Entry(**{"service": service, "ip": "127.0.0.1", "port": port, **fields})
+
+
+async def publish(session, *entries):
+    session.put(*entries)
+    await session.confirmed(*(entry.ref for entry in entries))
+
+
+async def share_of(client, service, port):
+    """Measure a port's share of the calls. The standard deviation is at most 0.021."""
+    return (await client.call(service, 600))[port] / 600
+
+
+async def test_traffic_follows_the_weights_as_they_change(client, session, service, ports):
+    a, b, c, d = ports
+    await publish(session, instance(service, a), instance(service, b), instance(service, c, weight=6))
+    await client.reaches(service, a, b, c)
+    assert await share_of(client, service, c) == pytest.approx(0.75, abs=0.12)
+
+    # The new instance shows when the client has applied the update.
+    await publish(session, instance(service, c, weight=0.5), instance(service, d, weight=2.5))
+    await client.reaches(service, a, b, c, d)
+    assert await share_of(client, service, d) == pytest.approx(0.5, abs=0.12)
+
+
+@pytest.mark.parametrize("change", [{"alive": False}, {"enabled": False}, {"weight": 0}, None], ids=str)
+async def test_pushed_changes_move_traffic_without_failing_a_call(client, session, service, ports, change):
+    a, b, *_ = ports
+    await publish(session, instance(service, a))
+    await client.reaches(service, a)
+    await publish(session, instance(service, b))
+    await client.reaches(service, a, b)
+    if change is None:
+        await session.deregister(instance(service, a).ref)
+    else:
+        await publish(session, instance(service, a, **change))
+    await client.reaches(service, b)
+
+
+async def test_replacing_every_instance_at_once_fails_no_call(client, session, service, ports):
+    await publish(session, instance(service, ports[0]))
+    await client.reaches(service, ports[0])
+    # Each replacement has another weight, and arrives while the client is making calls.
+    for step, (old, new) in enumerate(itertools.pairwise(ports * 3)):
+        entries = instance(service, new, weight=1 + step % 3), instance(service, old, enabled=False)
+        await asyncio.gather(client.reaches(service, new), publish(session, *entries))
+
+
+async def test_calls_stay_in_the_local_zone_while_it_has_instances(client, session, service, ports):
+    a, b, *_ = ports
+    await publish(session, instance(service, b, cluster="b"))
+    await client.reaches(service, b)
+    await asyncio.gather(client.reaches(service, a), publish(session, instance(service, a, cluster="a")))
+    await asyncio.gather(
+        client.reaches(service, b), session.deregister(instance(service, a, cluster="a").ref)
+    )
+
+
+async def test_duplicate_addresses_and_host_names_fail_no_call(client, session, service, ports):
+    a, b, c, _ = ports
+    await publish(
+        session,
+        instance(service, a, cluster="b"),
+        instance(service, a, cluster="c", weight=2),
+        instance(service, free_port(), cluster="b", metadata={"gRPC_port": str(a)}),
+        instance(service, free_port(), ip="localhost"),
+        instance(service, b),
+    )
+    await client.reaches(service, a, b)
+    await publish(session, instance(service, c))
+    await client.reaches(service, a, b, c)
+
+
+async def test_unreachable_instance_fails_no_call(client, session, service, ports):
+    await publish(session, instance(service, ports[0]), instance(service, free_port(), weight=5))
+    await client.reaches(service, ports[0])
+
+
+async def test_metadata_names_the_grpc_port(client, session, service, ports):
+    keys = ("grpc-port", "gRPC_port", "gRPC.port")
+    entries = [
+        instance(service, free_port(), metadata={key: str(port)})
+        for key, port in zip(keys, ports[:3], strict=True)
+    ]
+    await publish(session, *entries)
+    await client.reaches(service, *ports[:3])
+
+
+async def test_only_the_port_named_grpc_is_called(client, session, service, ports):
+    a, b, *_ = ports
+    named = {"http": a, "grpc": b}
+    await publish(session, *(instance(service, n, metadata={"port-name": name}) for name, n in named.items()))
+    await client.reaches(service, b)
+
+
+async def test_host_name_selects_the_group_and_namespace(client, session, service, ports):
+    a, b, c, _ = ports
+    await publish(
+        session,
+        instance(service, a),
+        instance(service, b, group="shop"),
+        instance(service, c, group="shop", namespace="eu"),
+    )
+    await client.reaches(f"{service}.rollbook", a)
+    await client.reaches(f"{service}.shop.group.rollbook", b)
+    await client.reaches(f"{service}.shop.group.eu.ns.rollbook", c)
+    await client.reaches(service, a)
+
+
+async def test_unknown_service_fails_only_its_own_calls_until_it_appears(client, session, service, ports):
+    a, b, *_ = ports
+    unknown = f"{service}-later"
+    await publish(session, instance(service, a))
+    await client.reaches(service, a)
+    for host in (unknown, "orders.bad~group.group.rollbook"):
+        (result,) = await client.try_calls(host, 1)
+        assert "unavailable" in result.lower()
+    await client.reaches(service, a)
+
+    await publish(session, instance(unknown, b))
+    await until(lambda: client.try_calls(unknown, 1), lambda results: results == [f"ok 127.0.0.1:{b}"])
+    await client.reaches(service, a)
+
+
+async def test_calls_continue_without_the_registry_and_the_sidecar(library, start_registry, ports, tmp_path):
+    a, b, c, _ = ports
+    registry, client_pool = await start_registry()
+    client_pool.require(library)
+    port, cache = free_port(), ("--cache-dir", str(tmp_path / "cache"))
+    async with (
+        Client(registry.address) as session,
+        grpc_client(library, make_xds_bootstrap(port), tmp_path) as client,
+    ):
+        await publish(session, instance("orders", a), instance("orders", b))
+        async with running_sidecar(registry, port, *cache):
+            await client.reaches("orders", a, b)
+            await registry.stop(kill=True)
+            await session.wait_disconnected()
+            await client.reaches("orders", a, b)
+        await client.reaches("orders", a, b)
+
+        async with running_sidecar(registry, port, *cache):
+            # A new client depends entirely on the cache that the previous sidecar saved.
+            async with grpc_client(library, make_xds_bootstrap(port), tmp_path) as newcomer:
+                await newcomer.reaches("orders", a, b)
+            await registry.start()
+            await publish(session, instance("orders", c))
+            await client.reaches("orders", a, b, c)
