@@ -7,6 +7,7 @@ instances with the same weight form one locality, which is weighted by their sum
 
 from __future__ import annotations
 
+import functools
 import ipaddress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -14,7 +15,7 @@ import msgspec
 
 from rollbook._shared.grpc.xds_bootstrap import GRPC_PORT_KEY
 from rollbook._shared.model.identifiers import MAX_PORT, NO_PORT, match_ipv4_address, strip_zone
-from rollbook.balance.weights import compute_local_share, compute_zone_factors
+from rollbook.balance.weights import compute_local_share
 from rollbook.errors import Problem, bad_value
 from rollbook.model import is_protected
 from rollbook_sidecar.registration import PORT_NAME_KEY
@@ -54,7 +55,8 @@ def find_grpc_instances(instances: Sequence[Instance]) -> tuple[list[Instance], 
         if instance.ip in named_hosts and instance.metadata.get(PORT_NAME_KEY) not in {None, GRPC_PORT_NAME}:
             continue
         try:
-            ip, port = _normalize_address(instance.ip), _find_grpc_port(instance)
+            ip = instance.ip if match_ipv4_address(instance.ip) else _normalize_ipv6(instance.ip)
+            port = _find_grpc_port(instance)
         except Problem as problem:
             skipped[instance.key] = problem.detail
             continue
@@ -79,19 +81,19 @@ def group_into_localities(
     listed = _merge_duplicates([i for i in instances if i.enabled and i.weight > 0], protected=protected)
     eligible = [i for i in listed if i.healthy or protected]
     local_share = compute_local_share(eligible, listed, zone, max(prefer_zone, _MIN_FRACTION))
-    local_factor, other_factor = compute_zone_factors(eligible, zone, local_share)
     # Clients reconnect when an endpoint moves to another locality, so localities are named after properties
     # that do not depend on the other instances.
     groups: dict[tuple[str, float], list[tuple[str, int]]] = {}
     for i in eligible:
         groups.setdefault((zone if i.cluster == zone else "", i.weight), []).append((i.ip, i.port))
-    total = sum(i.weight for i in eligible)
+    remote = sum(i.weight for i in eligible if i.cluster != zone)
+    local = sum(i.weight for i in eligible if i.cluster == zone)
     localities = []
     for (group_zone, weight), addresses in sorted(groups.items()):
-        factor = local_factor if group_zone else other_factor
-        share = weight * len(addresses) * (factor or 1.0) / total
-        # Zones that should receive no calls are a fallback, in case the client cannot reach the local zone.
-        priority = 0 if factor else 1
+        # If all calls stay local, the other zones are a fallback for a client that cannot reach its own.
+        priority = int(local_share == 1 and not group_zone)
+        zone_share, zone_weight = (local_share, local) if group_zone else (1 - local_share, remote)
+        share = (1 if priority else zone_share) * weight * len(addresses) / zone_weight
         scaled = max(1, round(share * TOTAL_WEIGHT))
         localities.append(Locality(group_zone, f"weight-{weight}", priority, scaled, sorted(addresses)))
     return localities
@@ -103,9 +105,8 @@ def _merge_duplicates(instances: list[Instance], *, protected: bool) -> list[Ins
     return list({(i.ip, i.port): i for i in ranked}.values())
 
 
-def _normalize_address(host: str) -> str:
-    if match_ipv4_address(host):
-        return host
+@functools.lru_cache(maxsize=4096)
+def _normalize_ipv6(host: str) -> str:
     try:
         address = ipaddress.IPv6Address(strip_zone(host))
     except ValueError:

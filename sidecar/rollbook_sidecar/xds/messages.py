@@ -6,6 +6,8 @@ these few messages are encoded by hand. The tests decode them with the generated
 
 from __future__ import annotations
 
+import functools
+from itertools import starmap
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
@@ -82,12 +84,14 @@ def encode_endpoints(name: str, localities: Iterable[Locality]) -> bytes:
 
 def _encode_locality(locality: Locality) -> bytes:
     name = _field(1, _field(2, locality.zone) + _field(3, locality.sub_zone))
-    endpoints = b"".join(
-        # lb_endpoints.endpoint.address.socket_address
-        _field(2, _field(1, _field(1, _field(1, _field(2, ip) + _field(3, port)))))
-        for ip, port in locality.addresses
-    )
+    endpoints = b"".join(starmap(_encode_endpoint, locality.addresses))
     return name + endpoints + _field(3, _field(1, locality.weight)) + _field(5, locality.priority)
+
+
+@functools.lru_cache(maxsize=4096)  # an update repeats nearly all endpoints of the previous list
+def _encode_endpoint(ip: str, port: int) -> bytes:
+    socket_address = _field(2, ip) + _field(3, port)
+    return _field(2, _field(1, _field(1, _field(1, socket_address))))  # lb_endpoints.endpoint.address
 
 
 def _pack_any(type_url: str, message: bytes) -> bytes:

@@ -10,7 +10,6 @@ from rollbook._shared.grpc.framing import (
     CallStarted,
     CallUnblocked,
     GrpcFraming,
-    MessageIncomplete,
     MessageReceived,
     RequestEnded,
 )
@@ -78,7 +77,7 @@ class XdsConnection(asyncio.Protocol):
 
     def __init__(self, server: XdsServer) -> None:
         self._server = server
-        self._framing = GrpcFraming(self._flush)
+        self._framing = GrpcFraming(self._flush, max_message_bytes=MAX_REQUEST_BYTES)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop transports implement the asyncio.Transport interface but do not inherit from it.
@@ -128,9 +127,7 @@ class XdsConnection(asyncio.Protocol):
                     self._refuse(call, GrpcStatus.RESOURCE_EXHAUSTED, f"the limit is {MAX_STREAMS} streams")
                 case CallStarted():
                     streams[call] = DiscoveryStream(call, self._server.watches)
-                case MessageIncomplete():
-                    self._check_size(call, call.expected_size)
-                case MessageReceived() if call in streams and self._check_size(call, len(event.data)):
+                case MessageReceived() if call in streams:
                     self._receive_request(call, event.data)
                 case CallUnblocked() if call in streams:
                     streams[call].send_updates()
@@ -138,12 +135,6 @@ class XdsConnection(asyncio.Protocol):
                     call.finish_call(GrpcStatus.OK, drop_unsent=True)
                     self._end_stream(call)
         self._flush()
-
-    def _check_size(self, call: GrpcCall, size: int) -> bool:
-        if size > MAX_REQUEST_BYTES:
-            text = f"the request is too large: {size} bytes exceeds the limit of {MAX_REQUEST_BYTES}"
-            self._refuse(call, GrpcStatus.RESOURCE_EXHAUSTED, text)
-        return size <= MAX_REQUEST_BYTES
 
     def _receive_request(self, call: GrpcCall, data: bytes) -> None:
         try:

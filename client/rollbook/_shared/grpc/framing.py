@@ -190,6 +190,7 @@ class GrpcFraming:
 
     Args:
         on_output: Called when :meth:`take_output` has data to send.
+        max_message_bytes: The size limit for received messages, which must exceed the size of a frame.
 
     Attributes:
         calls: The unfinished calls, by stream ID.
@@ -201,8 +202,11 @@ class GrpcFraming:
 
     _is_client: ClassVar[bool] = False
 
-    def __init__(self, on_output: Callable[[], object]) -> None:
+    def __init__(
+        self, on_output: Callable[[], object], *, max_message_bytes: int = MAX_MESSAGE_BYTES
+    ) -> None:
         self._on_output = on_output
+        self._max_message_bytes = max_message_bytes
         self._http2 = Http2Connection(
             max_streams=MAX_CALLS, window=_CONNECTION_WINDOW, client_side=self._is_client
         )
@@ -345,10 +349,10 @@ class GrpcFraming:
                 events.append(MessageReceived(call, data[_PREFIX.size :]))
                 return
         partial += data
-        start = 0
+        start, limit = 0, self._max_message_bytes
         while len(partial) - start >= _PREFIX.size:
             compressed, size = _PREFIX.unpack_from(partial, start)
-            if compressed or size > MAX_MESSAGE_BYTES:
+            if compressed or size > limit:
                 partial.clear()
                 self._refused_calls.append(
                     (call, GrpcStatus.UNIMPLEMENTED, "the message is compressed: encoding must be identity")
@@ -356,7 +360,7 @@ class GrpcFraming:
                     else (
                         call,
                         GrpcStatus.RESOURCE_EXHAUSTED,
-                        f"the message is too large: {size} bytes exceeds the limit of {MAX_MESSAGE_BYTES}",
+                        f"the message is too large: {size} bytes exceeds the limit of {limit}",
                     )
                 )
                 return

@@ -1,0 +1,85 @@
+"""xDS with real registry and sidecar processes."""
+
+import asyncio
+import re
+import sys
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from processkit import LoggedProcess, RegistryProcess
+from xdskit import TIMEOUT, AdsStream, Backend, XdsChannel
+
+REPORT_MODULES = """
+import atexit, json, sys
+from rollbook_sidecar.cli import main
+atexit.register(lambda: print(json.dumps({"event": "modules", "names": list(sys.modules)}), file=sys.stderr))
+main()
+"""
+
+
+def make_sidecar(registry, *flags):
+    common = ("--registry", registry, "--lookup-port", "0", "--log-format", "json")
+    return LoggedProcess(sys.executable, "-c", REPORT_MODULES, *common, *map(str, flags))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+async def test_xds_is_loaded_only_if_enabled_and_needs_less_than_8_mib(registry, free_port, eventually):
+    async def measure(port):
+        flags = ("--hooks-port", 0, "--subscribe", "orders", "--xds-port", port)
+        async with make_sidecar(registry.address, *flags) as sidecar:
+            await sidecar.says("serving")
+            if port:
+                with AdsStream(port) as stream:
+                    stream.request("orders")
+                    await stream.receive()
+            else:
+                await eventually(lambda: registry.frames, TIMEOUT)
+            status = Path(f"/proc/{sidecar.process.pid}/status").read_text()
+        assert sidecar.process.returncode == 0
+        modules = [name for name in sidecar.said("modules")[0]["names"] if re.search("^h2$|grpc|xds", name)]
+        return int(re.search(r"RssAnon:\s+(\d+)", status)[1]) / 1024, modules
+
+    memory_off, modules_off = await measure(0)
+    memory_on, modules_on = await measure(free_port())
+    assert modules_off == []
+    assert "h2" in modules_on
+    assert memory_on - memory_off < 8
+
+
+@pytest.mark.thorough
+async def test_no_call_fails_when_a_provider_drains_and_stops(tmp_path, free_port):
+    leaving, staying = Backend(), Backend()
+    xds_port, hooks_port = free_port(), free_port()
+    provider = ("--service", "orders", "--ip", "127.0.0.1", "--health-check", "none", "--drain-timeout", 60)
+    async with (
+        RegistryProcess(tmp_path) as registry,
+        make_sidecar(registry.address, *provider, "--ports", leaving.port, "--hooks-port", hooks_port),
+        make_sidecar(registry.address, *provider, "--ports", staying.port, "--hooks-port", 0),
+        make_sidecar(registry.address, "--hooks-port", 0, "--xds-port", xds_port) as caller,
+        aiohttp.ClientSession() as http,
+    ):
+        await caller.says("serving")
+        with AdsStream(xds_port) as stream:
+            stream.request("orders")
+            while len((await stream.receive_endpoints())[1]) < 2:
+                stream.acknowledge("orders")
+
+        async def drain():
+            for hook in ("self", "wait"):
+                async with http.get(f"http://127.0.0.1:{hooks_port}/drain/{hook}") as response:
+                    result = await response.json()
+            return result["outcome"]
+
+        with XdsChannel(xds_port, "orders") as channel:
+            await channel.reaches(leaving, staying)
+            draining = asyncio.create_task(drain())
+            while not draining.done():
+                await channel.call(10)
+            assert draining.result() == "acknowledged"
+            assert await channel.call(50) == {staying.port: 50}
+            leaving.stop()
+            assert await channel.call(50) == {staying.port: 50}
+        staying.stop()
+    assert not caller.said("xds_update_rejected")
