@@ -281,14 +281,14 @@ class FakeKube:
         shaped = [self._shape(i, accept) for i in items[start : start + size]]
         return web.json_response({"kind": "List", "apiVersion": "v1", "metadata": metadata, "items": shaped})
 
-    async def _watch(self, request):
-        accept = request.headers.get("Accept", "")
+    def _watch_filter(self, request):
         selects = self._selector(request.query.get("labelSelector"))
         is_for_config_maps = request.path == CONFIG_MAPS
+        return lambda item: (item.get("kind") == "ConfigMap") is is_for_config_maps and selects(item)
 
-        def wants(item):
-            return (item.get("kind") == "ConfigMap") is is_for_config_maps and selects(item)
-
+    async def _watch(self, request):
+        accept = request.headers.get("Accept", "")
+        wants = self._watch_filter(request)
         response = web.StreamResponse()
         response.content_type = "application/json"
         await response.prepare(request)

@@ -58,6 +58,8 @@ WARNING_WINDOW: Final = 300.0
 REPEAT_AFTER: Final = 1800.0
 """Seconds after which a lasting problem is reported again, because Events expire after an hour."""
 
+_REJECTIONS: Final = {HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.UNPROCESSABLE_ENTITY}
+
 
 @dataclasses.dataclass(slots=True)
 class _TrackedService:
@@ -148,7 +150,9 @@ class SliceController:
 
     def _handle_session_event(self, event: events.Event) -> None:
         if isinstance(event, events.ListChanged | events.NotListed) and event.service in self._sources:
-            changes = sum(map(len, event.change)) if isinstance(event, events.ListChanged) else 0
+            changes = (
+                len(event.change.put) + len(event.change.drop) if isinstance(event, events.ListChanged) else 0
+            )
             for name in self._sources[event.service].users:
                 self._request_sync(name, changes)
 
@@ -202,11 +206,10 @@ class SliceController:
 
     def _plan_writes(self, name: ResourceName) -> list[SliceWrite]:
         existing, tracked = self._slices.get(name, {}).values(), self._services.get(name)
-        if tracked is None or isinstance(tracked.parsed, RejectedService):
-            if tracked and isinstance(tracked.parsed, RejectedService):
-                self._record_warning(name, tracked.parsed.reason, tracked.parsed.note)
+        if tracked and isinstance(tracked.parsed, RejectedService):
+            self._record_warning(name, tracked.parsed.reason, tracked.parsed.note)
+        if not (tracked and isinstance(service := tracked.parsed, ExposedService)):
             return [planner.SliceWrite("delete", item) for item in existing]
-        service = tracked.parsed
         source = self._sources[service.source]
         view, problem = source.subscription.view, source.subscription.problem
         if problem is not None:
@@ -244,11 +247,7 @@ class SliceController:
                 # Each attempt to create a slice uses a new name, which must not make the Event look new.
                 detail = detail.replace(write.body["metadata"]["name"], f"{name.name}-*")
                 self._record_warning(name, "SliceWriteFailed", f"cannot {write.operation} a slice: {detail}")
-                if status not in {
-                    HTTPStatus.FORBIDDEN,
-                    HTTPStatus.UNPROCESSABLE_ENTITY,
-                    HTTPStatus.BAD_REQUEST,
-                }:
+                if status not in _REJECTIONS:
                     break  # the API server is unavailable or overloaded
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WATCH_READ_TIMEOUT):

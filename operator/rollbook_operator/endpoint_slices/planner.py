@@ -60,7 +60,8 @@ def plan_writes(
         labels[HEADLESS_LABEL] = ""
     owner = {"apiVersion": "v1", "kind": "Service", "name": name.name, "uid": service.uid, "controller": True}
     metadata = {"namespace": name.namespace, "labels": labels, "ownerReferences": [owner]}
-    writes, deletions = [], []
+    writes: list[SliceWrite] = []
+    deletions: list[Json] = []
     reusable: dict[SliceShape, list[Json]] = {shape: [] for shape in groups}
     for item in sorted(existing, key=lambda item: item["metadata"]["name"]):
         # The garbage collector is about to delete the slices of an earlier Service with the same name.

@@ -1,0 +1,319 @@
+"""The operator maintains EndpointSlices, with a real registry and an emulated API server."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import subprocess
+import sys
+
+import pytest
+from aiohttp.test_utils import TestServer
+
+from apiserverkit import ApiServer, Key
+from kubekit import until
+from registrykit import an_entry
+from rollbook.errors import Problem
+from rollbook_operator import retry
+from rollbook_operator.app import OperatorApp
+from rollbook_operator.endpoint_slices import controller
+from rollbook_operator.settings import OperatorSettings
+from rollbook_registry.auth.api_server_client import ApiServerClient
+from serverkit import starter
+from slicekit import MANAGED_BY, SERVICES, SLICES, SliceKube, list_endpoints, make_service
+
+SHOP_SLICES = "/apis/discovery.k8s.io/v1/namespaces/shop/endpointslices"
+SLOW_EXPIRY = {"unhealthy_after": 600.0, "remove_after": 1200.0}
+
+
+@pytest.fixture
+async def kube_server(monkeypatch):
+    monkeypatch.setattr(retry, "FIRST_DELAY", 0.01)
+    fake = SliceKube()
+    async with TestServer(fake.app(), host="127.0.0.1") as server:
+        fake.url = str(server.make_url("")).rstrip("/")
+        yield fake
+        fake.end_watches()
+
+
+class Scene:
+    def __init__(self, kube, api, directory):
+        self.kube, self.api, self.directory = kube, api, directory
+        self.registry = self.provider = None
+        self.token = "anybody"
+        self._numbers = itertools.count()
+
+    @contextlib.asynccontextmanager
+    async def running_registry(self, *, settled=True, **settings):
+        # Each registry starts without the snapshots of its predecessor.
+        async with starter(self.directory / f"registry-{next(self._numbers)}") as start:
+            self.registry = await start(**SLOW_EXPIRY, **settings)
+            if settled:
+                self.registry.core.complete_initial_sync()
+            self.provider = await self.registry.client(token=lambda: self.token)
+            yield self.registry
+
+    @contextlib.asynccontextmanager
+    async def running_operator(self, **settings):
+        (self.directory / "token").write_text(self.token)
+        chosen = OperatorSettings(
+            registry=(self.registry.address,),
+            registry_http_port=self.registry.server.http_port,
+            token_file=self.directory / "token",
+            pod_namespace="rollbook",
+            health_port=0,
+            **{"endpoint_slices": True, **settings},
+        )
+        operator = OperatorApp(chosen, self.kube, health_host="127.0.0.1")
+        task = asyncio.create_task(operator.run_until_stopped())
+        try:
+            yield operator
+        finally:
+            operator.stop()
+            await task
+
+    async def register(self, *ips, **fields):
+        entries = [an_entry(ip=ip, **fields) for ip in ips]
+        self.provider.put(*entries)
+        await self.provider.confirmed(*(entry.ref for entry in entries))
+
+    async def expect(self, *ips, service="orders"):
+        await until(lambda: [e[0] for e in list_endpoints(self.api.slices(service))] == sorted(ips))
+
+    async def catch_up(self):
+        """Wait until the controller has handled the earlier changes, by giving it something to report."""
+        for _ in range(3):
+            name = f"marker-{next(self._numbers)}"
+            self.api.store(make_service(name, type="ExternalName"))
+            await until(lambda name=name: any(e["regarding"]["name"] == name for e in self.api.events))
+
+
+@pytest.fixture
+def scene(kube, kube_server, tmp_path):
+    kube_server.store(make_service())
+    return Scene(kube, kube_server, tmp_path)
+
+
+@pytest.fixture
+async def operator(scene):
+    """A running operator that has written the slice of one instance."""
+    async with scene.running_registry(), scene.running_operator() as operator:
+        await scene.register("10.0.0.1")
+        await scene.expect("10.0.0.1")
+        yield operator
+
+
+def read_metric(operator, name, **labels):
+    return operator.metrics.collector.get_sample_value(f"rollbook_operator_endpoint_slice_{name}", labels)
+
+
+async def test_slices_follow_the_registry(scene, operator):
+    await scene.register("10.0.0.2", "127.0.0.1")
+    await scene.expect("10.0.0.1", "10.0.0.2")
+    assert "127.0.0.1:8080" in (await until(lambda: scene.api.notes("InstancesSkipped")))[0]
+    assert (read_metric(operator, "services"), read_metric(operator, "skipped_instances")) == (1, 1)
+    await scene.register("10.0.0.2", alive=False)
+    await scene.expect("10.0.0.1")
+    await scene.registry.request("PUT", "/services/orders/settings", json={"protect_threshold": 0.9})
+    await scene.expect("10.0.0.1", "10.0.0.2")
+    await scene.provider.aclose()
+    await until(lambda: read_metric(operator, "writes_total", operation="delete"))
+    assert scene.api.slices() == []
+    assert scene.api.writes == ["POST", "PUT", "PUT", "PUT", "DELETE"]
+
+
+async def test_slices_go_away_when_the_service_no_longer_qualifies(scene, operator):
+    scene.api.store(make_service("twin"))
+    for change in ({"selector": {"app": "a"}}, {"annotations": {}}, {"type": "ExternalName"}):
+        scene.api.store(make_service(**change))
+        await until(lambda: not scene.api.slices())
+        scene.api.store(make_service())
+        await scene.expect("10.0.0.1")
+    scene.api.remove(make_service())
+    await scene.register("10.0.0.2")
+    await scene.expect("10.0.0.1", "10.0.0.2", service="twin")
+    await until(lambda: not scene.api.slices())
+    scene.api.remove(make_service("twin"))
+    await until(lambda: not scene.api.slices("twin"))
+    assert operator._components.client.session.views == {}
+
+
+async def test_a_service_can_switch_to_another_source(scene, operator):
+    await scene.register("10.0.0.9", service="carts")
+    scene.api.store(make_service(annotations={"rollbook.io/endpoints-from": "carts"}))
+    await scene.expect("10.0.0.9")
+    assert scene.api.writes == ["POST", "PUT"]
+
+
+async def test_changes_that_the_watches_missed_are_found(scene, operator):
+    await until(lambda: scene.api.count("WATCH", SERVICES))
+    scene.api.store(make_service(uid="recreated"), silently=True)
+    scene.api.expire_watches()
+    await until(
+        lambda: [s["metadata"]["ownerReferences"][0]["uid"] for s in scene.api.slices()] == ["recreated"]
+    )
+    await scene.catch_up()
+    scene.api.remove(scene.api.slices()[0], silently=True)
+    scene.api.expire_watches()
+    await scene.expect("10.0.0.1")
+
+
+async def test_manual_changes_are_repaired(scene, operator):
+    def describe():
+        return [
+            (s["metadata"]["labels"], s["metadata"].get("ownerReferences"), s["ports"], s["endpoints"])
+            for s in scene.api.slices()
+        ]
+
+    expected = describe()
+    for edit in (
+        lambda item: item.update(endpoints=None),
+        lambda item: item.update(ports=[{}]),
+        lambda item: item["endpoints"].append({"addresses": ["10.6.6.6"]}),
+        lambda item: item["metadata"].pop("ownerReferences"),
+        lambda item: item["metadata"]["labels"].update({"kubernetes.io/service-name": "other"}),
+    ):
+        (item,) = scene.api.slices()
+        edit(item)
+        scene.api.store(item)
+        await until(lambda: describe() == expected)
+    scene.api.remove(scene.api.slices()[0])
+    await until(lambda: describe() == expected)
+
+
+@pytest.mark.parametrize(
+    "takeover",
+    [
+        {"labels": {MANAGED_BY: "staff", "kubernetes.io/service-name": "orders"}},
+        {"ownerReferences": [{"apiVersion": "a/v1", "kind": "Mirror", "name": "orders", "controller": True}]},
+    ],
+)
+async def test_slices_of_other_controllers_are_never_touched(scene, operator, takeover):
+    (item,) = scene.api.slices()
+    item["metadata"].update(takeover)
+    foreign = scene.api.store(item)
+    await until(lambda: scene.api.writes == ["POST", "POST"])
+    scene.api.remove(make_service())
+    await until(lambda: "DELETE" in scene.api.writes)
+    await scene.catch_up()
+    assert [item for item in scene.api.stored.values() if item["kind"] == "EndpointSlice"] == [foreign]
+
+
+async def test_a_restart_writes_only_what_has_changed(scene):
+    scene.api.page_size = 1
+    scene.api.store(make_service("banned", namespace="lab"))
+    ips = [f"10.0.0.{n}" for n in range(1, 251)]
+    async with scene.running_registry():
+        await scene.register(*ips)
+        async with scene.running_operator():
+            await scene.expect(*ips)
+            await scene.expect(*ips, service="banned")
+        scene.api.writes.clear()
+        async with scene.running_operator(endpoint_slices_namespaces=("shop",)):
+            await until(lambda: scene.api.notes("EndpointsNotAllowed") and not scene.api.slices("banned"))
+            await scene.register("10.0.1.1")
+            await scene.expect(*ips, "10.0.1.1")
+    assert scene.api.writes == ["DELETE", "DELETE", "DELETE", "PUT"]
+
+
+async def test_slices_are_kept_until_the_registry_has_settled(scene):
+    async def wait_for_unsettled_list(operator):
+        await until(lambda: operator._components)
+        views = operator._components.client.session.views
+        await until(lambda: any(view.confirmed and not view.settled for view in views.values()))
+        await scene.catch_up()
+
+    async with contextlib.AsyncExitStack() as first_operator:
+        async with scene.running_registry() as registry:
+            ports = {"session_port": registry.server.session_port, "http_port": registry.server.http_port}
+            await first_operator.enter_async_context(scene.running_operator())
+            await scene.register("10.0.0.1")
+            await scene.expect("10.0.0.1")
+            await scene.provider.aclose(release=False)
+        # The last complete list is still good enough for repairs.
+        scene.api.remove(scene.api.slices()[0])
+        await scene.expect("10.0.0.1")
+    async with scene.running_operator() as operator:
+        await scene.catch_up()
+        async with scene.running_registry(settled=False, **ports) as registry:
+            await scene.register("10.0.0.2")
+            await wait_for_unsettled_list(operator)
+            assert scene.api.writes == ["POST", "POST"]
+            registry.core.complete_initial_sync()
+            await scene.expect("10.0.0.2")
+
+
+async def test_a_burst_is_coalesced_and_its_events_are_bounded(scene, operator):
+    ips = [f"10.1.{n // 250}.{n % 250 + 1}" for n in range(1000)]
+    started = asyncio.get_running_loop().time()
+    for n, ip in enumerate(ips):
+        await scene.register(ip, *([f"127.0.0.{n // 10 + 1}"] if n % 10 == 0 else []))
+    await scene.expect("10.0.0.1", *ips)
+    # Apart from the writes that open a new slice, there is one for each pause, however slow the machine is.
+    pauses = (asyncio.get_running_loop().time() - started) / controller.MIN_PAUSE
+    assert len(scene.api.writes) <= min(pauses + 13, 250)
+    assert 1 <= len(scene.api.notes("InstancesSkipped")) <= controller.MAX_WARNINGS
+
+
+async def test_a_lagging_watch_causes_no_duplicate_slices(scene, operator):
+    await scene.catch_up()
+    scene.api.silence_watches()
+    await scene.register("10.0.0.2", port=9090)
+    await scene.expect("10.0.0.1", "10.0.0.2")
+    await scene.register("10.0.0.3", port=9090)
+    assert await scene.provider.barrier(an_entry().service_key, timeout=30)
+    scene.api.end_watches()
+    await scene.expect("10.0.0.1", "10.0.0.2", "10.0.0.3")
+    assert scene.api.writes == ["POST", "POST", "PUT"]
+
+
+async def test_failed_writes_are_reported_and_retried(scene, operator):
+    scene.api.failures["POST", SHOP_SLICES] = [409, 403, 403, 500]
+    await scene.register("10.0.0.2", port=9090)
+    await scene.expect("10.0.0.1", "10.0.0.2")
+    await scene.catch_up()
+    assert [note.split(": ")[1] for note in scene.api.notes("SliceWriteFailed")] == [
+        "403 Broken",
+        "500 Broken",
+    ]
+
+
+async def test_a_rejected_subscription_is_reported(scene):
+    scene.api.store(make_service("carts", annotations={"rollbook.io/endpoints-from": "carts"}))
+    async with scene.running_registry(max_subscriptions=1), scene.running_operator():
+        assert "--max-subscriptions" in (await until(lambda: scene.api.notes("SubscriptionFailed")))[0]
+
+
+async def test_the_operator_can_subscribe_when_service_roles_are_enforced(scene):
+    key = Key("k1")
+    scene.token = key.token(account="rollbook/operator")
+    async with ApiServer(key).server as server:
+        api = ApiServerClient(str(server.make_url("")).rstrip("/"), ssl_context=None, token="own")
+        settings = {"auth": "kubernetes", "service_roles": True, "operator_account": "rollbook/operator"}
+        async with scene.running_registry(api=api, **settings), scene.running_operator():
+            await scene.register("10.0.0.1")
+            await scene.expect("10.0.0.1")
+
+
+async def test_the_feature_costs_nothing_when_it_is_off(scene):
+    assert not OperatorSettings(registry=("registry",)).endpoint_slices
+    async with scene.running_registry(), scene.running_operator(endpoint_slices=False) as operator:
+        await until(lambda: operator._components and operator._components.reconciler.complete)
+    assert not {SERVICES, SLICES} & {path for _, path, _ in scene.api.requests}
+
+
+@pytest.mark.thorough
+def test_the_package_is_imported_on_demand():
+    program = (
+        "import sys, rollbook_operator.cli; sys.exit('rollbook_operator.endpoint_slices' in sys.modules)"
+    )
+    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
+
+
+@pytest.mark.parametrize(
+    ("setting", "value"), [("networks", "10.0.0.1/8"), ("networks", "lan"), ("namespaces", "Shop")]
+)
+def test_invalid_restrictions_are_rejected(setting, value):
+    with pytest.raises(Problem, match=f"--endpoint-slices-{setting}"):
+        OperatorSettings(registry=("registry",), **{f"endpoint_slices_{setting}": (value,)})
