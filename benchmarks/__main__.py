@@ -46,11 +46,13 @@ NAMES: Final = (
     "drains",
     "bridge",
     "proxy",
+    "xds",
     "catalog_size",
     "collector",
     "cluster_detection",
     "pods",
     "rollout",
+    "endpoint_slices",
 )
 CAPACITY: Final = ("capacity_sqlite", "capacity_etcd", "capacity_sidecar", "capacity_operator")
 """The parts of ``capacity``. They take several minutes and gigabytes, so they run only on request."""

@@ -34,10 +34,11 @@ CALM: Final = 0.03
 class Operator(Process):
     """An operator of the cluster under test."""
 
-    def __init__(self, kubeconfig: str, registry: int) -> None:
+    def __init__(self, kubeconfig: str, registry: int, *flags: str) -> None:
         port = free_port()
         super().__init__(
             machine.script("rollbook-operator"),
+            *flags,
             name="operator",
             port=port,
             ready="/readyz",
@@ -248,7 +249,7 @@ async def until(condition: Callable[[], bool], what: str, seconds: float = 120.0
 
 
 @contextlib.asynccontextmanager
-async def _namespace(kube: KubeApi) -> AsyncIterator[None]:
+async def temporary_namespace(kube: KubeApi) -> AsyncIterator[None]:
     """Create the namespace, and delete it afterwards."""
     path = "/api/v1/namespaces"
     await kube.request("POST", path, body={"metadata": {"name": SPACE}})
@@ -290,7 +291,7 @@ async def set_up(services: Iterable[str], simulated: Iterable[str]) -> AsyncIter
             KubeApi.from_kubeconfig(Path(kubeconfig), user_agent="benchmark")
         )
         await stack.enter_async_context(nodes(kube, simulated))
-        await stack.enter_async_context(_namespace(kube))
+        await stack.enter_async_context(temporary_namespace(kube))
         registry = stack.enter_context(Registry())
         operator = Operator(kubeconfig, registry.session_port)
         stack.callback(operator.stop)
