@@ -61,6 +61,7 @@ ORDER = {
     "test_rollback.py": 2,
     "test_frameworks.py": 2,
     "test_bridge.py": 2,
+    "test_endpoint_slices.py": 2,
     "test_uninstall.py": 4,
 }
 """The order of test files; files that are not listed have rank 3 and share the default installation.

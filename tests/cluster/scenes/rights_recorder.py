@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import collections
 import contextlib
 import re
 import ssl
@@ -65,6 +66,8 @@ class Recorder:
         )
         self.used: set[Right] = set()
         self.refused: set[Right] = set()
+        self.requested: collections.Counter[Right | None] = collections.Counter()
+        """The number of requests that needed each right."""
         self.hidden = ""
         """Paths with this prefix are answered 403."""
         self.withheld: set[Right] = set()
@@ -91,9 +94,11 @@ class Recorder:
         if self.hidden and request.path.startswith(self.hidden):
             return _refuse("hidden")
         right = right_of(request.method, request.path, request.query)
+        self.requested[right] += 1
         if right in self.withheld:
             return _refuse(right.refusal)
         headers = {k: v for k, v in request.headers.items() if k.lower() not in {"host", "accept-encoding"}}
+        headers["Accept-Encoding"] = "identity"  # the API server would compress large responses
         async with self._http.request(
             request.method,
             self._server + request.path_qs,
