@@ -105,6 +105,14 @@ TABLES: Final = {
         Measurement("Drain acknowledged by 200 subscribers", "drains", "from the hooks"),
         Measurement("Proxied requests, 200-byte responses", "proxy", "answers of 200"),
         Measurement("Latency added by the proxy, p50", "proxy", "time added"),
+        *(
+            Measurement(f"{label}, {size}", "xds", f"{size}: {row}")
+            for size in ("10 services of 10 instances", "10 services of 100 instances")
+            for label, row in (
+                ("Registration to an xDS client, p50", "registration to client, p50"),
+                ("Additional memory for xDS", "additional memory"),
+            )
+        ),
     ),
     "load-balancing": (
         Measurement("Smooth weighted round robin", "balancing", "smooth-weighted-round-robin of 100"),
@@ -176,6 +184,16 @@ TABLES: Final = {
         Measurement("Pod deletion to another pod's sidecar, p50", "pods", "deletion -> out of it, p50"),
         Measurement("Full reconciliation after an operator restart", "pods", "restart -> all compared"),
         Measurement("Operator memory after creating 5,000 pods", "pods", "memory after the storm"),
+        Measurement("Registry change to EndpointSlice, p50", "endpoint_slices", "registry change to slice"),
+        *(
+            Measurement(
+                f"EndpointSlice writes for a burst of {burst}", "endpoint_slices", f"{row}: API writes"
+            )
+            for burst, row in (
+                ("1,000 registrations", "1,000 instances registered"),
+                ("1,000 updates", "1,000 instances disabled"),
+            )
+        ),
     ),
 }
 
