@@ -667,7 +667,7 @@ class Client:
         self._connection.request_send()
 
     def _send_ack(self, ack: protocol.Ack) -> None:
-        """Send an acknowledgment that the bridge has deferred. This is not part of the SDK's public API."""
+        """Send an acknowledgment that has been deferred. This is not part of the SDK's public API."""
         self.session.send_ack(ack)
         self._connection.request_send()
 

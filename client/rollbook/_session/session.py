@@ -94,7 +94,7 @@ _PendingRequest = (
 
 class SessionState:
     defer_ack: Callable[[protocol.Ack], bool] | None = None
-    """Lets the bridge hold up drains. If it returns true, the bridge must call :meth:`send_ack` later."""
+    """Lets the bridge and xDS hold up drains. If it returns true, :meth:`send_ack` must be called later."""
 
     def __init__(self, lease: LeaseId, *, kind: protocol.SessionKind = "session", epoch: int = 0) -> None:
         self.lease = lease

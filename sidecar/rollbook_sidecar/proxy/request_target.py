@@ -51,6 +51,7 @@ def parse_request_target(method: str, raw_target: str, home_namespace: str) -> R
             "not_supported",
             "the proxy does not support CONNECT tunnels, so it cannot carry TLS or gRPC",
             accepted=f"a request to http://{{service}}{SERVICE_HOST_SUFFIX}/..., "
+            "xDS for gRPC (see --xds-port), "
             "or a direct connection to the instance returned by /services/{service}/pick",
         )
     if method == "TRACE":
