@@ -55,7 +55,12 @@ def install_client(library, files):
 
 
 def pod_spec(files, *containers):
-    common = {"image": IMAGE, "volumeMounts": [{"name": "files", "mountPath": "/files", "readOnly": True}]}
+    common = {
+        "image": IMAGE,
+        # Without a request, a busy node could starve a call for longer than the drain lasts.
+        "resources": {"requests": {"cpu": "100m"}},
+        "volumeMounts": [{"name": "files", "mountPath": "/files", "readOnly": True}],
+    }
     return {
         "securityContext": POD_SECURITY,
         "containers": [common | container for container in containers],
