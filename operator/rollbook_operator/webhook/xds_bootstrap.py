@@ -7,9 +7,9 @@ import re
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook._shared.grpc.xds_bootstrap import GRPC_PORT_KEY, XDS_HOST, make_xds_bootstrap
+from rollbook._shared.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook._shared.kubernetes.pods import declared_ports
 from rollbook_operator import pod_annotations
-from rollbook_operator.desired_state import SIDECAR_CONTAINER
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
