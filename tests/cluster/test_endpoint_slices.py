@@ -24,7 +24,7 @@ from processkit import RegistryProcess
 from rollbook import Client, Entry
 from scenes.config_center import InstalledRegistry
 from scenes.control_plane import OperatorProcess
-from scenes.release import CHART, RELEASE_NAMESPACE, installed
+from scenes.release import CHART, RELEASE_NAMESPACE, ROOT, installed, upgrade
 from scenes.rights_recorder import Recorder, Right
 from scenes.stage import SCRIPTS, Stage, wait_until
 from sdks import Sdk, entry
@@ -375,3 +375,30 @@ async def test_slices_outlast_an_operator_restart_and_a_registry_outage(
     assert during_initial_sync
     assert all(current == versions for current in during_initial_sync)
     await services.wait_for_ready("carts", [])
+
+
+@pytest.mark.thorough
+async def test_the_charts_restrictions_admit_the_sample_application(registry, services, helm, namespace):
+    limits = f"--set=endpointSlices.namespaces={{{namespace}}},endpointSlices.networks={{10.244.0.0/16}}"
+    upgrade(helm, "--reuse-values", limits)
+    services.kubectl("apply", "--filename", str(ROOT / "examples/orders"))
+    services.create("orders", "orders")
+    services.create("ledger", "ledger", **HEADLESS)
+    lasting = {"preserved.heart.beat.timeout": "600000", "preserved.ip.delete.timeout": "600000"}
+    instance = {"serviceName": "ledger", "ip": "192.0.2.1", "port": "8080", "metadata": json.dumps(lasting)}
+    assert registry.nacos("POST", "/ns/instance", **instance) == (200, "ok")
+    await services.wait_for_warning("ledger", "--endpoint-slices-networks")
+    assert services.slices("ledger") == []
+
+    await wait_for(lambda: len(services.ready("orders")), 3)
+    services.kubectl("rollout", "status", "deployment/caller", f"--timeout={PATIENCE}s")
+    curl = ("exec", "deployment/caller", "-c", "caller", "--", "curl", "-s", "http://orders/")
+    await wait_for(lambda: services.kubectl(*curl, check=False).startswith("{"), expected=True)
+
+    elsewhere = Services(services.kubectl, "default")
+    elsewhere.create(namespace, "orders", **HEADLESS)
+    try:
+        await elsewhere.wait_for_warning(namespace, "--endpoint-slices-namespaces")
+        assert elsewhere.slices(namespace) == []
+    finally:
+        elsewhere.kubectl("delete", "service", namespace)
