@@ -47,13 +47,13 @@ DISCOVERY_PATH: Final = "/apis/discovery.k8s.io/v1"
 
 MIN_PAUSE: Final = 0.05
 MAX_PAUSE: Final = 1.0
-"""Seconds between two updates of a Service. The pause doubles for as long as changes arrive in bursts."""
+"""Range of the pause between updates of a Service, in seconds. The pause doubles while a burst lasts."""
 
 MAX_CONCURRENT_WRITES: Final = 8
 
 MAX_WARNINGS: Final = 5
 WARNING_WINDOW: Final = 300.0
-"""An unchanged Service receives at most ``MAX_WARNINGS`` Events in this many seconds."""
+"""An unchanged Service receives at most ``MAX_WARNINGS`` Events per ``WARNING_WINDOW`` seconds."""
 
 REPEAT_AFTER: Final = 1800.0
 """Seconds after which a lasting problem is reported again, because Events expire after an hour."""
@@ -129,14 +129,14 @@ class SliceController:
             tasks.create_task(services.follow_changes())
             tasks.create_task(slices.follow_changes())
             tasks.create_task(self._resync_periodically())
-            # With an incomplete list, valid slices would be deleted or duplicated.
+            # Wait for both initial lists. A plan based on part of them would delete or duplicate slices.
             await services.listed.wait()
             await slices.listed.wait()
             while True:
                 tasks.create_task(self._sync_until_idle(await self._due.get()))
 
     async def _resync_periodically(self) -> None:
-        """Revisit all Services, so that postponed and expiring Events are recorded."""
+        """Sync all Services, to record Events that were rate-limited or are due to be repeated."""
         while True:
             await asyncio.sleep(self._settings.reconcile_interval)
             for name in self._services:
@@ -244,7 +244,7 @@ class SliceController:
                 if status in {HTTPStatus.CONFLICT, HTTPStatus.NOT_FOUND}:
                     continue  # someone else changed the slice, and the watch is about to report it
                 log.warning("endpoint_slice_not_written", service=str(name), error=detail)
-                # Each attempt to create a slice uses a new name, which must not make the Event look new.
+                # Mask the random slice name, or every retry would be reported as a different problem.
                 detail = detail.replace(write.body["metadata"]["name"], f"{name.name}-*")
                 self._record_warning(name, "SliceWriteFailed", f"cannot {write.operation} a slice: {detail}")
                 if status not in _REJECTIONS:

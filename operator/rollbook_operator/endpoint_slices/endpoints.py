@@ -29,14 +29,19 @@ _NO_MATCHING_PORT: Final = f"no Service port matches the port number or the {POR
 
 
 class SliceShape(NamedTuple):
-    """What all endpoints of a slice share. Each port is ``(name, number, protocol, appProtocol)``."""
+    """The address family and ports of a slice. Each port is ``(name, number, protocol, appProtocol)``."""
 
     family: str
     ports: tuple[tuple[str, int, str, str], ...]
 
 
 class DesiredEndpoints(NamedTuple):
-    """The endpoints by shape and address, and the addresses of the skipped instances by cause."""
+    """The endpoints that a Service should have.
+
+    Attributes:
+        groups: The endpoints, keyed by slice shape and then by address.
+        skipped: The addresses of the skipped instances, keyed by cause.
+    """
 
     groups: dict[SliceShape, dict[str, dict[str, Any]]]
     skipped: dict[str, list[str]]
@@ -129,8 +134,8 @@ def _match_ports(
 ) -> tuple[tuple[str, int, str, str], ...]:
     """Return the slice ports for an instance with this port number and, optionally, port name.
 
-    Traffic always goes to the registered port. ``targetPort`` only selects instances, because Kubernetes
-    defaults it to ``port``, so its value does not show that the user meant to override anything.
+    Traffic always goes to the registered port, and ``targetPort`` only selects instances. It cannot serve as
+    an override, because Kubernetes defaults it to ``port`` and we cannot tell whether the user set it.
     """
     has_one_target = len({port.target for port in ports}) == 1
 

@@ -1,7 +1,8 @@
 """Plans the writes that turn a Service's current EndpointSlices into the desired ones.
 
-Every write is sent to every node, so an endpoint stays in the slice that it is in, and one change rewrites
-one slice. The plan depends only on the existing slices, which is why a restart causes no writes.
+Kubernetes sends every changed slice to every node, so writes are expensive. Endpoints are therefore not
+rebalanced between slices, and a change to one endpoint rewrites only its slice. The planner keeps no state of
+its own, so an operator restart causes no writes.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ def find_service_name(item: Json) -> ResourceName | None:
         owner and (owner["apiVersion"], owner["kind"]) != ("v1", "Service")
     ):
         return None
-    # Either field identifies the Service, so the other can be repaired if someone edits it.
+    # The owner reference and the label both name the Service, so either can be restored from the other.
     name = owner["name"] if owner else metadata["labels"].get(SERVICE_NAME_LABEL)
     return ResourceName(metadata["namespace"], name) if name else None
 
@@ -70,7 +71,7 @@ def plan_writes(
     for shape, endpoints in groups.items():
         for old, members in _distribute_endpoints(endpoints, reusable[shape]):
             if old is None:
-                # generateName would truncate a long Service name, which ingress-nginx expects as a prefix.
+                # ingress-nginx expects the full Service name as a prefix, but generateName can truncate it.
                 new_metadata = {**metadata, "name": f"{name.name}-{make_suffix()}"}
                 writes.append(SliceWrite("create", _make_slice(new_metadata, shape, members)))
             elif not members:
@@ -83,13 +84,13 @@ def plan_writes(
 def _distribute_endpoints(
     endpoints: Mapping[str, Json], slices: list[Json]
 ) -> Iterator[tuple[Json | None, list[Json]]]:
-    """Yield each existing slice with its new endpoints, and then ``None`` for each additional slice."""
+    """Yield ``(slice, endpoints)`` pairs. The slice is ``None`` if it has to be created."""
     unplaced, kept = dict(endpoints), []
     for item in slices:
         addresses = [endpoint["addresses"][0] for endpoint in item["endpoints"]]
         kept.append((item, [unplaced.pop(address) for address in addresses if address in unplaced]))
     remaining = iter(unplaced.values())
-    # Fill the slices that have to be written anyway first.
+    # To save writes, prefer to add new endpoints to slices that are changing anyway.
     for item, members in sorted(kept, key=lambda pair: pair[0]["endpoints"] == pair[1]):
         yield item, [*members, *itertools.islice(remaining, max(0, MAX_ENDPOINTS - len(members)))]
     while members := list(itertools.islice(remaining, MAX_ENDPOINTS)):

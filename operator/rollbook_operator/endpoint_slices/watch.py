@@ -1,4 +1,4 @@
-"""A watch that reports each object's current state, including deletions that only a new list reveals."""
+"""A watch that reports each object's current state, and detects missed deletions when it relists."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ class StateWatch(ObjectWatch):
     """Calls ``observe`` with each object that changes, or with ``None`` if the object is gone.
 
     Args:
-        known: A live view of the names that the caller tracks. Those missing from a list are gone.
+        known: A live view of the object names that the caller tracks. A name that is missing from a new list
+            is reported as deleted.
     """
 
     def __init__(

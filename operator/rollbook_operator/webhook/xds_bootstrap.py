@@ -39,10 +39,10 @@ def find_port(spec: Mapping[str, Any], config: PodConfig, sidecar: Mapping[str, 
 
 
 def create_bootstrap_patch(spec: Mapping[str, Any], port: int) -> tuple[list[dict[str, Any]], list[str]]:
-    """Return the operations that set the bootstrap, and a warning for each container that has its own.
+    """Return the patch that sets the bootstrap variable, and warnings about containers that set their own.
 
-    Init containers are included, because the sidecar starts before them. Container indexes refer to the pod
-    as it is before the sidecar is inserted.
+    Init containers are included, because the sidecar starts before them. The patch refers to containers by
+    index, so it must be applied before the sidecar is inserted.
     """
     variable = {"name": BOOTSTRAP_VARIABLE, "value": make_xds_bootstrap(port)}
     patch: list[dict[str, Any]] = []

@@ -1,8 +1,8 @@
 """Turns a service's instances into endpoints that every gRPC client accepts.
 
 A client rejects the entire list if it contains a host name, the same address twice, or weights whose sum
-overflows 32 bits. Clients also ignore the weights of endpoints and honor only those of localities, so
-instances with the same weight form one locality, which is weighted by their sum.
+overflows 32 bits. Clients also ignore endpoint weights and honor only locality weights. Instances with the
+same weight are therefore grouped into one locality, whose weight is proportional to their total weight.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Locality(NamedTuple):
 
 
 def find_grpc_instances(instances: Sequence[Instance]) -> tuple[list[Instance], dict[InstanceKey, str]]:
-    """Return the instances with their gRPC addresses, and the reasons why others cannot be endpoints."""
+    """Return the usable instances with their gRPC addresses, and the reason for each skipped instance."""
     named_hosts = {i.ip for i in instances if i.metadata.get(PORT_NAME_KEY) == GRPC_PORT_NAME}
     found, skipped = [], {}
     for instance in instances:
@@ -75,7 +75,8 @@ def group_into_localities(
         instances: The result of :func:`find_grpc_instances`.
         protect_threshold: The service's protect threshold.
         zone: The caller's zone, or an empty string if no zone is preferred.
-        prefer_zone: The fraction of that zone that must be eligible for all calls to stay in it.
+        prefer_zone: The zone preference. All calls stay in the caller's zone as long as at least this
+            fraction of it is eligible.
     """
     protected = is_protected(instances, protect_threshold)
     listed = _merge_duplicates([i for i in instances if i.enabled and i.weight > 0], protected=protected)
@@ -122,6 +123,6 @@ def _find_grpc_port(instance: Instance) -> int:
             text = instance.metadata[key].strip()
             if text.isdecimal() and len(text) <= len(str(MAX_PORT)) and 0 < int(text) <= MAX_PORT:
                 return int(text)
-            # The registered port is no substitute, because it probably speaks another protocol.
+            # Do not fall back to the registered port, which probably serves another protocol.
             raise bad_value(f"metadata.{key}", text, f"an integer between 1 and {MAX_PORT}")
     return instance.port

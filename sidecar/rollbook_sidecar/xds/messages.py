@@ -31,7 +31,7 @@ _CONTINUATION_BIT: Final = 0x80
 
 
 class DiscoveryRequest(NamedTuple):
-    """A subscription to resources, which also answers the response that carried ``nonce``.
+    """A subscription to resources. It also acknowledges or rejects the response identified by ``nonce``.
 
     Attributes:
         error: Why the client rejected that response, or ``None`` if it did not.

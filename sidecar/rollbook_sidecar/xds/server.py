@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 ADS_METHOD: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources"
 
 MAX_STREAMS: Final = 512
-"""Maximum number of streams, and of connections. Each application process opens up to one per target."""
+"""Limit for both streams and connections. Each application process opens up to one stream per target."""
 
 MAX_RESOURCES: Final = 1000
 """Maximum number of resources of each type per stream."""

@@ -1,7 +1,7 @@
 """One client's stream of the aggregated discovery service, in its state-of-the-world variant.
 
-A target has a listener, a cluster and an endpoint list, all with the target's name. The first two never
-change, and they exist for every name, so a bad target cannot affect the client's other targets.
+Each target has a listener, a cluster and an endpoint list, all named after the target. The listener and the
+cluster never change and are served even for invalid names, so a bad target cannot affect other targets.
 """
 
 from __future__ import annotations
@@ -21,12 +21,14 @@ _STATIC_ENCODERS: Final = {LISTENER_TYPE: messages.encode_listener, CLUSTER_TYPE
 
 
 class DiscoveryStream:
-    """Sends a client the resources that it subscribes to, and tracks its answers.
+    """Sends a client the resources that it subscribes to, and tracks which updates it has answered.
+
+    A client answers an update by acknowledging (ACK) or rejecting (NACK) it.
 
     Attributes:
-        unanswered: For each target, the nonce of the endpoint update that the client has yet to answer. It is
-            infinite while the update is waiting to be sent.
-        is_stalled: Whether the client has exceeded the time allowed for an answer, and has not caught up.
+        unanswered: For each target, the nonce of the endpoint update that the client has yet to answer. The
+            value is ``math.inf`` until the update has been sent.
+        is_stalled: Whether the client failed to answer in time and has not caught up since.
     """
 
     def __init__(self, call: GrpcCall, watches: TargetWatches) -> None:
@@ -35,7 +37,7 @@ class DiscoveryStream:
         self._call = call
         self._watches = watches
         self._names: dict[str, frozenset[str]] = {}
-        self._unsent: dict[tuple[str, str], None] = {}  # an ordered set of types and target names
+        self._unsent: dict[tuple[str, str], None] = {}  # an ordered set of (type URL, target name)
         self._nonce = 0
 
     def handle_request(self, request: DiscoveryRequest) -> None:
@@ -61,7 +63,7 @@ class DiscoveryStream:
         self.send_updates()
 
     def send_updates(self) -> None:
-        """Send pending updates. They are encoded late, so a client that is not reading causes no backlog."""
+        """Send pending updates. Only their names are queued, so a slow client causes no backlog."""
         while self._unsent and not self._call.is_blocked:
             type_url, name = key = next(iter(self._unsent))
             del self._unsent[key]

@@ -1,8 +1,9 @@
 """Keeps the endpoints of the requested targets current, and makes drains wait for the xDS clients.
 
 A drain completes when every subscriber has acknowledged the change. The sidecar therefore defers its own
-acknowledgment until its xDS clients have answered. The registry sends no further update for the service in
-the meantime, so the wait is short, and a client that exceeds it is not waited for until it answers again.
+acknowledgment until its xDS clients have accepted or rejected the update. The registry sends no further
+update for the service in the meantime, so the wait has a short timeout. After a client times out, the sidecar
+stops waiting for it until it has caught up.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger("rollbook.sidecar")
 
 ACK_TIMEOUT: Final = 2.0
-"""Seconds to wait for clients to answer an update, which is well below the default drain timeout."""
+"""Seconds to wait for clients to answer an update. Keep this well below the default drain timeout."""
 
 RETRY_INTERVAL: Final = 5.0
 """Seconds between attempts to subscribe while the cache is full."""
@@ -48,8 +49,9 @@ class TargetWatch:
 
     Attributes:
         service: The target's service, or ``None`` if the name is malformed.
-        resource: The encoded endpoints, or ``None`` while the instances are unknown. Nothing is sent until
-            then, because an empty list would replace the endpoints that a client has from before a restart.
+        resource: The encoded endpoints, or ``None`` while the instances are unknown. In that state, nothing
+            is sent, because an empty list would erase the endpoints that a client received before the sidecar
+            restarted.
     """
 
     def __init__(self, name: str) -> None:
@@ -185,7 +187,8 @@ class TargetWatches:
         else:
             timer = self._loop.call_later(ACK_TIMEOUT, self._stop_waiting, service)
         self._deferred[service] = ack, timer
-        # The change has not reached the cache yet. Once it has, there may be nothing to wait for.
+        # The change reaches the cache only after this call returns. Check again then, because a change that
+        # leaves the endpoints as they are sends no update for clients to answer.
         self._loop.call_soon(self.release_ack, service)
         return True
 
