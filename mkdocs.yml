@@ -57,8 +57,10 @@ nav:
   - Reference:
       - reference/annotations.md
       - reference/custom-resources.md
+      - reference/kubernetes-services.md
       - reference/http-api.md
       - reference/sidecar-api.md
+      - reference/xds.md
       - reference/nacos-compatibility.md
       - reference/bridge.md
       - reference/cli.md

@@ -9,6 +9,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import socket
 import sys
 from pathlib import Path
@@ -104,16 +105,17 @@ def commands(block: Block) -> list[Command]:
     return result
 
 
-_PORTS = {7848: "SESSION", 8848: "HTTP", 9848: "GRPC", 8849: "LOOKUP", 8850: "HOOKS", 8080: "", 8081: ""}
+_PORTS = {7848: "SESSION", 8848: "HTTP", 9848: "GRPC", 8849: "LOOKUP", 8850: "HOOKS"}
+_PORTS |= dict.fromkeys((8080, 8081, 8082, 8852), "")
 _READY = {
     "rollbook-registry": "serving",
     "rollbook-sidecar": "serving",
     "rollbook dev": "orders is healthy\n",
-    "rollbook register": "orders is healthy\n",
+    "rollbook register": "{words[2]} is healthy\n",
     "rollbook watch": "",
     "python3 -m http.server": "",
 }
-"""What each long-running program logs when it is ready."""
+"""What each long-running program logs when it is ready. ``words`` is its command line."""
 
 _DEFAULT_SETUP = (
     "rollbook-registry",
@@ -167,8 +169,9 @@ class Reader:
         self._running: list[LoggedProcess] = []
         self._last = "{}"
         directory.mkdir(exist_ok=True)
-        # The documented sample application.
+        # The documented sample applications.
         (directory / "items").write_text("[]")
+        shutil.copytree(ROOT / "examples/greeter", directory / "examples/greeter", dirs_exist_ok=True)
 
     async def __aenter__(self):
         return self
@@ -213,7 +216,7 @@ class Reader:
         process = LoggedProcess("env", "-C", str(self._directory), *words, **self._variables)
         self._running.append(await self._stack.enter_async_context(process))
         if ready := _READY[command.program]:
-            await process.says("application_up" if "--register" in words else ready, 60)
+            await process.says("application_up" if "--register" in words else ready.format(words=words), 60)
 
     async def _type(self, command: Command) -> None:
         """Run a command. It must succeed and eventually print the documented output."""

@@ -26,6 +26,7 @@ from pageskit import (
     installs_example,
     names_other_hosts,
 )
+from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
 from rollbook._shared.model.responses import ExplainedInstance
 from rollbook.cli.commands import main as rollbook
 from rollbook.errors import ProblemDetails
@@ -34,6 +35,7 @@ from rollbook_bridge.cli import main as bridge
 from rollbook_operator import pod_annotations
 from rollbook_operator.cli import main as operator
 from rollbook_operator.configs.config_maps import parse_config_map
+from rollbook_operator.endpoint_slices.services import ExposedService, parse_service
 from rollbook_operator.webhook.cli import main as webhook
 from rollbook_registry.cli import main as registry
 from rollbook_registry.etcd_member.cli import main as etcd
@@ -179,6 +181,10 @@ def test_yaml_is_what_its_reader_accepts(block):
                 {**item, "metadata": {"namespace": "shop", "uid": "", **item["metadata"]}}
             )
             assert (len(published.configs), published.problems) == (len(item["data"]), ())
+        elif item.get("kind") == "Service":
+            service = {**item, "metadata": {"namespace": "shop", "uid": "", **item["metadata"]}}
+            parsed = parse_service(service, rules=NamespaceRules.parse_rules((), ""), allowed_namespaces=())
+            assert isinstance(parsed, ExposedService), parsed
         elif "apiVersion" in item:
             kinds = [
                 yaml.safe_load(path.read_text()) for path in (ROOT / "charts/rollbook/files/crds").iterdir()
