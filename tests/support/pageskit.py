@@ -184,6 +184,8 @@ class Reader:
     def here(self, text: str) -> str:
         """Replace the ports in a text by this reader's."""
         text = re.sub(r"--registry localhost(?!:)", "--registry localhost:7848", text)
+        # Otherwise, pages that are tested in parallel could all choose the first free port after 8080.
+        text = re.sub(r"^rollbook dev (?!.*--port )", "rollbook dev --port 8080 ", text)
         # This machine may be busy.
         text = re.sub(r"(?<=X-Rollbook-Deadline: )\d+ms", "15s", text)
         ports = "|".join(map(str, _PORTS))
