@@ -214,7 +214,7 @@ class SliceController:
         view, problem = source.subscription.view, source.subscription.problem
         if problem is not None:
             self._record_warning(
-                name, "SubscriptionFailed", f"cannot watch {service.source}: {problem.detail}"
+                name, "SubscriptionFailed", f"cannot subscribe to {service.source}: {problem.detail}"
             )
         if view.settled and view.confirmed:
             source.settled_list = view.instances, view.protect_threshold

@@ -113,7 +113,7 @@ def _normalize_ipv6(host: str) -> str:
     except ValueError:
         raise bad_value("ip", host, "an IP address, because xDS does not support host names") from None
     if address.ipv4_mapped is None and address.is_link_local:
-        raise bad_value("ip", host, "a routable address, because xDS cannot name a network interface")
+        raise bad_value("ip", host, "a routable address, because xDS does not support link-local addresses")
     return str(address.ipv4_mapped or address)
 
 

@@ -89,7 +89,8 @@ class XdsConnection(asyncio.Protocol):
         connections.add(self)
         if evicted is not None:
             self._server.watches.warn(
-                "xds_connection_closed", reason=f"the limit is {MAX_STREAMS} connections"
+                "xds_connection_closed",
+                reason=f"too many connections (the limit is {MAX_STREAMS}), so an idle or new one was closed",
             )
             connections.remove(evicted)
             evicted.transport.abort()
@@ -124,7 +125,8 @@ class XdsConnection(asyncio.Protocol):
                 case CallStarted() if call.method != ADS_METHOD:
                     self._refuse(call, GrpcStatus.UNIMPLEMENTED, f"the only supported method is {ADS_METHOD}")
                 case CallStarted() if len(streams) >= MAX_STREAMS:
-                    self._refuse(call, GrpcStatus.RESOURCE_EXHAUSTED, f"the limit is {MAX_STREAMS} streams")
+                    text = f"too many xDS streams: the limit is {MAX_STREAMS}"
+                    self._refuse(call, GrpcStatus.RESOURCE_EXHAUSTED, text)
                 case CallStarted():
                     streams[call] = DiscoveryStream(call, self._server.watches)
                 case MessageReceived() if call in streams:

@@ -361,7 +361,7 @@ async def test_streams_and_connections_are_limited(xds, port, monkeypatch):
             await reader.read()  # the idle connection has made room
             writer.close()
             # grpcio uses one connection for both streams.
-            with AdsStream(port) as second, pytest.raises(grpc.RpcError, match="the limit is 1 streams"):
+            with AdsStream(port) as second, pytest.raises(grpc.RpcError, match="streams: the limit is 1"):
                 await second.receive()
             await first.synchronize()
 
