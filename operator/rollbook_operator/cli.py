@@ -19,7 +19,9 @@ OPTION_GROUPS: Final = (
         common="--kubeconfig --kubernetes-namespaces --configs",
         advanced="--reconcile-interval --max-removal-share",
     ),
-    OptionGroup("EndpointSlices", common="--endpoint-slices --endpoint-slices-*"),
+    OptionGroup(
+        "EndpointSlices", common="--endpoint-slices --endpoint-slices-namespaces --endpoint-slices-networks"
+    ),
     OptionGroup("Leader election", advanced="--pod-namespace --lease-*"),
     OptionGroup("Monitoring and logging", common="--health-port --log-level --log-format"),
 )
