@@ -595,6 +595,7 @@ class Client:
         group: str = DEFAULT_GROUP,
         format: str = "",  # noqa: A002  # matches ConfigVersion.format
         expected_md5: str | None = None,
+        note: str = "",
     ) -> ConfigVersion:
         """Publish a configuration and wait until the registry has stored it.
 
@@ -609,6 +610,7 @@ class Client:
                 from the extension of the data ID.
             expected_md5: Publish only if the current content has this MD5 hash, to avoid overwriting a
                 concurrent change. Pass an empty string to publish only if the configuration does not exist.
+            note: One-line description of the change for the history, at most 256 characters.
 
         Raises:
             Problem: 412 ``precondition_failed`` if ``expected_md5`` does not match. Other possible errors are
@@ -628,7 +630,7 @@ class Client:
             self._get_http_urls(),
             key,
             content,
-            details={"type": format} if format else {},
+            details={name: value for name, value in (("type", format), ("note", note)) if value},
             expected_md5=expected_md5,
         )
 

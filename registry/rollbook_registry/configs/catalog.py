@@ -332,6 +332,10 @@ class ConfigCatalog:
         self._check_loaded(key)
         return [VersionKey(key, gray) for gray in self._configs.get(key, ())]
 
+    def list_records(self, key: ConfigKey) -> list[tuple[str, ConfigRecord]]:
+        """Return the name and latest record of each version, including deletions. This never raises."""
+        return [(gray, one.record) for gray, one in self._configs.get(key, {}).items() if one.record]
+
     def iter_configs(self, namespace: str | None = None) -> Iterator[StoredConfig]:
         """Yield the regular version of each configuration, in no particular order."""
         self._check_complete()

@@ -117,6 +117,7 @@ class ConfigPlanner:
         version = self._find_gray_version(key)
         details = ConfigDetails(encrypted_data_key=version.record.encrypted_data_key)
         text = pack_content(version.content)
+        author = author._replace(note=version.record.note)
         record = self._make_record(key, version.record, text, details, rule, author)
         if _is_same(version.record, record):
             return WritePlan([], version)
@@ -139,6 +140,7 @@ class ConfigPlanner:
         before = self._catalog.find_record(formal_key)
         details = ConfigDetails(encrypted_data_key=version.record.encrypted_data_key)
         text = pack_content(version.content)
+        author = author._replace(note=author.note or version.record.note)
         record = self._make_record(formal_key, before, text, details, None, author)
         changes = self._plan_replacement(formal_key, record, text)
         changes += self._plan_deletion(version, author)
@@ -232,6 +234,7 @@ class ConfigPlanner:
             changed_by=author.name,
             changed_ip=author.ip,
             rule=rule,
+            annotation=author.annotate(kept.version + 1),
             **given,
         )
 
@@ -301,4 +304,5 @@ def _is_same(current: ConfigRecord, wanted: ConfigRecord) -> bool:
         changed_at=current.changed_at,
         changed_by=current.changed_by,
         changed_ip=current.changed_ip,
+        annotation=current.annotation,
     )

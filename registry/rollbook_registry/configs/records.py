@@ -69,6 +69,18 @@ class GrayRule(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
     tag: str = ""
 
 
+class Annotation(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
+    """The reason for a change.
+
+    A replica that does not know this field copies it into the next version that it publishes. ``version``
+    names the version that the annotation was written for, so that such a copy can be ignored.
+    """
+
+    version: int
+    note: str = ""
+    restored_version: int = 0
+
+
 class ConfigRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
     """The metadata of one version.
 
@@ -103,6 +115,18 @@ class ConfigRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_def
     changed_by: str = ""
     changed_ip: str = ""
     rule: GrayRule | None = None
+    annotation: Annotation | None = None
+
+    @property
+    def note(self) -> str:
+        """The author's description of the change."""
+        return self.annotation.note if self.annotation and self.annotation.version == self.version else ""
+
+    @property
+    def restored_version(self) -> int:
+        """The version that a rollback restored, or 0 if this version is not a rollback."""
+        annotation = self.annotation
+        return annotation.restored_version if annotation and annotation.version == self.version else 0
 
     @property
     def is_deleted(self) -> bool:

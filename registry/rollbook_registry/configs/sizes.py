@@ -38,6 +38,7 @@ def measure_record(key: ConfigKey, record: ConfigRecord | None) -> int:
             record.source,
             record.created_by,
             record.changed_by,
+            record.annotation.note if record.annotation else "",
             *items,
         )
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -12,7 +13,7 @@ from rollbook._shared.model.identifiers import unmap_ipv4
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.auth.identity import Role, format_record_creator
 from rollbook_registry.configs.catalog import StoredConfig
-from rollbook_registry.configs.records import check_encrypted_data_key
+from rollbook_registry.configs.records import Annotation, check_encrypted_data_key
 from rollbook_registry.records.stores.interface import MAX_CHANGES
 
 if TYPE_CHECKING:
@@ -34,6 +35,8 @@ class Author(NamedTuple):
         source: The object that manages the configuration, if any, such as ``configmap shop/orders``.
         is_write_only: Whether the author lacks read access, so that responses must not describe content.
         detaches_copy: Whether the write turns a bridge's read-only copy into an ordinary configuration.
+        note: The author's description of the change, which is shown in the history.
+        restored_version: The version that the change rolls back to, if any.
     """
 
     name: str = ""
@@ -41,6 +44,8 @@ class Author(NamedTuple):
     source: str = ""
     is_write_only: bool = False
     detaches_copy: bool = False
+    note: str = ""
+    restored_version: int = 0
 
     @classmethod
     def from_identity(cls, identity: ClientIdentity, ip: str, source: str = "") -> Author:
@@ -49,6 +54,11 @@ class Author(NamedTuple):
         if not name and identity.role in {Role.POD, Role.ACCOUNT}:
             name = f"{identity.role.value}:{identity.name}"
         return cls(name, unmap_ipv4(ip), source)
+
+    def annotate(self, version: int) -> Annotation | None:
+        if not (self.note or self.restored_version):
+            return None
+        return Annotation(version=version, note=self.note, restored_version=self.restored_version)
 
     def can_replace(self, source: str) -> bool:
         """Return whether the author can change or delete a configuration that ``source`` manages."""
@@ -86,6 +96,8 @@ _DETAIL_LIMITS: Final = {
     "effect": 32,
     "schema": 32_768,
 }
+MAX_NOTE_LENGTH: Final = 256
+_CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 MAX_TAGS: Final = 5
 MAX_SEARCH_TAG_LENGTH: Final = 64
 
@@ -133,6 +145,14 @@ def require_md5(expected: str, *, is_write_only: bool = False) -> Condition:
             )
 
     return check
+
+
+def check_note(note: str) -> str:
+    """Validate a change note. Control characters are rejected because terminals display notes."""
+    if len(note) > MAX_NOTE_LENGTH or _CONTROL_CHARACTER.search(note):
+        accepted = f"a single line of at most {MAX_NOTE_LENGTH} characters, without control characters"
+        raise bad_value("note", note, accepted)
+    return note.strip()
 
 
 def check_details(details: ConfigDetails) -> None:

@@ -226,7 +226,7 @@ class ConfigWriter:
         old = await self._history.restore_version(HistoryKey(key, FORMAL, version))
         if old is None:
             raise Problem("not_found", f"{key} has no version {version} in its history", field="version")
-        details = get_details(old.record)
+        details, author = get_details(old.record), author._replace(restored_version=version)
         return await self.publish(key, old.content, author=author, details=details, condition=condition)
 
     async def run_cleanup(self) -> None:

@@ -12,7 +12,9 @@ class ConfigInfo(msgspec.Struct, kw_only=True):
     """The attributes of one version of a configuration, without its content.
 
     `version` increases with each change. `md5` is empty if the version is a deletion. `source` names the
-    ConfigMap or remote registry that manages the configuration, if any. Timestamps are in Unix seconds.
+    ConfigMap or remote registry that manages the configuration, if any. `note` is the author's description of
+    the change. `restored_version` is the version that a rollback restored, or 0. Timestamps are in Unix
+    seconds.
     """
 
     namespace: str
@@ -34,6 +36,8 @@ class ConfigInfo(msgspec.Struct, kw_only=True):
     changed_at: float
     changed_by: str
     changed_ip: str
+    note: str = ""
+    restored_version: int = 0
 
 
 class ConfigPage(msgspec.Struct, kw_only=True):

@@ -35,6 +35,7 @@ from rollbook_registry.api.http.configs.requests import (
     DETAIL_PARAMETERS,
     KEY_PARAMETERS,
     MD5,
+    NOTE,
     READ_ERRORS,
     TAG,
     TEXT_BODY,
@@ -279,6 +280,7 @@ class ConfigsApi:
                     "/configs",
                     operation_id="write_configs",
                     handler=self.write_configs,
+                    parameters=(NOTE,),
                     body=RequestBody(
                         type=ConfigWritesBody,
                         description=f"Up to {MAX_WRITES} configurations to publish or delete.",
@@ -310,7 +312,7 @@ class ConfigsApi:
                     operation_id="publish_config",
                     handler=self.put_config,
                     make_fast_path_handler=self.make_put_handler,
-                    parameters=(*KEY_PARAMETERS, *DETAIL_PARAMETERS, DETACH),
+                    parameters=(*KEY_PARAMETERS, *DETAIL_PARAMETERS, NOTE, DETACH),
                     body=TEXT_BODY,
                     responses=(
                         ResponseSpec(
@@ -440,7 +442,7 @@ class ConfigsApi:
     def make_put_handler(self, values: ParameterValues) -> ImmediateHandler:
         """Build the fast path handler for plain, unconditional uploads such as those from ``curl -T``."""
         center, key, can_access = self._center, build_config_key(values), self._center.access.can_access
-        details, detaches = build_details(values), values[DETACH]
+        details, detaches, note = build_details(values), values[DETACH], values[NOTE]
 
         def handle(request: FastPathRequest, identity: ClientIdentity) -> Awaitable[HttpReply] | None:
             head = request.head
@@ -451,6 +453,8 @@ class ConfigsApi:
             if detaches:
                 return None
             author = Author.from_identity(identity, request.peer)
+            if note:
+                author = author._replace(note=note)
             return self._publish(key, request.body, author, details, None)
 
         return handle
@@ -484,7 +488,7 @@ class ConfigsApi:
         the MD5 hash of the content that you edited in `If-Match`.
         """
         key = build_config_key(values)
-        author = await authorize_author(self._center, request, key)
+        author = await authorize_author(self._center, request, key, values[NOTE])
         if values[DETACH]:
             identity = await authenticate_request(request)
             permissions.check_can_bridge(identity, "make an imported copy writable")
@@ -495,7 +499,7 @@ class ConfigsApi:
         reply = await self._publish(key, content, author, details, condition)
         return reply.make_aiohttp_response()
 
-    async def write_configs(self, request: web.Request, _: ParameterValues) -> web.Response:
+    async def write_configs(self, request: web.Request, values: ParameterValues) -> web.Response:
         """Publish or delete several configurations atomically."""
         self._center.check_enabled()
         identity = await authenticate_request(request)
@@ -520,7 +524,7 @@ class ConfigsApi:
         writes = []
         for config in body.configs:
             key = make_config_key(config.data_id, namespace=config.namespace, group=config.group)
-            author = await authorize_author(self._center, request, key)
+            author = await authorize_author(self._center, request, key, values[NOTE])
             writes.append(config.make_write(key, author))
         written = await self._center.writer.write_all(writes, author=author)
         published = [make_config_info(c.key.config, c.record) for c in written if c is not None]

@@ -38,7 +38,7 @@ from rollbook_registry.api.http.routes import TEXT, HttpReply, RequestBody, Resp
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.config_access import WRITE
 from rollbook_registry.configs.records import FORMAL
-from rollbook_registry.configs.write_request import Author, ConfigDetails, make_blind_conflict
+from rollbook_registry.configs.write_request import MAX_NOTE_LENGTH, Author, ConfigDetails, check_note, make_blind_conflict
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -72,6 +72,8 @@ def make_config_info(key: ConfigKey, record: ConfigRecord) -> ConfigInfo:
         changed_at=record.changed_at,
         changed_by=record.changed_by,
         changed_ip=record.changed_ip,
+        note=record.note,
+        restored_version=record.restored_version,
     )
 
 
@@ -152,6 +154,15 @@ MD5: Final[RouteParameter[str | None]] = RouteParameter(
     parse_value=str.lower,
     default=None,
     example="",
+)
+NOTE: Final = RouteParameter(
+    name="note",
+    description="A one-line description of the change, which is shown in the history. It is discarded if "
+    "the request changes nothing.",
+    schema={"type": "string", "maxLength": MAX_NOTE_LENGTH, "pattern": r"^[^\x00-\x1f\x7f-\x9f]*$"},
+    parse_value=check_note,
+    default="",
+    example="Raise the timeout",
 )
 
 
@@ -265,7 +276,7 @@ async def authorize_config_request(
     return identity
 
 
-async def authorize_author(center: ConfigCenter, request: web.Request, key: ConfigKey) -> Author:
+async def authorize_author(center: ConfigCenter, request: web.Request, key: ConfigKey, note: str = "") -> Author:
     """Check that the client can write the configuration, and return the author to record."""
     identity = await authorize_config_request(center, request, key, WRITE)
     kubernetes_namespace = request.headers.get(KUBERNETES_NAMESPACE_HEADER)
@@ -278,7 +289,7 @@ async def authorize_author(center: ConfigCenter, request: web.Request, key: Conf
     elif source:
         permissions.check_is_operator(identity, f"send {SOURCE_HEADER}")
     author = Author.from_identity(identity, request.remote or "", source)
-    return author._replace(is_write_only=not center.access.can_read(identity, key))
+    return author._replace(is_write_only=not center.access.can_read(identity, key), note=note)
 
 
 async def read_config_text(request: web.Request) -> bytes:

@@ -25,6 +25,7 @@ from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.configs.requests import (
     DATA_ID,
     KEY_PARAMETERS,
+    NOTE,
     READ_ERRORS,
     TEXT_BODY,
     TEXT_RESPONSE,
@@ -241,7 +242,7 @@ class ConfigVersionsApi:
                 "/configs/{dataId}/rollback",
                 operation_id="roll_back_config",
                 handler=self.roll_back,
-                parameters=(*KEY_PARAMETERS, VERSION),
+                parameters=(*KEY_PARAMETERS, VERSION, NOTE),
                 responses=(
                     ResponseSpec(200, "The earlier content was published as a new version.", type=ConfigInfo),
                 ),
@@ -274,7 +275,7 @@ class ConfigVersionsApi:
                     f"{gray}/{{gray}}",
                     operation_id="publish_gray_config",
                     handler=self.put_gray_version,
-                    parameters=(*KEY_PARAMETERS, GRAY_IN_PATH, IPS),
+                    parameters=(*KEY_PARAMETERS, GRAY_IN_PATH, IPS, NOTE),
                     body=TEXT_BODY,
                     responses=(ResponseSpec(200, "The gray release was published.", type=GrayVersion),),
                     extra_error_codes=WRITE_ERRORS,
@@ -308,7 +309,7 @@ class ConfigVersionsApi:
                 f"{gray}/{{gray}}/promote",
                 operation_id="promote_gray_config",
                 handler=self.promote_gray_version,
-                parameters=(*KEY_PARAMETERS, GRAY_IN_PATH, REPLACED_MD5),
+                parameters=(*KEY_PARAMETERS, GRAY_IN_PATH, REPLACED_MD5, NOTE),
                 responses=(
                     ResponseSpec(200, "The gray release is now the regular version.", type=ConfigInfo),
                 ),
@@ -380,7 +381,7 @@ class ConfigVersionsApi:
         a deleted configuration.
         """
         key = build_config_key(values)
-        author = await authorize_author(self._center, request, key)
+        author = await authorize_author(self._center, request, key, values[NOTE])
         number = values[VERSION]
         if not number:
             current = self._center.catalog.find_record(VersionKey(key))
@@ -442,7 +443,7 @@ class ConfigVersionsApi:
         version.
         """
         key, gray = build_config_key(values), values[GRAY_IN_PATH]
-        author = await authorize_author(self._center, request, key)
+        author = await authorize_author(self._center, request, key, values[NOTE])
         config = await self._center.writer.publish(
             key,
             await read_config_text(request),
@@ -484,7 +485,7 @@ class ConfigVersionsApi:
         precondition on the gray release, and `md5` is a precondition on the regular version that it replaces.
         """
         key = build_config_key(values)
-        author = await authorize_author(self._center, request, key)
+        author = await authorize_author(self._center, request, key, values[NOTE])
         replaced = values[REPLACED_MD5]
         config = await self._center.writer.promote(
             key,
