@@ -88,15 +88,15 @@ def deregister_in_steps(
         registry.apply(_make_removal(lease, part, reason))
 
 
-def release_soon(registry: Registry, lease: LeaseId) -> None:
+def release_soon(registry: Registry, lease: LeaseId, reason: EventReason) -> None:
     """End a lease whose client has left. A large lease is emptied in the background first."""
     known = registry.catalog.get_lease(lease)
     if known is None or len(known.entries) <= MAX_ENTRIES_AT_ONCE:
-        registry.apply(lambda c, now: c.release_lease(lease, now))
+        registry.apply(lambda c, now: c.release_lease(lease, now, reason))
         return
     for part in split_into_steps(list(known.entries)):
-        registry.defer_command(_make_removal(lease, part, EventReason.RELEASED), entries=0)
-    registry.defer_command(lambda c, now: c.release_lease(lease, now), entries=0)
+        registry.defer_command(_make_removal(lease, part, reason), entries=0)
+    registry.defer_command(lambda c, now: c.release_lease(lease, now, reason), entries=0)
 
 
 def _make_registration(lease: LeaseId, entries: Sequence[Entry]) -> Callable[[Catalog, float], int]:

@@ -134,7 +134,7 @@ OPTION_GROUPS: Final = (
         "Heartbeats and expiry",
         common="--heartbeat-interval --unhealthy-after --remove-after",
         advanced="--operator-remove-after --empty-service-after --expiry-tick --self-preservation-* "
-        "--stuck-after",
+        "--stuck-after --outage-retention",
     ),
     OptionGroup("Health checks of persistent instances", advanced="--check-*"),
     OptionGroup("Configurations", advanced="--configs --max-configs --max-config-bytes"),

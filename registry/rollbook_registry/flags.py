@@ -553,6 +553,14 @@ class RegistryFlags:
         unit="s",
         minimum=0.0,
     )
+    outage_retention: float = setting(
+        86400.0,
+        "How long a service that lost its last instance unexpectedly is reported as down, unless it recovers "
+        "or the outage is dismissed. A service that has subscribers is reported for as long as it has them.",
+        unit="s",
+        minimum=0.0,
+        maximum=30 * 86400.0,
+    )
     expiry_tick: float = setting(
         0.25,
         "How often the registry checks for missed heartbeats. This determines the precision of all expiry "

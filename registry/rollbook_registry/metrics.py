@@ -401,11 +401,25 @@ def add_catalog_metrics(metrics: RegistryMetrics, registry: Registry) -> None:
         lambda: {transport: subscriptions.count_by_transport[transport] for transport in PUSH_TRANSPORTS},
     )
     metrics.add_labelled_gauge(
+        "rollbook_services_down",
+        "Number of services that lost their last instance unexpectedly, or that have subscribers but no "
+        "healthy instance, by Rollbook namespace",
+        "rollbook_namespace",  # Prometheus reserves `namespace` for the registry's Kubernetes namespace
+        lambda: _count_outages(registry),
+    )
+    metrics.add_labelled_gauge(
         "rollbook_disagreements",
         "Number of pods whose state in the registry disagrees with Kubernetes, by kind of drift",
         "kind",
         lambda: {kind.value: count for kind, count in registry.count_drift().items()},
     )
+
+
+def _count_outages(registry: Registry) -> dict[str, float]:
+    counts = collections.Counter(outage.namespace for outage in registry.outages.list_outages())
+    largest = dict(counts.most_common(MAX_NAMESPACES))
+    others = counts.total() - sum(largest.values())
+    return {DEFAULT_NAMESPACE: 0, **largest, **({OTHER_NAMESPACES: others} if others else {})}
 
 
 def _count_instances(services: ServiceIndex) -> dict[tuple[str, ...], float]:

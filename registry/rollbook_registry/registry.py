@@ -35,6 +35,8 @@ from rollbook_registry.naming.events import (
     ServiceRemoved,
 )
 from rollbook_registry.naming.expiry import LeaseExpiry, SelfPreservation, SelfPreservationLimits
+from rollbook_registry.naming.health_history import HealthHistory
+from rollbook_registry.naming.outages import LOSS_REASONS, OutageTracker
 from rollbook_registry.naming.state import ExpiryTimings
 from rollbook_registry.naming.timer_wheel import TimerWheel
 from rollbook_registry.subscriptions.subscriptions import Subscriptions
@@ -45,12 +47,15 @@ if TYPE_CHECKING:
 
     from rollbook._shared.model.identifiers import LeaseId, ServiceKey
     from rollbook.model import Entry, EntryRef
+    from rollbook_registry.naming.outages import OutageState
     from rollbook_registry.settings import RegistrySettings
 
     class OtherReplicas(Protocol):
         def handle_http_heartbeat(self, lease: LeaseId, ref: EntryRef, term: int) -> None: ...
 
         def serving_replicas(self) -> set[int]: ...
+
+        def share_outages(self, state: OutageState) -> None: ...
 
         def add_replica_barrier(
             self, keys: Collection[ServiceKey], pod: str, on_acknowledged: Callable[[], None]
@@ -109,6 +114,10 @@ class Registry:
             has_replicas=bool(settings.peers),
         )
         self.history = EventHistory(settings.max_events)
+        self.health_history = HealthHistory(self.catalog.services, clock)
+        self.outages = OutageTracker(
+            self.catalog.services, self.history, retention=settings.outage_retention, wall=wall
+        )
         self.subscriptions = Subscriptions(
             boot=self.boot,
             get_service=self.catalog.get_service,
@@ -151,8 +160,12 @@ class Registry:
                 self._record_entry_event,
                 self._notify_service_listeners,
             ],
-            ServiceChanged: [self.subscriptions.queue_service_change],
-            ServiceRemoved: [self.subscriptions.handle_service_removal],
+            ServiceChanged: [
+                self.subscriptions.queue_service_change,
+                self.outages.record_change,
+                self.health_history.record_change,
+            ],
+            ServiceRemoved: [self.subscriptions.handle_service_removal, self.health_history.record_removal],
             LeaseDeadline: [self.expiry.schedule_lease_check],
             EntryEvent: [self._record_entry_event],
             LeaseChanged: [self.expiry.cancel_lease_check, self._log_lease_change],
@@ -371,6 +384,8 @@ class Registry:
         service = self.catalog.services.get(event.service)
         self.history.add_event(event, at=self._wall(), version=service.version if service else 0)
         self.metrics.events.counts[reason,] += 1
+        if reason in LOSS_REASONS and isinstance(event, EntryEvent):
+            self.outages.record_loss(event)
         if reason not in _INFO_REASONS:
             if self._logs_debug:
                 self._log.debug(reason.value, service=str(event.service), instance=event.key)

@@ -26,6 +26,7 @@ from rollbook_registry.api.http.long_polls import LongPolls
 from rollbook_registry.api.http.monitoring import MonitoringApi
 from rollbook_registry.api.http.namespace_instances import NamespaceInstancesApi
 from rollbook_registry.api.http.openapi import add_openapi_route
+from rollbook_registry.api.http.outages import OutagesApi
 from rollbook_registry.api.http.prometheus_targets import PrometheusDiscoveryApi
 from rollbook_registry.api.http.quota_check import QuotaCheckApi
 from rollbook_registry.api.http.records import RecordsApi
@@ -50,6 +51,7 @@ from rollbook_registry.console.entrance import CONSOLE_PATH_SEGMENTS, ConsoleCon
 from rollbook_registry.essential_tasks import TaskSupervisor, start_essential_task, stop_task
 from rollbook_registry.metrics import add_etcd_space_metrics
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded, ServiceChanged, ServiceRemoved
+from rollbook_registry.outage_monitor import OutageMonitor
 from rollbook_registry.records.authorship import warn_of_unowned_records
 from rollbook_registry.records.instance_checks import InstanceChecks
 from rollbook_registry.records.service import RecordService
@@ -218,6 +220,7 @@ class RegistryServer:
         self._create_health_checkers()
         self._start_task(self.snapshots.save_snapshots_periodically(), "snapshots")
         self._start_task(self.registry.run_background_tasks(), "expiry")
+        self._start_task(OutageMonitor(self.registry).run_outage_checks(), "outages")
         self._start_task(self._checker.run_checks(), "checks")
         self._start_task(self._unverified_checks.run_unverified_checks(), "unverified")
         self._start_task(self.connection_monitor.run_timeouts(), "connection timeouts")
@@ -289,11 +292,12 @@ class RegistryServer:
                     self.registry.catalog.durable_records,
                     self.settings.privileged_accounts,
                 ).routes(),
-                *UsersApi(self.logins).routes(),
+                *UsersApi(self.logins, self.roles).routes(),
                 *ConfigsApi(self.configs, self.long_polls).routes(),
                 *ConfigVersionsApi(self.configs).routes(),
                 *ConfigClientsApi(self.configs, self.replication).routes(),
                 *DiagnosticsApi(self.registry, self.replication, self._record_store).routes(),
+                *OutagesApi(self.registry, self.configs.access.services).routes(),
                 *PrometheusDiscoveryApi(self.registry).routes(),
                 *NamespaceInstancesApi(self.registry).routes(),
                 *self.sessions.routes(),
@@ -549,6 +553,7 @@ class RegistryServer:
         self.udp_port = push.port
         subscribers = NacosUdpSubscribers(push.subscriptions, registry.metrics)
         registry.subscriptions.describe_udp_subscriptions = subscribers.describe_subscriptions
+        registry.subscriptions.udp_services = push.subscriptions.services
         api = NacosHttpApi(
             self.nacos_context,
             subscribers,

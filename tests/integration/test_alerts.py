@@ -72,6 +72,10 @@ CASES = {
         {'rollbook_store_operations_total{%s,outcome="disk_full"}': "0+1x20"},
         {'rollbook_store_operations_total{%s,outcome="committed"}': "0+1x20"},
     ),
+    "RollbookServiceDown": (
+        {'rollbook_services_down{%s,rollbook_namespace="shop"}': "1x20"},
+        {'rollbook_services_down{%s,rollbook_namespace="shop"}': "0x9 1 0x10"},
+    ),
     "RollbookProtectionActive": (
         {"rollbook_protection_active{%s}": "1x20"},
         {"rollbook_protection_active{%s}": "0x20"},
@@ -174,6 +178,7 @@ CASES = {
 
 OF_ALL = ("Down", "OperatorDown", "OperatorCutOff", "ReconcileOverdue", "WebhookDown", "SidecarsCutOff")
 AGGREGATED = {
+    "RollbookServiceDown": ("instance",),
     "RollbookReplicaMissing": ["state"],
     "RollbookOperatorSlow": ["instance", "le"],
     "RollbookConfigFilesLate": ["instance", "state"],

@@ -147,6 +147,7 @@ http(
 )
 http(["GET /{persistent-instances,definitions,overrides,settings,roles}", "GET /roles/{role}"])
 http("GET /openapi.json")
+http(["GET /outages", "DELETE /outages/{service}"])
 http("GET /config-deliveries")
 http("GET /services", query={"size": 500, "page": 50})
 http(["GET /services/{service}{,/events}", "GET /services/{service}/instances/{key}/explain"])

@@ -16,6 +16,7 @@ import structlog
 from rollbook import __version__
 from rollbook._shared.model.identifiers import MAX_PORT
 from rollbook._shared.program import logs
+from rollbook._shared.program.command_group import CommandGroup
 from rollbook._shared.program.settings import option_type
 from rollbook.errors import Problem
 from rollbook_registry.etcd_member import certificate_authority, joining
@@ -43,7 +44,7 @@ _PEER_SECRET_OPTION: Final = click.option(
 )
 
 
-@click.group("rollbook-etcd", context_settings={"max_content_width": 110})
+@click.group("rollbook-etcd", cls=CommandGroup, context_settings={"max_content_width": 110})
 @click.version_option(__version__, prog_name="rollbook-etcd")
 def main() -> None:
     """Prepare the members and clients of the etcd cluster that the Rollbook chart installs."""

@@ -136,10 +136,10 @@ class Catalog(QuotaCommands, ExpiryCommands, ReplicationCommands):
             self._remove_lease(lease, EventReason.SUPERSEDED if superseded else EventReason.DETACHED, now)
         self._commit_command(now)
 
-    def release_lease(self, id_: LeaseId, now: float) -> None:
+    def release_lease(self, id_: LeaseId, now: float, reason: EventReason = EventReason.RELEASED) -> None:
         lease = self._leases.get(id_)
         if lease is not None and lease.origin == self.ordinal:
-            self._end_lease(lease, EventReason.RELEASED, now)
+            self._end_lease(lease, reason, now)
             self._commit_command(now)
 
     def register_entries(

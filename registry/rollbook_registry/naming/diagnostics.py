@@ -36,23 +36,46 @@ from rollbook_registry.naming.merge import (
 )
 from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.records.authorship import describe_override_creator
+from rollbook_registry.steps import sort_in_steps
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from rollbook_registry.naming.events import EntryEvent, InstanceRegistered
     from rollbook_registry.naming.leases import LeaseEntry
     from rollbook_registry.naming.merge import MergeDecision
     from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.services import ServiceIndex
     from rollbook_registry.naming.state import CatalogState
     from rollbook_registry.records.kinds import Override
+    from rollbook_registry.steps import Steps
 
 MAX_EVENTS_PER_SERVICE: Final = 200
 
 MAX_RECENT_EVENTS: Final = 500
 
+_UNHEALTHY_AT_ORIGIN: Final = "the registry that it was imported from reports it as unhealthy"
 
-def explain_instance(catalog: CatalogState, ref: EntryRef, now: float) -> InstanceExplanation:
+REMOVAL_REASONS: Final = {
+    EventReason.DEREGISTERED: "its publisher deregistered it",
+    EventReason.RELEASED: "its publisher shut down",
+    EventReason.DETACHED: "its publisher disconnected without deregistering it",
+    EventReason.FORCED: "an administrator removed it",
+    EventReason.EXPIRED: "its heartbeats stopped",
+    EventReason.POD_CLOSED: "its pod was terminating",
+    EventReason.POD_FENCED: "its pod was gone",
+    EventReason.ADDRESS_FENCED: "the pod at its address was gone",
+    EventReason.SUPERSEDED: "a newer publisher replaced it",
+    EventReason.HIDDEN: "its publisher did not reconnect after a registry replica was lost",
+    EventReason.OVERRULED: "its registration ended while this replica was restarting",
+    EventReason.UNDEFINED: "its persistent registration was deleted",
+}
+
+
+def explain_instance(
+    catalog: CatalogState, ref: EntryRef, now: float, events: Iterable[PastEvent] = ()
+) -> InstanceExplanation:
+    """Explain an instance's state. ``events`` are the past events at its address, newest first."""
     ref = _complete_ref(catalog, ref)
     group = catalog.groups.get(group_key(ref))
     decisions = list(apply_merge_rules(group.entries)) if group is not None else []
@@ -62,7 +85,7 @@ def explain_instance(catalog: CatalogState, ref: EntryRef, now: float) -> Instan
     listed_first = sorted(decisions, key=lambda d: d.instance is None)
     return InstanceExplanation(
         instance=listed,
-        because=_summarize_explanation(ref, listed, decisions, pod, override),
+        because=_summarize_explanation(ref, listed, decisions, pod, override, events),
         pod=pod,
         entries=[_explain_entry(catalog, d, now) for d in listed_first],
         override=None
@@ -105,7 +128,11 @@ def _explain_entry(catalog: CatalogState, decision: MergeDecision, now: float) -
         replica=lease.origin,
         term=lease.term,
         rule=decision.rule.name.lower(),
-        because=decision.rule.value,
+        because=_UNHEALTHY_AT_ORIGIN
+        if decision.rule is MergeRule.APPLICATION_DOWN
+        and decision.instance
+        and _is_imported(decision.instance)
+        else decision.rule.value,
         shown=decision.instance is not None,
         cluster=entry.cluster,
         service=entry.service,
@@ -132,6 +159,7 @@ def _summarize_explanation(
     decisions: list[MergeDecision],
     pod: str,
     override: Override | None,
+    events: Iterable[PastEvent],
 ) -> str:
     """Summarize an instance's state in the form ``it is STATE: REASON; REASON``.
 
@@ -151,14 +179,14 @@ def _summarize_explanation(
             d.lease_entry.entry.metadata[NOT_LISTED_KEY] for d in decisions if is_pod_exclusion(d.lease_entry)
         ]
         known = "; ".join(dict.fromkeys(reasons))
-        return (
-            f"it is not listed: {known or 'no publisher has registered it; check its events for the reason'}"
-        )
+        return f"it is not listed: {known or _explain_absence(events)}"
     listing_key = (ref.service_key, listed.key)
     rule = next((d.rule.value for d in decisions if d.listing_key == listing_key), "")
     if rule == MergeRule.CHECK_FAILED:
         failure = _find_check_failure([d.lease_entry for d in decisions])
         rule += f" ({failure})" if failure else ""
+    elif rule == MergeRule.APPLICATION_DOWN and _is_imported(listed):
+        rule = _UNHEALTHY_AT_ORIGIN
     parts = [f"it is {'healthy' if listed.healthy else 'unhealthy'}: {rule}"]
     if not listed.ready:
         parts.append("its pod is not ready")
@@ -172,6 +200,18 @@ def _summarize_explanation(
     if origin := get_origin(listed):
         parts.append(f"it was imported from {origin}")
     return "; ".join(parts)
+
+
+def _is_imported(instance: Instance) -> bool:
+    return not instance.owner and bool(get_origin(instance))
+
+
+def _explain_absence(events: Iterable[PastEvent]) -> str:
+    for event in events:
+        if event.reason in REMOVAL_REASONS:
+            return f"it was removed because {REMOVAL_REASONS[event.reason]}"
+    # The history is bounded and does not survive a restart, so it cannot prove that there never was one.
+    return "it is not registered now, and the registry has no recent record of its removal"
 
 
 def _find_check_failure(check_results: list[LeaseEntry]) -> str:
@@ -235,6 +275,22 @@ class EventHistory:
     def service_events(self, service: ServiceKey) -> Iterator[PastEvent]:
         """Yield a service's events, newest first."""
         yield from reversed(self._by_service.get(service, ()))
+
+    def find_removed_instances(
+        self, services: ServiceIndex, matches: Callable[[PastEvent], bool]
+    ) -> Steps[list[PastEvent]]:
+        """Return the removal of each matching instance that is no longer registered, newest first."""
+        found = []
+        for key, events in list(self._by_service.items()):
+            service = services.get(key)
+            removals = {event.key: event for event in events if event.reason in REMOVAL_REASONS}
+            listed = service.instances if service is not None else {}
+            found += [event for event in removals.values() if event.key not in listed and matches(event)]
+            yield
+        return (yield from sort_in_steps(found, lambda event: -event.at))
+
+    def __contains__(self, service: ServiceKey) -> bool:
+        return service in self._by_service
 
     def __len__(self) -> int:
         return len(self._order)

@@ -162,6 +162,11 @@ class CatalogState:
     def lease_count(self) -> int:
         return len(self._leases)
 
+    @property
+    def has_operator(self) -> bool:
+        """Whether an operator is reporting the state of Kubernetes, to this replica or to another one."""
+        return any(o.kind.is_operator and (o.holder is not None or o.attached) for o in self._leases.values())
+
     def ended_term(self, id_: LeaseId) -> int | None:
         ended = self._ended.get(self._ended_key(id_))
         return None if ended is None else ended.term

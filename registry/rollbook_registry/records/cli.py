@@ -18,6 +18,7 @@ import click
 
 from rollbook import __version__
 from rollbook._shared.program import logs
+from rollbook._shared.program.command_group import CommandGroup
 from rollbook._shared.program.settings import list_settings
 from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem
@@ -161,7 +162,7 @@ def _run_records_command(
         raise click.ClickException(str(error)) from None
 
 
-@click.group("rollbook-records", context_settings={"max_content_width": 110})
+@click.group("rollbook-records", cls=CommandGroup, context_settings={"max_content_width": 110})
 @click.version_option(__version__, prog_name="rollbook-records")
 def main() -> None:
     """Back up, restore, and move the registry's durable records.

@@ -19,6 +19,7 @@ from rollbook.errors import Problem, problem_from_validation
 from rollbook.model import EntryRef  # noqa: TC001  # msgspec reads annotations at run time
 from rollbook_registry.configs.listening import ListeningReport
 from rollbook_registry.naming.leases import LeaseWrite, PodRecord
+from rollbook_registry.naming.outages import OutageState
 from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.subscriptions.progress import SubscriberReport
 
@@ -260,6 +261,12 @@ class RejectionsAnswer(PeerMessage, frozen=True, kw_only=True, tag="rejectionrep
     report: RejectionReport
 
 
+class OutageUpdate(PeerMessage, frozen=True, kw_only=True, tag="outages"):
+    """Shares the sender's outages. It is repeated for as long as there are any."""
+
+    state: OutageState
+
+
 class SubscribersRequest(PeerMessage, frozen=True, kw_only=True, tag="subscribers"):
     """Asks which clients subscribe to a service. The response lists at most ``limit`` subscribers."""
 
@@ -307,6 +314,7 @@ AnyPeerMessage = (
     | DeliveriesAnswer
     | RejectionsRequest
     | RejectionsAnswer
+    | OutageUpdate
     | SubscribersRequest
     | SubscribersAnswer
     | ClientRequest

@@ -32,6 +32,7 @@ from rollbook_registry.replication.messages import (
     ClientRequest,
     ConfigClientsRequest,
     DeliveriesRequest,
+    OutageUpdate,
     Refusal,
     RejectionsRequest,
     ReplicaRank,
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.events import Event
     from rollbook_registry.naming.leases import LeaseWrite, PodRecord
+    from rollbook_registry.naming.outages import OutageState
     from rollbook_registry.registry import Registry
     from rollbook_registry.replication.bootstrap import Readiness, SavedReplicaState
     from rollbook_registry.replication.client_queries import Question, Report
@@ -305,6 +307,10 @@ class Replication:
             )
         )
 
+    def share_outages(self, state: OutageState) -> None:
+        self._protocol.outbox.broadcast(OutageUpdate(state=state))
+        self._schedule_send()
+
     def add_replica_barrier(
         self, keys: Collection[ServiceKey], pod: str, on_acknowledged: Callable[[], None]
     ) -> Callable[[], int]:
@@ -412,7 +418,9 @@ class Replication:
     def on_peer_message(self, ordinal: int, data: bytes) -> None:
         message = decode_peer_message(data)
         self._message_received.set()
-        if message is not None:
+        if isinstance(message, OutageUpdate):
+            self._registry.outages.merge_state(ordinal, message.state)
+        elif message is not None:
             self._run_protocol_step(lambda now: self._protocol.handle_peer_message(ordinal, message, now))
 
     def on_refused_by_peer(self, ordinal: int, reason: RefusalReason, detail: str) -> None:

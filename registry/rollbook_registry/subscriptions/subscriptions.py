@@ -39,7 +39,7 @@ from rollbook_registry.subscriptions.progress import (
 from rollbook_registry.subscriptions.version_barriers import VersionBarriers
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.patterns import Pattern
@@ -75,6 +75,8 @@ class Subscriber:
     """
 
     transport = "session"
+    is_caller = True
+    """Whether the client sends requests to the services that it subscribes to by name."""
 
     __slots__ = (
         "blocked",
@@ -238,6 +240,7 @@ class Subscriptions(ListFrames):
             lambda *_: ()
         )
         """Returns the UDP subscriptions for a service or for a client address."""
+        self.udp_services: Collection[ServiceKey] = ()
         self._flush_requested = False
         self._topics: dict[ServiceKey, _Topic] = {}
         self._changed_topics: dict[_Topic, float] = {}
@@ -671,6 +674,15 @@ class Subscriptions(ListFrames):
         """Summarize a service's subscribers, listing at most ``limit`` of them individually."""
         others = (subscription.progress for subscription in self.describe_udp_subscriptions(key, ""))
         return summarize_subscribers([*self._iterate_progress(key), *others], limit)
+
+    def list_subscribed_services(self) -> list[ServiceKey]:
+        return [*self._topics, *(key for key in self.udp_services if key not in self._topics)]
+
+    def count_callers(self, key: ServiceKey) -> int:
+        """Count the clients that depend on a service. Pattern subscribers and long polls only observe it."""
+        topic = self._topics.get(key)
+        named = sum(s.by_name and s.subscriber.is_caller for s in topic.subscriptions) if topic else 0
+        return named + sum(1 for _ in self.describe_udp_subscriptions(key, ""))
 
     def list_client_subscriptions(self, ip: str, limit: int) -> list[ClientSubscription]:
         """Return up to ``limit`` subscriptions held by clients at the given IP address."""

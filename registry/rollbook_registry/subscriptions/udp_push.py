@@ -23,7 +23,7 @@ from rollbook.errors import Problem, bad_value
 from rollbook_registry.naming.service_filter import any_service
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Collection, Iterator
 
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook_registry.naming.service_filter import ServiceFilter
@@ -166,6 +166,11 @@ class UdpSubscriptions:
 
     def __iter__(self) -> Iterator[UdpSubscription]:
         return iter(self._last_requested_at)
+
+    @property
+    def services(self) -> Collection[ServiceKey]:
+        """A live view of the services that have subscriptions."""
+        return self._feeds.keys()
 
     def find_subscriptions(self, service: ServiceKey) -> Iterator[UdpSubscription]:
         for feed in self._feeds.get(service, {}).values():

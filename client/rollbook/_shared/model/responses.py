@@ -167,6 +167,11 @@ class ExplainedInstance(msgspec.Struct, kw_only=True):
 
 
 class DriftReport(msgspec.Struct, kw_only=True):
-    """The pods whose state in the registry disagrees with Kubernetes."""
+    """The pods whose state in the registry disagrees with Kubernetes.
+
+    If `operator_connected` is false, the registry has no current view of Kubernetes, so an empty list does
+    not mean that the two agree. Older registries omit the field.
+    """
 
     disagreements: list[DriftingPod]
+    operator_connected: bool | None = None

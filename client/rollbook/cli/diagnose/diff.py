@@ -48,6 +48,8 @@ if TYPE_CHECKING:
 MAX_EXPLAINED_DIFFERENCES = 50
 """Maximum number of differences to look up a reason for, because each lookup costs one request."""
 
+_NO_OPERATOR = "no Kubernetes operator is connected to this registry"
+
 
 @api_command("drift")
 @output_option
@@ -57,7 +59,13 @@ async def list_drift(api: ApiClient, output: str) -> None:
     Shows pods whose state in the registry does not match their state in Kubernetes. This command must connect
     to a registry rather than a sidecar.
     """
-    found = (await api.fetch_json("/disagreements", DriftReport, scoped=False)).disagreements
+    report = await api.fetch_json("/disagreements", DriftReport, scoped=False)
+    found = report.disagreements
+    no_drift = {
+        True: "No drift detected between Kubernetes and the registry.",
+        False: f"Drift cannot be detected: {_NO_OPERATOR}.",
+        None: "The registry reports no drift. It can detect drift only while an operator is connected.",
+    }[report.operator_connected]
     rows = [("KIND", "AGE", "POD (UID)", "ADDRESSES", "SERVICES", "REASON")]
     rows += [
         (d.kind, f"{d.seconds:.0f} s", d.owner, ",".join(d.addresses), ",".join(d.services), d.because)
@@ -66,7 +74,7 @@ async def list_drift(api: ApiClient, output: str) -> None:
     print_result(
         output,
         found,
-        lambda: format_table(rows) if found else "No drift detected between Kubernetes and the registry.",
+        lambda: format_table(rows) if found else no_drift,
         names=lambda: [each.owner for each in found],
     )
 
@@ -113,6 +121,9 @@ async def compare_with_kubernetes(
             raise click.exceptions.Exit(exit_codes.DIFFERENCES_FOUND if differs else exit_codes.SUCCESS)
         async with open_kubernetes_client(kubeconfig) as kube:
             await _wait_until_settled(api, wait)
+            report = await api.fetch_json("/disagreements", DriftReport, scoped=False)
+            if report.operator_connected is False:
+                click.echo(f"Warning: {_NO_OPERATOR}, so it does not follow changes to pods.", err=True)
             pods, drift = await _compare_pods_with_registry(api, kube)
             if drift:
                 await asyncio.sleep(again_after)
@@ -132,6 +143,8 @@ async def compare_with_kubernetes(
         f"Found differences for {len(drift)} of {format_count(pods, 'pod')}."
         if drift
         else f"No differences found in {format_count(pods, 'pod')}."
+        if pods
+        else "Nothing to compare: no pod is registered or requests registration."
     )
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else 0
     print_result(

@@ -13,6 +13,7 @@ import base64
 import contextlib
 import json
 import re
+import shlex
 import socket
 import ssl
 import time
@@ -26,6 +27,7 @@ import msgspec
 from rollbook import __version__
 from rollbook._shared.model.bridge_report import BridgeReport
 from rollbook._shared.model.identifiers import MAX_PORT, format_url_host
+from rollbook._shared.model.outages import OutageReport
 from rollbook._shared.model.rejections import PROBE_HEADER, PROBE_SERVICE, RejectionReport
 from rollbook._shared.model.store_failures import EtcdSpace, get_store_advice
 from rollbook._shared.program.settings import option_type
@@ -54,6 +56,8 @@ MAX_CLOCK_DIFFERENCE: Final = 5.0
 """Maximum tolerated clock skew in seconds. Skew affects token validation and log and event timestamps."""
 
 CERTIFICATE_WARNING_DAYS: Final = 14
+
+MAX_LISTED_SERVICES: Final = 10
 
 SESSION_PORT_OFFSET: Final = -1000
 GRPC_PORT_OFFSET: Final = 1000
@@ -159,8 +163,8 @@ def run_doctor(context: click.Context, /, **options: Any) -> None:
     Checks whether the server is usable from this machine, and suggests a fix for each problem. Exits with 1
     if any check reports an error.
 
-    The command connects only to the host given by --at, which defaults to this machine. With --cluster, it
-    also connects to the Kubernetes API server.
+    The command connects only to the host given by --at. By default, it checks the registry or sidecar that
+    runs on this machine. With --cluster, it also connects to the Kubernetes API server.
     """
     findings = asyncio.run(_collect_findings(context.obj, **options))
     if options["output"] == JSON:
@@ -189,9 +193,8 @@ async def _collect_findings(
     tls = settings["tls"]
     async with open_http(tls) as http:
         http.headers[PROBE_HEADER] = "doctor"
-        addresses = [settings["address"]] if settings["address"] else [LOCAL_REGISTRY, LOCAL_SIDECAR]
-        for address in addresses:
-            server = _Server(address, http, settings["token"], tls, **ports)
+        for address in [settings["address"]] if settings["address"] else await _find_local_servers():
+            server = _Server(address, http, settings["token"], tls, is_stored=settings["is_stored"], **ports)
             async for finding in server.check(versions, registers=register):
                 report(finding)
     if cluster:
@@ -201,6 +204,23 @@ async def _collect_findings(
     if len(versions) > 1:
         report(compare_versions(versions))
     return findings
+
+
+async def _find_local_servers() -> list[str]:
+    """Return the default addresses that are in use. If neither is, return both, so that both are reported."""
+    addresses = [LOCAL_REGISTRY, LOCAL_SIDECAR]
+    urls = {address: urlsplit(parse_at_option(address)) for address in addresses}
+    return [a for a, url in urls.items() if await _is_listening(url.hostname, url.port)] or addresses
+
+
+async def _is_listening(host: str | None, port: int | None) -> bool:
+    try:
+        async with asyncio.timeout(CONNECT_TIMEOUT):
+            _, writer = await asyncio.open_connection(host, port)
+    except OSError:
+        return False
+    writer.close()
+    return True
 
 
 class _Server:
@@ -213,6 +233,7 @@ class _Server:
         token: str,
         tls: ssl.SSLContext | bool,  # noqa: FBT001  # matches aiohttp's ssl argument
         *,
+        is_stored: bool = False,
         session_port: int | None,
         grpc_port: int | None,
     ) -> None:
@@ -226,7 +247,8 @@ class _Server:
         self._http = http
         self._token = token
         self._tls = tls if isinstance(tls, ssl.SSLContext) else ssl.create_default_context()
-        self._api = ApiClient(self._url, http, token)
+        self._is_stored = is_stored
+        self._api = ApiClient(self._url, http, token, is_stored=is_stored)
 
     async def check(self, versions: dict[str, str], *, registers: bool) -> AsyncIterator[Finding]:
         """Run all checks that apply to this server, and add its version to ``versions``."""
@@ -260,6 +282,8 @@ class _Server:
         yield await self._check_identity()
         async for finding in self._check_rejections():
             yield finding
+        async for finding in self._check_outages():
+            yield finding
         yield await self._check_sessions()
         yield await self._check_grpc()
         if registers:
@@ -267,8 +291,12 @@ class _Server:
 
     def _explain_failure(self, error: Exception) -> Finding:
         detail = error.message if isinstance(error, click.ClickException) else "the request timed out"
+        if isinstance(error, UnreachableError):
+            detail = error.cause
         detail = detail.replace(f"cannot reach {self._url}: ", "unreachable: ")
-        if "certificate" in detail.lower():
+        if isinstance(error, UnreachableError) and error.advice:
+            advice = error.advice
+        elif "certificate" in detail.lower():
             advice = "Use --registry-ca FILE to specify the CA that signed the registry's certificate."
         elif "tls_required" in detail:
             advice = f"The registry requires TLS. Use --at https://{format_url_host(self._host)}:{self._port}"
@@ -362,24 +390,52 @@ class _Server:
         elif not report.rejections:
             yield Finding("ok", subject, "no setting has caused a rejection recently")
 
+    async def _check_outages(self) -> AsyncIterator[Finding]:
+        """Report outages as warnings, because the exit status says whether the registry itself is usable."""
+        try:
+            report = await self._api.fetch_json("/outages", OutageReport, scoped=False)
+        except click.ClickException as error:
+            if not (isinstance(error, RefusedError) and error.code == "not_found"):  # an older registry
+                yield Finding("warning", "services", f"could not be checked: {error.message}")
+            return
+        for outage in report.outages[:MAX_LISTED_SERVICES]:
+            service = shlex.join([outage.service, "--namespace", outage.namespace, "--group", outage.group])
+            advice = (
+                f"Run `rollbook events {service}` for details, or `rollbook dismiss` if this is expected."
+            )
+            yield Finding("warning", f"service {outage.key}", f"down: {outage.because}", advice)
+        if (more := len(report.outages) - MAX_LISTED_SERVICES) > 0:
+            yield Finding("warning", "services", f"{more} more down", "Run `rollbook top` to list them all.")
+        if not report.outages:
+            detail = "no outages so far, but the initial sync is still in progress"
+            yield Finding("ok", "services", "no service is down" if report.settled else detail)
+        if report.unregistered:
+            names = ", ".join(str(service.key) for service in report.unregistered[:MAX_LISTED_SERVICES])
+            advice = "If clients need these services, check that they are running and that the names match."
+            yield Finding("warning", "subscriptions", f"subscribed to but not registered: {names}", advice)
+
     def _make_client(self) -> Client:
         from rollbook.client import Client  # noqa: PLC0415  # keeps --help and completion fast
 
         scheme = "rollbooks" if self._is_encrypted else "rollbook"
-        url = f"{scheme}://{format_url_host(self._host)}:{self._session_port}"
+        # A saved login is sent only to its own address, which also accepts sessions.
+        port = self._port if self._is_stored else self._session_port
+        url = f"{scheme}://{format_url_host(self._host)}:{port}"
         return Client(url, token=lambda: self._token or None, ssl=self._tls, http_port=self._port)
 
     async def _check_sessions(self) -> Finding:
         subject = f"sessions, {format_url_host(self._host)}:{self._session_port}"
+        advice = (
+            "Sidecars and the SDK require this port. If the registry uses a different port, specify it with "
+            "--session-port."
+        )
+        if self._is_stored and not await _is_listening(self._host, self._session_port):
+            return Finding("error", subject, "the port does not accept connections", advice)
         async with self._make_client() as client:
             try:
                 async with asyncio.timeout(CONNECT_TIMEOUT):
                     await client.wait_connected()
             except TimeoutError:
-                advice = (
-                    "Sidecars and the SDK require this port. If the registry uses a different port, specify "
-                    "it with --session-port."
-                )
                 return Finding("error", subject, client.last_error or "the connection timed out", advice)
         return Finding("ok", subject, "connected successfully")
 

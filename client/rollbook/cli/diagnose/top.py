@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING
 import click
 
 from rollbook._shared.model.cluster_view import ClusterView
+from rollbook._shared.model.outages import OutageReport
 from rollbook._shared.program.settings import option_type
 from rollbook.cli.api_client import RefusedError
 from rollbook.cli.command import api_command
 from rollbook.cli.diagnose.top_view import TopState, describe_replicas, parse_totals
-from rollbook.cli.output.formats import use_colors
+from rollbook.cli.output.formats import no_headers_option, use_colors
 from rollbook.cli.output.terminal import FullScreen, has_full_screen
 from rollbook.cli.services.listing import fetch_selected_services
 
@@ -34,12 +35,13 @@ if TYPE_CHECKING:
     type=option_type(float, unit="s", minimum=0.2, maximum=3600),
     help="Time between refreshes of the display.",
 )
+@no_headers_option
 async def show_top(api: ApiClient, interval: float) -> None:
     """Show a live view of all services.
 
-    Lists the services in all namespaces, starting with services that have unhealthy instances. Use the keys
-    shown at the bottom of the screen to sort and filter the list, and press q to quit. If the output is not a
-    terminal, prints the list once and exits.
+    Lists the services in all namespaces, starting with those that are down or have unhealthy instances. Use
+    the keys shown at the bottom of the screen to sort and filter the list, and press q to quit. If the output
+    is not a terminal, prints the list once and exits.
 
     This command must connect to a registry rather than a sidecar.
     """
@@ -79,6 +81,13 @@ async def _update(api: ApiClient, state: TopState) -> None:
     cluster = None
     with contextlib.suppress(RefusedError):
         cluster = await api.fetch_json("/cluster", ClusterView, scoped=False)
+    try:
+        outages = (await api.fetch_json("/outages", OutageReport, scoped=False)).outages
+    except RefusedError as error:
+        if error.code != "not_found":  # an older registry
+            raise
+        outages = []
+    state.outages = {outage.key: outage for outage in outages}
     state.update(totals, services, describe_replicas(cluster), time.monotonic())
 
 

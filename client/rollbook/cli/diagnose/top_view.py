@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from rollbook._shared.model.cluster_view import ClusterView
+    from rollbook._shared.model.outages import Outage
     from rollbook.model import ServiceCount
 
 RATE_SECONDS: Final = 60.0
@@ -54,6 +55,7 @@ class ServiceRow(NamedTuple):
     instances: int
     changed_at: float
     """Time of the last change, or 0 if the service has not changed since the command started."""
+    down_because: str = ""
 
     @property
     def unhealthy(self) -> int:
@@ -61,8 +63,8 @@ class ServiceRow(NamedTuple):
 
 
 ORDERS: Final[Mapping[str, Callable[[ServiceRow], object]]] = {
-    # Services with no healthy instances come first.
-    "u": lambda row: (not row.unhealthy, row.healthy > 0, -row.unhealthy, row.id),
+    # Services that are down come first, followed by the others that have no healthy instances.
+    "u": lambda row: (not row.down_because, not row.unhealthy, row.healthy > 0, -row.unhealthy, row.id),
     "c": lambda row: (-row.changed_at, row.id),
     "i": lambda row: (-row.instances, row.id),
     "n": lambda row: row.id,
@@ -117,6 +119,7 @@ class TopState:
         self._visible_rows = 1
         self.problem = ""
         self.replicas = ""
+        self.outages: Mapping[ServiceId, Outage] = {}
         self._totals: Totals | None = None
         self._rows: dict[ServiceId, ServiceRow] = {}
         self._events: deque[tuple[float, int]] = deque()
@@ -163,7 +166,7 @@ class TopState:
         elif key == "\x1b":
             self.search = ""
         else:
-            page, end = self._visible_rows, len(self._rows)
+            page, end = self._visible_rows, len(self._rows) + len(self.outages)
             steps = {"down": 1, "j": 1, "up": -1, "k": -1, "page down": page, " ": page, "page up": -page}
             steps |= {"home": -end, "end": end}
             self.first_row += steps.get(key, 0)
@@ -190,6 +193,7 @@ class TopState:
         rows = self._select_rows()
         facts = (
             format_count(totals.services, "service"),
+            *([f"{len(self.outages):,} down"] if self.outages else []),
             format_count(totals.instances, "instance"),
             f"{totals.instances - totals.healthy:,} unhealthy",
             f"{format_count(self._count_changes(), 'change')} in the last minute",
@@ -207,11 +211,13 @@ class TopState:
             "Self-preservation is active: removal of overdue instances is delayed" if totals.protects else ""
         )
         lines.append(self.problem or protection or self._describe_selection(len(rows), len(shown)))
-        table = [("NAMESPACE", "SERVICE", "HEALTHY", "INSTANCES", "CHANGED")]
+        status = ("STATUS",) if self.outages else ()
+        table = [("NAMESPACE", "SERVICE", "HEALTHY", "INSTANCES", "CHANGED", *status)]
         for row in shown:
             namespace, _, service = row.id
             changed = f"{now - row.changed_at:.0f} s ago" if row.changed_at else ""
-            table.append((namespace, service, str(row.healthy), str(row.instances), changed))
+            down = [row.down_because and f"down: {row.down_because}"] if status else []
+            table.append((namespace, service, str(row.healthy), str(row.instances), changed, *down))
         lines += (
             click.unstyle(format_table(table, width=width)).splitlines() if rows else ["No services found."]
         )
@@ -222,8 +228,9 @@ class TopState:
         if has_colors and rows:
             lines[_HEADER_LINES - 1] = click.style(lines[_HEADER_LINES - 1], bold=True)
             for n, row in enumerate(shown, _HEADER_LINES):
-                if row.unhealthy:
-                    lines[n] = click.style(lines[n], fg="yellow" if row.healthy else "red")
+                if row.unhealthy or row.down_because:
+                    is_serving = row.healthy and not row.down_because
+                    lines[n] = click.style(lines[n], fg="yellow" if is_serving else "red")
         return lines
 
     def _describe_selection(self, count: int, shown: int) -> str:
@@ -235,7 +242,11 @@ class TopState:
 
     def _select_rows(self) -> list[ServiceRow]:
         pattern = f"{WILDCARD}{self.search}{WILDCARD}"
-        found = [row for row in self._rows.values() if matches_wildcards(pattern, f"{row.id[0]}/{row.id[2]}")]
+        rows = dict(self._rows)
+        for key, outage in self.outages.items():
+            # A service that is down may already have been removed from the catalog.
+            rows[key] = rows.get(key, ServiceRow(key, 0, 0, 0.0))._replace(down_because=outage.because)
+        found = [row for row in rows.values() if matches_wildcards(pattern, f"{row.id[0]}/{row.id[2]}")]
         return sorted(found, key=ORDERS[self.order])  # type: ignore[arg-type]  # keys within one order are comparable
 
     def _count_changes(self) -> int:

@@ -12,7 +12,7 @@ from rollbook._shared.model.identifiers import format_url_host
 from rollbook._shared.model.rejections import RejectionReport
 from rollbook._shared.model.responses import DriftReport, ExplainedInstance, ServiceEvent, ServiceEvents
 from rollbook_registry.api.http import parameters
-from rollbook_registry.api.http.json_stream import make_list_response
+from rollbook_registry.api.http.json_stream import encode_in_parts, make_large_response
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response
 from rollbook_registry.api.http.routes import ResponseSpec, Route
 from rollbook_registry.api.http.service_access import find_service_filter
@@ -143,11 +143,11 @@ class DiagnosticsApi:
     async def explain_instance(self, _: web.Request, values: ParameterValues) -> web.Response:
         """Explain an instance's state, or why it is missing from the instance list."""
         ref = parameters.build_instance_ref(values)
-        explanation = explain_instance(self._registry.catalog, ref, self._registry.now())
         address = f"{format_url_host(ref.ip)}:{ref.port}:"
         past_events = [
             p for p in self._registry.history.service_events(ref.service_key) if p.key.startswith(address)
         ]
+        explanation = explain_instance(self._registry.catalog, ref, self._registry.now(), past_events)
         return make_json_response(
             ExplainedInstance(
                 key=ref.key,
@@ -165,7 +165,8 @@ class DiagnosticsApi:
         found = find_drifting_pods(
             registry.catalog, registry.now(), stuck_after=registry.settings.stuck_after, can_read=can_read
         )
-        return await make_list_response("disagreements", found)
+        report = {"disagreements": found, "operator_connected": registry.catalog.has_operator}
+        return await make_large_response(encode_in_parts(report))
 
     async def list_rejections(self, request: web.Request, _: ParameterValues) -> web.Response:
         """List the settings that have caused clients to be rejected in the last 10 minutes.

@@ -25,6 +25,7 @@ from rollbook_registry.api.sessions.config_requests import ConfigRequestQueue
 from rollbook_registry.api.sessions.configs import ConfigFrames, ConfigServices
 from rollbook_registry.api.sessions.messages import RegistrySession, SessionTransport
 from rollbook_registry.auth import permissions
+from rollbook_registry.auth.identity import Role
 from rollbook_registry.naming.events import PodsEnded
 from rollbook_registry.naming.timer_wheel import TimerWheel
 from rollbook_registry.pacing import run_slice
@@ -298,6 +299,7 @@ class SessionConnection(SessionTransport):
         "_unsent",
         "_unsent_bytes",
         "idle_since",
+        "is_caller",
         "session",
         "token_expires",
     )
@@ -325,6 +327,7 @@ class SessionConnection(SessionTransport):
         self._unsent: list[bytes] = []
         self._unsent_bytes = 0
         self.token_expires = identity.expires or math.inf
+        self.is_caller = identity.role not in {Role.BRIDGE, Role.OPERATOR}
         self.idle_since = -math.inf
         self.session = RegistrySession(
             registry,

@@ -124,6 +124,11 @@ class GrpcServerConnection(MonitoredConnection):
         """Whether gRPC's C library, which Python uses, is connected without an HTTP/2 proxy in between."""
         return self._framing.has_remote_setting(_GRPC_CORE_SETTING)
 
+    @property
+    def was_dropped(self) -> bool:
+        """Whether the socket closed without a GOAWAY frame, as it does when the client's process dies."""
+        return self.transport is None and not self._framing.is_leaving
+
     # --- asyncio callbacks ------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

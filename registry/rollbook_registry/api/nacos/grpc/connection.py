@@ -32,6 +32,7 @@ from rollbook_registry.bulk_writes import (
     release_soon,
 )
 from rollbook_registry.configs.catalog import ANY_CLIENT
+from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.leases import CONNECTION_LEASE_PREFIX, LeaseKind
 from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.pacing import run_paced
@@ -293,11 +294,12 @@ class NacosConnection:
         down = frozenset(e.ref for entries in self.published_entries.values() for e in entries if not e.alive)
         self._context.registry.apply(lambda c, now: c.renew_lease(id_, term=term, down=down, now=now))
 
-    def handle_client_close(self) -> None:
-        """Remove the client's instances after it has closed the connection deliberately."""
+    def handle_client_close(self, *, dropped: bool = False) -> None:
+        """Remove the client's instances after it has closed the connection or, if ``dropped``, crashed."""
         lease_id = self._clear_client_state()
         if lease_id is not None:
-            release_soon(self._context.registry, lease_id)
+            reason = EventReason.DETACHED if dropped else EventReason.RELEASED
+            release_soon(self._context.registry, lease_id, reason)
 
     def handle_connection_loss(self, *, closed_by_server: bool) -> None:
         """Keep the client's instances until they expire, so that it has time to reconnect.

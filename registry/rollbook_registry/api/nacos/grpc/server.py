@@ -627,7 +627,7 @@ class NacosGrpcServer:
         if reason or by_server or self._detection_unanswered(stream, connection):
             connection.handle_connection_loss(closed_by_server=by_server)
         else:
-            connection.handle_client_close()
+            connection.handle_client_close(dropped=stream.transport.was_dropped)
         log.debug("nacos_disconnected", connection=connection.id, reason=reason or "closed by the client")
         secondary_streams, stream.secondary_streams = stream.secondary_streams, []
         self._secondary_count -= len(secondary_streams)

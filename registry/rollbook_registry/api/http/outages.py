@@ -1,0 +1,76 @@
+"""Routes that list and dismiss the services that are down."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import structlog
+from aiohttp import web
+
+from rollbook._shared.model.outages import OutageReport
+from rollbook_registry.api.http import parameters
+from rollbook_registry.api.http.requests import authenticate_request, make_json_response
+from rollbook_registry.api.http.routes import ResponseSpec, Route
+from rollbook_registry.api.http.service_access import find_service_filter
+
+if TYPE_CHECKING:
+    from rollbook_registry.api.http.routes import ParameterValues
+    from rollbook_registry.auth.service_roles import ServiceAccess
+    from rollbook_registry.registry import Registry
+
+log = structlog.get_logger("rollbook.registry")
+
+
+class OutagesApi:
+    def __init__(self, registry: Registry, access: ServiceAccess) -> None:
+        self._registry = registry
+        self._access = access
+
+    def routes(self) -> list[Route]:
+        return [
+            Route(
+                "GET",
+                "/outages",
+                handler=self.list_outages,
+                parameters=(parameters.NAMESPACE_FILTER,),
+                responses=(ResponseSpec(200, "The services that are down.", type=OutageReport),),
+            ),
+            Route(
+                "DELETE",
+                "/outages/{service}",
+                handler=self.dismiss_outage,
+                parameters=parameters.SERVICE_PARAMETERS,
+                responses=(ResponseSpec(204, "The outage was dismissed, or the service was not down."),),
+                requires_write_access=True,
+            ),
+        ]
+
+    async def list_outages(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """List the services that are down.
+
+        A service is down if it lost its last instance unexpectedly, or if it has subscribers but no healthy,
+        enabled instance.
+        """
+        outages, can_read = self._registry.outages, await find_service_filter(request)
+        namespace = values[parameters.NAMESPACE_FILTER] or ""
+        return make_json_response(
+            OutageReport(
+                outages=outages.list_outages(can_read, namespace),
+                unregistered=outages.list_unregistered(can_read, namespace),
+                settled=self._registry.subscriptions.initial_sync_complete,
+            )
+        )
+
+    async def dismiss_outage(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """Dismiss a service's outage on all replicas.
+
+        The service is reported as down again only if it recovers and then fails again.
+        """
+        identity, key = await authenticate_request(request), parameters.build_service_key(values)
+        self._access.check_can_write_record(identity, key, "dismiss outages")
+        registry = self._registry
+        if registry.outages.dismiss_outage(key):
+            log.info("outage_dismissed", service=str(key), by=identity.name)
+            if registry.other_replicas is not None:
+                registry.other_replicas.share_outages(registry.outages.export_state())
+        return web.Response(status=204)

@@ -1,0 +1,268 @@
+"""Tracks the services that are down, including those that have since been removed from the catalog.
+
+A service is down if it lost its last instance unexpectedly, or if it has subscribers but no instance that can
+receive traffic. Losses and recoveries are detected from catalog events, which every replica sees. Subscribers
+are counted periodically, which keeps that work off the registration and subscription paths.
+
+Replicas exchange their records and subscriber counts. Records merge in any order to the same result, so a
+restarted replica learns about current outages and their dismissals from any peer. Nothing is stored on disk.
+This module performs no I/O.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from rollbook._shared.model.identifiers import ServiceKey
+from rollbook._shared.model.outages import Outage, SubscribedService
+from rollbook_registry.naming.events import EventReason
+from rollbook_registry.naming.service_filter import any_service
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable
+
+    from rollbook_registry.naming.diagnostics import EventHistory
+    from rollbook_registry.naming.events import EntryEvent, ServiceChanged
+    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.services import Service, ServiceIndex
+
+MAX_OUTAGES: Final = 1000
+MAX_UNREGISTERED: Final = 100
+MAX_INSTANCE_KEYS: Final = 5
+PEER_MEMORY: Final = 60.0
+"""Seconds for which a peer's subscriber counts stay valid, and its reports of an ended outage are ignored."""
+
+LOSS_REASONS: Final = {
+    EventReason.EXPIRED: "expired",
+    EventReason.PROTECTED: "expired",
+    EventReason.DETACHED: "disconnected",
+    # A pod that is deleted gracefully loses its entries when it starts terminating, before it is fenced.
+    EventReason.POD_FENCED: "pod_gone",
+    EventReason.ADDRESS_FENCED: "pod_gone",
+    EventReason.HIDDEN: "replica_lost",
+}
+
+_EXPLANATIONS: Final = {
+    "expired": "its last instance stopped sending heartbeats",
+    "disconnected": "its last instance disconnected without deregistering",
+    "pod_gone": "its last pod ended without deregistering",
+    "replica_lost": "its last instance did not reconnect after a registry replica was lost",
+    "no_instances": "it has subscribers but no instances",
+    "unhealthy": "it has subscribers but no healthy instance",
+    "disabled": "it has subscribers, but all its healthy instances are offline",
+}
+
+
+class OutageRecord(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """An outage as replicas exchange it. All times are Unix timestamps.
+
+    ``loss`` is empty unless the service lost its last instance unexpectedly. A dismissal applies only if it
+    is not older than ``since``, so that a delayed message cannot hide a later outage.
+    """
+
+    service: ServiceKey
+    since: float
+    instances: tuple[str, ...] = ()
+    loss: str = ""
+    lost_at: float = 0.0
+    dismissed_at: float = 0.0
+
+    @property
+    def is_dismissed(self) -> bool:
+        return self.dismissed_at >= self.since
+
+    def merge(self, other: OutageRecord) -> OutageRecord:
+        return msgspec.structs.replace(
+            max(self, other, key=lambda r: (r.lost_at, r.loss, r.instances)),
+            since=max(self.since, other.since),
+            dismissed_at=max(self.dismissed_at, other.dismissed_at),
+        )
+
+
+class OutageState(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One replica's records, and its own subscribers to services that cannot receive traffic."""
+
+    records: list[OutageRecord] = []
+    subscribers: list[tuple[ServiceKey, int]] = []
+
+
+class _PeerCounts(NamedTuple):
+    at: float
+    subscribers: dict[ServiceKey, int]
+
+
+def is_available(service: Service | None) -> bool:
+    """Return whether a service has a healthy, enabled instance, regardless of its protection threshold."""
+    if service is None or not service.healthy:
+        return False
+    return any(instance.healthy and instance.enabled for instance in service.instances.values())
+
+
+class OutageTracker:
+    """``listeners`` are called with a service's key whenever its outage starts, changes, or ends."""
+
+    def __init__(
+        self, services: ServiceIndex, history: EventHistory, *, retention: float, wall: Callable[[], float]
+    ) -> None:
+        self._services = services
+        self._history = history
+        self._retention = retention
+        self._wall = wall
+        self._records: dict[ServiceKey, OutageRecord] = {}
+        self._ended_at: dict[ServiceKey, float] = {}
+        self._suspected: dict[ServiceKey, tuple[int, str]] = {}
+        self._own_subscribers: dict[ServiceKey, int] = {}
+        self._peers: dict[int, _PeerCounts] = {}
+        self._subscribers: Counter[ServiceKey] = Counter()
+        self.listeners: list[Callable[[ServiceKey], None]] = []
+
+    def list_outages(self, can_read: ServiceFilter = any_service, namespace: str = "") -> list[Outage]:
+        """Return the services that are down, newest first. An empty ``namespace`` selects all of them."""
+        keys = (key for key in self._records if namespace in {"", key.namespace} and can_read(key))
+        return sorted(filter(None, map(self.find_outage, keys)), key=lambda o: (-o.since, o.key))
+
+    def find_outage(self, key: ServiceKey) -> Outage | None:
+        record = self._records.get(key)
+        if record is None or record.is_dismissed:
+            return None
+        reason, service = record.loss, self._services.get(key)
+        if not reason:
+            has_instances = service is not None and service.instances
+            reason = "disabled" if service and service.healthy else "unhealthy"
+            reason = reason if has_instances else "no_instances"
+        return Outage(
+            namespace=key.namespace,
+            group=key.group,
+            service=key.name,
+            subscribers=self._subscribers[key],
+            reason=reason,
+            because=_EXPLANATIONS.get(reason, reason),  # a newer replica may know more reasons
+            since=record.since,
+            instances=list(record.instances),
+        )
+
+    def list_unregistered(
+        self, can_read: ServiceFilter = any_service, namespace: str = ""
+    ) -> list[SubscribedService]:
+        """Return the names that have subscribers, but that are not known to have ever been registered."""
+        return [
+            SubscribedService(namespace=key.namespace, group=key.group, service=key.name, subscribers=count)
+            for key, count in sorted(self._subscribers.items())
+            if namespace in {"", key.namespace} and not self.is_known(key) and can_read(key)
+        ][:MAX_UNREGISTERED]
+
+    def is_known(self, key: ServiceKey) -> bool:
+        return key in self._records or self._services.get(key) is not None or key in self._history
+
+    def dismiss_outage(self, key: ServiceKey) -> bool:
+        """Hide an outage until the service recovers and fails again. Return whether it was down."""
+        record = self._records.get(key)
+        if record is None or record.is_dismissed:
+            return False
+        self._store(msgspec.structs.replace(record, dismissed_at=max(self._wall(), record.since)))
+        return True
+
+    def record_loss(self, event: EntryEvent) -> None:
+        """Handle an event with one of the :data:`LOSS_REASONS`, after its command has completed."""
+        service, reason = self._services.get(event.service), LOSS_REASONS[event.reason]
+        if service is None or service.healthy:
+            return
+        if not service.instances:
+            # The entry may not have been listed. If it was, a change to this version follows the event.
+            self._suspected[event.service] = service.version, reason
+        elif event.reason is EventReason.PROTECTED:
+            # Self-preservation keeps the instance registered, but must not hide the outage.
+            self._store_loss(event.service, reason, service.instances)
+
+    def record_change(self, change: ServiceChanged) -> None:
+        key = change.service
+        if self._suspected:
+            version, reason = self._suspected.pop(key, (0, ""))
+            if version == change.version and change.drop:
+                self._store_loss(key, reason, change.drop)
+        if key in self._records and any(i.healthy and i.enabled for i in change.put):
+            self._end(key)
+
+    def update_subscribers(
+        self, counts: dict[ServiceKey, int], *, replicas: Collection[int], settled: bool
+    ) -> None:
+        """Start and end outages, given this replica's subscribers to the services that are unavailable.
+
+        No outage starts unless ``settled`` is true, because instances may still be reconnecting.
+        """
+        now = self._wall()
+        self._suspected.clear()
+        self._own_subscribers = counts
+        self._ended_at = {key: at for key, at in self._ended_at.items() if now - at < PEER_MEMORY}
+        self._peers = {o: p for o, p in self._peers.items() if o in replicas and now - p.at < PEER_MEMORY}
+        previous = self._count_subscribers()
+        for key, record in list(self._records.items()):
+            if not self._is_current(record):
+                self._end(key)
+            elif previous[key] != self._subscribers[key]:
+                self._notify(key)
+        for key in self._subscribers if settled else ():
+            if key not in self._records and len(self._records) < MAX_OUTAGES and self.is_known(key):
+                service = self._services.get(key)
+                if not is_available(service):
+                    past = (event.key for event in islice(self._history.service_events(key), 1))
+                    instances = service.instances if service and service.instances else past
+                    self._store(OutageRecord(key, now, tuple(islice(instances, MAX_INSTANCE_KEYS))))
+
+    def export_state(self) -> OutageState:
+        return OutageState(list(self._records.values()), list(self._own_subscribers.items()))
+
+    def merge_state(self, ordinal: int, state: OutageState) -> None:
+        self._peers[ordinal] = _PeerCounts(self._wall(), dict(state.subscribers))
+        self._count_subscribers()
+        for record in state.records:
+            own = self._records.get(record.service)
+            if own is not None:
+                self._store(own.merge(record))
+            elif (
+                record.since > self._ended_at.get(record.service, 0.0)
+                and len(self._records) < MAX_OUTAGES
+                and self._is_current(record)
+            ):
+                self._store(record)
+
+    def _count_subscribers(self) -> Counter[ServiceKey]:
+        """Add up the subscribers on all replicas, and return the previous totals."""
+        previous, self._subscribers = self._subscribers, Counter(self._own_subscribers)
+        for peer in self._peers.values():
+            self._subscribers.update(peer.subscribers)
+        return previous
+
+    def _is_current(self, record: OutageRecord) -> bool:
+        is_retained = self._wall() - record.lost_at < self._retention
+        is_needed = is_retained or record.service in self._subscribers
+        return is_needed and not is_available(self._services.get(record.service))
+
+    def _store_loss(self, key: ServiceKey, reason: str, instances: Iterable[str]) -> None:
+        now = self._wall()
+        record = self._records.get(key) or OutageRecord(key, now)
+        keys = tuple(islice(instances, MAX_INSTANCE_KEYS))
+        record = msgspec.structs.replace(record, loss=reason, lost_at=now, instances=keys)
+        if self._is_current(record):
+            if key not in self._records and len(self._records) >= MAX_OUTAGES:
+                self._end(next(iter(self._records)))
+            self._store(record)
+
+    def _store(self, record: OutageRecord) -> None:
+        if self._records.get(record.service) != record:
+            self._records[record.service] = record
+            self._notify(record.service)
+
+    def _end(self, key: ServiceKey) -> None:
+        since = self._records.pop(key).since
+        if len(self._ended_at) < MAX_OUTAGES:
+            self._ended_at[key] = max(self._wall(), since)
+        self._notify(key)
+
+    def _notify(self, key: ServiceKey) -> None:
+        for listener in self.listeners:
+            listener(key)

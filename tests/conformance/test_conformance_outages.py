@@ -1,0 +1,21 @@
+"""The registry tells a Nacos gRPC client's crash from its clean shutdown."""
+
+from __future__ import annotations
+
+import pytest
+
+from sdks import GRPC, entry
+
+
+@pytest.mark.parametrize("grpc_kind", GRPC)
+@pytest.mark.parametrize(
+    ("ending", "reasons"), [("kill", ["disconnected"]), ("close", [])], ids=["crash", "shutdown"]
+)
+async def test_only_a_crash_is_an_outage(registry, own_clients, service, grpc_kind, ending, reasons):
+    client = await own_clients.fresh(grpc_kind)
+    await client.register(service, entry(8080))
+    await registry.native_sees(service, lambda seen: len(seen) == 1)
+    await getattr(client, ending)()
+    await registry.native_sees(service, lambda seen: seen == [])
+    report = (await registry.ask("GET", "/outages"))[1]
+    assert [outage["reason"] for outage in report["outages"] if outage["service"] == service] == reasons
