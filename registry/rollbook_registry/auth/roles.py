@@ -14,6 +14,7 @@ import structlog
 from rollbook.errors import Problem
 from rollbook_registry.auth import permissions
 from rollbook_registry.records.roles import (
+    BUILT_IN_ROLES,
     MAX_ROLES,
     RoleChange,
     RoleRecord,
@@ -23,7 +24,7 @@ from rollbook_registry.records.roles import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.records.durable_records import DurableRecords
@@ -89,6 +90,24 @@ class RoleService:
         await self._record_service.update_record(RoleChange(name, None), change)
         log.info("role_changed", role=name, deleted=result is None, by=by.name)
         return result
+
+    async def check_roles_exist(self, names: Iterable[str], field: str, *, by: ClientIdentity) -> None:
+        roles = await self.list_roles(by=by)
+        for name in names:
+            if check_role_name(name, field) not in roles and name not in BUILT_IN_ROLES:
+                raise Problem("not_found", f"role {name} does not exist", field=field)
+
+    async def set_membership(self, name: str, username: str, *, is_member: bool, by: ClientIdentity) -> None:
+        """Add a user to a role or remove the user from it, preserving concurrent changes to the role."""
+
+        def update(current: RoleRecord | None) -> RoleRecord | None:
+            role = current or BUILT_IN_ROLES.get(name)
+            if role is None or (username in role.users) == is_member:
+                return current
+            others = tuple(user for user in role.users if user != username)
+            return msgspec.structs.replace(role, users=(*others, username) if is_member else others)
+
+        await self.update_role(name, update, by=by)
 
     async def _wait_for_current_records(self) -> None:
         """Catch up with the store, in case another replica has just created a user or a role."""

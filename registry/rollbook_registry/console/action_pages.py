@@ -17,12 +17,13 @@ from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook_registry.auth import permissions
-from rollbook_registry.console.forms import FormField, FormValues, read_form
+from rollbook_registry.console.abilities import find_refusal
+from rollbook_registry.console.forms import MAX_FIELDS, FormField, FormValues, read_form
 from rollbook_registry.console.page import Page
 from rollbook_registry.console.sessions import FORM_TOKEN_FIELD, get_scheme
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Container, Sequence
 
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.console.api_calls import ApiCall, ApiCaller
@@ -34,6 +35,11 @@ if TYPE_CHECKING:
 STEP_FIELD: Final = "step"
 PREVIEW_STEP: Final = "preview"
 VERSION_FIELD: Final = "version"
+ADD_ROW_STEP: Final = "add"
+REMOVE_ROW_STEP: Final = "remove-{}"
+
+_OUTDATED: Final = "If-Match"
+"""The field that the API names when a record has changed, and that `_check_version` names as well."""
 
 _FIELD_PART: Final = re.compile(r"[\[.]")
 
@@ -51,6 +57,7 @@ class Action:
         version: A fingerprint of the record being edited, used to detect concurrent changes.
         deletion: The path of the page that deletes the same record, if there is one.
         difference: A diff of the content that the action changes.
+        check_new: Raises a `Problem` if the name in a form that creates a record is already taken.
     """
 
     title: str
@@ -65,6 +72,7 @@ class Action:
     deletion: str = ""
     difference: Sequence[DiffLine] = ()
     is_destructive: bool = False
+    check_new: Callable[[FormValues], None] = lambda _: None
 
 
 class ActionView(NamedTuple):
@@ -74,6 +82,7 @@ class ActionView(NamedTuple):
         refusal: The reason why the viewer is not allowed to perform the action.
         problem: The error from the last attempt. It is shown next to its field if the form has that field.
         command: The equivalent ``curl`` command, or an empty string while a value is invalid.
+        is_outdated: Whether the last attempt failed because someone else had changed the record.
     """
 
     action: Action
@@ -83,6 +92,7 @@ class ActionView(NamedTuple):
     problem: Problem | None
     problem_field: str
     command: str
+    is_outdated: bool
 
 
 class ActionPages:
@@ -93,22 +103,34 @@ class ActionPages:
         self._sessions = sessions
         self._api = api
 
-    def make_pages(self, path: str, open_action: Callable[[PageRequest], Awaitable[Action]]) -> list[Page]:
+    def make_pages(
+        self,
+        path: str,
+        open_action: Callable[[PageRequest], Awaitable[Action]],
+        *,
+        max_fields: int = MAX_FIELDS,
+    ) -> list[Page]:
         """Return a GET route that displays an action's form and a POST route that executes it."""
 
         async def show_form(request: PageRequest) -> web.Response:
             action = await open_action(request)
-            return self._render(request, action, FormValues.from_fields(action.fields))
+            values = FormValues.from_fields(action.fields).replace(version=action.version)
+            return self._render(request, action, values)
 
         async def handle_form(request: PageRequest) -> web.Response:
-            values = await read_form(request.http)
+            values = await read_form(request.http, max_fields=max_fields)
             self._sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
             action = await open_action(request)
+            if (edited := _add_or_remove_row(action, values)) is not None:
+                return self._render(request, action, edited)
             try:
-                call = action.make_call(values)
                 if values.get_text(STEP_FIELD) == PREVIEW_STEP:
+                    action.make_call(values)
                     return self._render(request, action, values)
+                action.check_permission(request.viewer)
+                call = action.make_call(values)
                 _check_version(values, action)
+                action.check_new(values)
                 await self._api.call_api(request.http, call, request.viewer)
             except Problem as problem:
                 return self._render(request, action, values, problem)
@@ -120,14 +142,20 @@ class ActionPages:
     def _render(
         self, request: PageRequest, action: Action, values: FormValues, problem: Problem | None = None
     ) -> web.Response:
+        # The form keeps the version that it was opened with until the viewer has been told about a change.
+        # Otherwise, adding a row or correcting a value would hide the change.
+        is_outdated = problem is not None and problem.field == _OUTDATED
+        if is_outdated:
+            values = values.replace(version=action.version)
         view = ActionView(
             action=action,
             values=values,
             form_token=self._sessions.make_form_token(request.http),
-            refusal=_find_refusal(action, request.viewer),
+            refusal=find_refusal(lambda: action.check_permission(request.viewer)),
             problem=problem,
             problem_field=_find_problem_field(action, problem),
             command=self._format_command(request, action, values),
+            is_outdated=is_outdated,
         )
         return self._renderer.render_page(
             "action.html",
@@ -149,6 +177,23 @@ class ActionPages:
         )
 
 
+def _add_or_remove_row(action: Action, values: FormValues) -> FormValues | None:
+    """Return the new values if the form was submitted with a button that adds or removes a row."""
+    step = values.get_text(STEP_FIELD)
+    for field in action.fields:
+        if field.columns and step not in {"", PREVIEW_STEP}:
+            rows = [row for n, row in enumerate(values.get_rows(field)) if step != REMOVE_ROW_STEP.format(n)]
+            if step == ADD_ROW_STEP:
+                rows.append(tuple(column.value for column in field.columns))
+            return values.replace_rows(field, rows)
+    return None
+
+
+def check_name_is_free(field: str, name: str, taken: Container[str]) -> None:
+    if name in taken:
+        raise Problem("conflict", f"{field} {name} already exists", field=field)
+
+
 def _check_version(values: FormValues, action: Action) -> None:
     if values.get_text(VERSION_FIELD) != action.version:
         raise Problem(
@@ -157,6 +202,7 @@ def _check_version(values: FormValues, action: Action) -> None:
                 "this record has changed since you opened the form. Nothing was written. Review the current "
                 "values, or submit the form again to overwrite them"
             ),
+            field=_OUTDATED,
         )
 
 
@@ -178,11 +224,3 @@ def require_administrator(action: str) -> Callable[[ClientIdentity], None]:
 
 def compute_version(record: object) -> str:
     return hashlib.sha256(msgspec.json.encode(record)).hexdigest()[:16]
-
-
-def _find_refusal(action: Action, viewer: ClientIdentity) -> Problem | None:
-    try:
-        action.check_permission(viewer)
-    except Problem as problem:
-        return problem
-    return None

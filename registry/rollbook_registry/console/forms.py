@@ -42,19 +42,26 @@ class FormField:
 
     Attributes:
         value: The current value as a user would type it, or ``yes`` for a selected checkbox.
-        kind: The type of input. ``lines`` is a text area and ``flag`` is a checkbox.
+        kind: The type of input. ``lines`` is a text area and ``flag`` is a checkbox. ``rows`` is a
+            table whose inputs are named ``NAME.ROW.COLUMN``.
         choices: The allowed values of a ``choice`` field, or suggestions for a ``text`` field.
         placeholder: An example value. It must be valid, because the ``curl`` preview may use it.
+        heading: The title of the section that starts with this field.
+        columns: The inputs in each row of a ``rows`` field, with the values for a new row.
+        rows: The current values of a ``rows`` field, in the order of its columns.
     """
 
     name: str
     label: str
     value: str = ""
-    kind: Literal["text", "number", "password", "lines", "choice", "flag", "hidden"] = "text"
+    kind: Literal["text", "number", "password", "lines", "choice", "flag", "hidden", "rows"] = "text"
     help: str = ""
     choices: tuple[str, ...] = ()
     required: bool = False
     placeholder: str = ""
+    heading: str = ""
+    columns: tuple[FormField, ...] = ()
+    rows: tuple[tuple[str, ...], ...] = ()
 
 
 class FormValues:
@@ -65,7 +72,20 @@ class FormValues:
 
     @classmethod
     def from_fields(cls, fields: Iterable[FormField]) -> FormValues:
-        return cls({field.name: field.value for field in fields})
+        values = {}
+        for field in fields:
+            values |= {field.name: field.value, **_name_cells(field, field.rows)}
+        return cls(values)
+
+    def get_rows(self, field: FormField) -> list[tuple[str, ...]]:
+        rows: list[tuple[str, ...]] = []
+        while f"{field.name}.{len(rows)}.{field.columns[0].name}" in self._values:
+            rows.append(tuple(self.get_text(f"{field.name}.{len(rows)}.{c.name}") for c in field.columns))
+        return rows
+
+    def replace_rows(self, field: FormField, rows: Iterable[tuple[str, ...]]) -> FormValues:
+        others = {name: text for name, text in self._values.items() if not name.startswith(f"{field.name}.")}
+        return FormValues(others | _name_cells(field, rows))
 
     def replace(self, **values: str) -> FormValues:
         return FormValues({**self._values, **values})
@@ -125,7 +145,17 @@ class FormValues:
         return pairs
 
 
-async def read_form(request: web.Request, *, content_field: str = "") -> FormValues:
+def _name_cells(field: FormField, rows: Iterable[tuple[str, ...]]) -> dict[str, str]:
+    return {
+        f"{field.name}.{n}.{column.name}": value
+        for n, row in enumerate(rows)
+        for column, value in zip(field.columns, row, strict=True)
+    }
+
+
+async def read_form(
+    request: web.Request, *, content_field: str = "", max_fields: int = MAX_FIELDS
+) -> FormValues:
     """Read a form. ``content_field`` names the field that contains a configuration's content, if any."""
     if request.content_type != FORM_CONTENT_TYPE:
         raise bad_value("Content-Type", request.content_type, FORM_CONTENT_TYPE)
@@ -134,7 +164,7 @@ async def read_form(request: web.Request, *, content_field: str = "") -> FormVal
         raise _make_invalid_form_error()
     values = {}
     start, other_bytes = 0, len(body)
-    for _ in range(MAX_FIELDS):
+    for _ in range(max_fields):
         end = _find(body, b"&", start, len(body))
         equals = _find(body, b"=", start, end)
         name = await _decode_field(body, start, equals)
@@ -146,7 +176,7 @@ async def read_form(request: web.Request, *, content_field: str = "") -> FormVal
             break
         start = end + 1
     else:
-        raise _make_invalid_form_error()
+        raise _make_invalid_form_error(max_fields)
     if content_field and other_bytes > MAX_DETAIL_BYTES:
         detail = f"the fields other than {content_field} exceed the limit of {MAX_DETAIL_BYTES} bytes"
         raise Problem("too_large", detail, field="body", accepted=f"at most {MAX_DETAIL_BYTES} bytes")
@@ -178,12 +208,12 @@ async def _decode_field(body: bytes, start: int, end: int) -> str:
         raise _make_invalid_form_error() from None
 
 
-def _make_invalid_form_error() -> Problem:
+def _make_invalid_form_error(max_fields: int = 0) -> Problem:
     return Problem(
         "bad_value",
         "the request body is not a valid form",
         field="body",
-        accepted=f"a URL-encoded UTF-8 form with at most {MAX_FIELDS} fields",
+        accepted="a URL-encoded UTF-8 form" + (f" with at most {max_fields} fields" if max_fields else ""),
     )
 
 

@@ -11,13 +11,9 @@ from rollbook._shared.model.identifiers import (
     DEFAULT_NAMESPACE,
     format_url_host,
     make_service_key,
-    parse_instance_key,
 )
 from rollbook.errors import Problem
-from rollbook.model import EntryRef
-from rollbook_registry.auth import permissions
-from rollbook_registry.auth.config_access import WRITE
-from rollbook_registry.auth.identity import Role
+from rollbook_registry.console.abilities import Abilities, make_ref
 from rollbook_registry.console.action_pages import Action, compute_version
 from rollbook_registry.console.api_calls import make_service_call
 from rollbook_registry.console.forms import (
@@ -34,8 +30,7 @@ from rollbook_registry.records.kinds import Override
 
 if TYPE_CHECKING:
     from rollbook._shared.model.identifiers import ServiceKey
-    from rollbook.model import Instance
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook.model import EntryRef, Instance
     from rollbook_registry.auth.service_roles import ServiceAccess
     from rollbook_registry.console.action_pages import ActionPages
     from rollbook_registry.console.api_calls import ApiCall
@@ -54,7 +49,7 @@ _REASON = FormField(
 
 class InstanceActions:
     def __init__(self, registry: Registry, access: ServiceAccess) -> None:
-        self._access = access
+        self._can = Abilities(access, registry.catalog.durable_records)
         self._registry = registry
         self._records = registry.catalog.durable_records
 
@@ -87,9 +82,7 @@ class InstanceActions:
             button="Take offline",
             fields=(_REASON,),
             make_call=make_call,
-            check_permission=lambda viewer: self._access.check_can_write_record(
-                viewer, service, "take an instance offline", ref.owner
-            ),
+            check_permission=lambda viewer: self._can.check_override(viewer, ref, "take an instance offline"),
             result=f"{_format_address(ref)} is now offline in {service.name} and receives no new requests.",
             back=make_instance_url(service, ref.key),
         )
@@ -108,9 +101,7 @@ class InstanceActions:
             ),
             button="Bring online",
             make_call=lambda _: make_service_call("online", service, instance=ref.key),
-            check_permission=lambda viewer: self._access.check_can_write_record(
-                viewer, service, "bring an instance online", ref.owner
-            ),
+            check_permission=lambda viewer: self._can.check_override(viewer, ref, "bring an instance online"),
             result=f"{_format_address(ref)} is back online in {service.name}.",
             back=make_instance_url(service, ref.key),
         )
@@ -157,9 +148,7 @@ class InstanceActions:
             button="Save override",
             fields=(weight, metadata, dataclasses.replace(_REASON, value=override.reason)),
             make_call=make_call,
-            check_permission=lambda viewer: self._access.check_can_write_record(
-                viewer, service, "override an instance", ref.owner
-            ),
+            check_permission=lambda viewer: self._can.check_override(viewer, ref, "override an instance"),
             result=f"Override saved for {_format_address(ref)}.",
             back=make_instance_url(service, ref.key),
             version=compute_version(override),
@@ -178,9 +167,7 @@ class InstanceActions:
             ),
             button="Delete override",
             make_call=lambda _: make_service_call("delete_override", service, instance=ref.key),
-            check_permission=lambda viewer: self._access.check_can_write_record(
-                viewer, service, "delete an override", ref.owner
-            ),
+            check_permission=lambda viewer: self._can.check_override(viewer, ref, "delete an override"),
             result=f"Override deleted for {_format_address(ref)}.",
             back=make_instance_url(service, ref.key),
             is_destructive=True,
@@ -200,20 +187,13 @@ class InstanceActions:
                 f"This persistent instance will be permanently deleted from {service.name}, and its "
                 "health checks will stop. Clients are notified immediately."
             )
-
-        def check_permission(viewer: ClientIdentity) -> None:
-            permissions.check_can_act_for_owner(viewer, ref.owner)
-            self._access.check_access(viewer, service, WRITE)
-            if not instance.ephemeral:
-                self._access.check_can_write_record(viewer, service, "delete a persistent instance")
-
         return Action(
             title=f"Remove {_format_address(ref)}",
             effect=effect,
             button="Remove instance",
             is_destructive=True,
             make_call=lambda _: make_service_call("deregister", service, instance=ref.key),
-            check_permission=check_permission,
+            check_permission=lambda viewer: self._can.check_remove(viewer, service, instance),
             result=f"Removed {_format_address(ref)} from {service.name}.",
             back=make_service_url(service),
         )
@@ -271,15 +251,10 @@ class InstanceActions:
                 *make_check_fields(None),
             ),
             make_call=make_call,
-            check_permission=self._check_can_register,
+            check_permission=self._can.check_register,
             result="Instance registered. The first health check may take a few seconds.",
             back=lambda values: make_service_url(_read_service(values)),
         )
-
-    def _check_can_register(self, viewer: ClientIdentity) -> None:
-        # A user's roles can be checked only once the form names the service.
-        if not (self._access.is_enforced and viewer.role is Role.USER):
-            permissions.check_is_administrator(viewer, "register a persistent instance")
 
     def _find_instance(self, ref: EntryRef) -> Instance:
         instance = find_listed_instance(self._registry.catalog, ref)
@@ -290,17 +265,7 @@ class InstanceActions:
 
 def read_instance(request: PageRequest) -> tuple[ServiceKey, EntryRef]:
     service = read_service(request)
-    ip, port, cluster, owner = parse_instance_key(request.path["key"])
-    ref = EntryRef(
-        service=service.name,
-        namespace=service.namespace,
-        group=service.group,
-        ip=ip,
-        port=port,
-        cluster=cluster,
-        owner=owner,
-    )
-    return service, ref
+    return service, make_ref(service, request.path["key"])
 
 
 def _format_address(ref: EntryRef) -> str:

@@ -8,7 +8,12 @@ from urllib.parse import quote
 from rollbook._shared.model.identifiers import check_namespace
 from rollbook._shared.program.wording import format_count
 from rollbook_registry.api.http.service_access import prepare_filter
-from rollbook_registry.console.action_pages import Action, compute_version, require_administrator
+from rollbook_registry.console.action_pages import (
+    Action,
+    check_name_is_free,
+    compute_version,
+    require_administrator,
+)
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.forms import FormField, FormValues, drop_empty, format_number_field
 from rollbook_registry.console.page import Page
@@ -85,6 +90,9 @@ class NamespacePages:
             fields=(name, *_make_fields(Namespace())),
             make_call=lambda values: _make_call(check_namespace(values.get_text("namespace")), values),
             check_permission=require_administrator(_CHANGE),
+            check_new=lambda values: check_name_is_free(
+                "namespace", values.get_text("namespace"), self._records.namespaces
+            ),
             result="Namespace created.",
             back=NAMESPACES_PATH,
         )

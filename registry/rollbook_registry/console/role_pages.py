@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+import dataclasses
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
 
 from rollbook.errors import Problem, bad_value
+from rollbook.patterns import WILDCARD
+from rollbook_registry.api.http.roles import compute_role_etag
+from rollbook_registry.console.abilities import find_refusal
 from rollbook_registry.console.action_pages import Action, compute_version
 from rollbook_registry.console.api_calls import ApiCall
-from rollbook_registry.console.forms import FormField, FormValues, drop_empty
+from rollbook_registry.console.forms import MAX_FIELDS, FormField, FormValues, drop_empty
 from rollbook_registry.console.page import Page
 from rollbook_registry.console.views.service_list import paginate
 from rollbook_registry.records.roles import (
     BUILT_IN_ROLES,
+    MAX_GRANTS,
     READ,
     WRITE,
     WRITE_ONLY,
     Grant,
     RoleRecord,
+    ServiceGrant,
+    check_grant,
     check_role_name,
     is_built_in,
 )
@@ -35,8 +44,26 @@ ROLES_PATH: Final = "/console/roles"
 ROLES_PER_PAGE: Final = 20
 """The page size is small because one role can have a thousand members and hundreds of permissions."""
 
-_GRANT_FORMAT: Final = "an access level (read, write, or write-only) followed by NAMESPACE/GROUP/{}"
-_AND_SERVICES: Final = " +services"
+_CONFIGS: Final = "configurations"
+_SERVICES: Final = "services"
+_BOTH: Final = "configurations and services"
+
+_GRANTS: Final = FormField(
+    name="grants",
+    label="Permission",
+    heading="Permissions",
+    kind="rows",
+    columns=(
+        FormField(name="type", label="Resource type", value=_CONFIGS, choices=(_CONFIGS, _SERVICES, _BOTH)),
+        FormField(name="access", label="Access", value=READ, choices=(READ, WRITE, WRITE_ONLY)),
+        FormField(name="namespace", label="Namespace"),
+        FormField(name="group", label="Group", value=WILDCARD),
+        FormField(name="name", label="Data ID or service", value=WILDCARD),
+    ),
+    help="Use * as a wildcard, as in orders-*. Write access includes read access, but write-only access does "
+    'not. The namespace "." stands for the name of a pod\'s Kubernetes namespace.',
+)
+_MAX_FIELDS: Final = MAX_FIELDS + 2 * MAX_GRANTS * len(_GRANTS.columns)
 
 
 class RoleListing(NamedTuple):
@@ -55,18 +82,19 @@ class RolePages:
     def make_pages(self, actions: ActionPages) -> list[Page]:
         return [
             Page("GET", ROLES_PATH, self.show_roles),
-            *actions.make_pages("/console/new-role", self.open_new),
-            *actions.make_pages(f"{ROLES_PATH}/{{role}}", self.open_role),
+            *actions.make_pages("/console/new-role", self.open_new, max_fields=_MAX_FIELDS),
+            *actions.make_pages(f"{ROLES_PATH}/{{role}}", self.open_role, max_fields=_MAX_FIELDS),
             *actions.make_pages(f"{ROLES_PATH}/{{role}}/delete", self.open_deletion),
         ]
 
     async def show_roles(self, request: PageRequest) -> web.Response:
+        refusal = find_refusal(lambda: self._roles.check_can_manage_roles(request.viewer))
+        if refusal is not None and refusal.code == "conflict":
+            return self._renderer.render_page("roles.html", None, viewer=request.viewer, path=ROLES_PATH)
         roles = await self._roles.list_roles(by=request.viewer)
         pages = paginate(len(roles), page=request.get_page_number(), size=ROLES_PER_PAGE)
         built_in = {
-            name: "read and write" if role.grants[0].allows(WRITE) else "read"
-            for name, role in BUILT_IN_ROLES.items()
-            if is_built_in(name, roles.get(name))
+            name: describe_built_in(name) for name in BUILT_IN_ROLES if is_built_in(name, roles.get(name))
         }
         view = RoleListing(list(roles.items())[pages.slice()], pages, built_in, self._is_enforced)
         return self._renderer.render_page("roles.html", view, viewer=request.viewer, path=ROLES_PATH)
@@ -78,7 +106,9 @@ class RolePages:
             effect="A role lets users and applications read or write configurations and services.",
             button="Create role",
             fields=(name, *_make_fields(RoleRecord(), is_enforced=self._is_enforced)),
-            make_call=lambda values: _make_call(check_role_name(values.get_text("role")), values),
+            make_call=lambda values: _make_call(check_role_name(values.get_text("role")), values)._replace(
+                must_be_new=True
+            ),
             check_permission=self._roles.check_can_manage_roles,
             result="Role created. It takes effect immediately.",
             back=ROLES_PATH,
@@ -87,12 +117,20 @@ class RolePages:
     async def open_role(self, request: PageRequest) -> Action:
         name = check_role_name(request.path["role"])
         role = await self._find_role(request, name)
+
+        def make_call(values: FormValues) -> ApiCall:
+            # The API would restore the permissions of a built-in role instead of removing them.
+            if is_built_in(name, role) and not values.get_rows(_GRANTS):
+                detail = f"the built-in role {name} needs a permission; to revoke it, remove its members"
+                raise Problem("bad_value", detail, field=_GRANTS.name)
+            return _make_call(name, values)._replace(if_match=compute_role_etag(role))
+
         return Action(
             title=f"Edit role {name}",
             effect="Changes take effect immediately for all users and applications that have this role.",
             button="Save role",
             fields=_make_fields(role, is_enforced=self._is_enforced),
-            make_call=lambda values: _make_call(name, values),
+            make_call=make_call,
             check_permission=self._roles.check_can_manage_roles,
             result=f"Role {name} saved.",
             back=ROLES_PATH,
@@ -120,34 +158,26 @@ class RolePages:
         return role
 
 
-def format_grant(grant: Grant) -> str:
-    return f"{grant.access} {grant.namespace}/{grant.group}/{grant.data_id}{_AND_SERVICES * grant.services}"
+def describe_built_in(name: str) -> str:
+    return "read and write" if BUILT_IN_ROLES[name].grants[0].allows(WRITE) else "read"
 
 
 def _make_fields(role: RoleRecord, *, is_enforced: bool) -> tuple[FormField, ...]:
     warning = "" if is_enforced else " Service permissions are not enforced (--service-roles is false)."
+    rows = (
+        *(
+            (_BOTH if g.services else _CONFIGS, g.access, g.namespace, g.group, g.data_id)
+            for g in role.grants
+        ),
+        *((_SERVICES, g.access, g.namespace, g.group, g.service) for g in role.service_grants),
+    )
     return (
         FormField(name="description", label="Description", value=role.description),
-        FormField(
-            name="grants",
-            label="Permissions",
-            kind="lines",
-            value="\n".join(map(format_grant, role.grants)),
-            placeholder="write shop/*/orders-*",
-            help=f"On each line, enter {_GRANT_FORMAT.format('DATAID')}. Use * as a wildcard. Append"
-            f"{_AND_SERVICES} to cover the matching services as well as the configurations.",
-        ),
-        FormField(
-            name="service_grants",
-            label="Services",
-            kind="lines",
-            value="\n".join(f"{g.access} {g.namespace}/{g.group}/{g.service}" for g in role.service_grants),
-            placeholder="read shop/*/*",
-            help=f"On each line, enter {_GRANT_FORMAT.format('SERVICE')}.{warning}",
-        ),
+        dataclasses.replace(_GRANTS, rows=rows, help=_GRANTS.help + warning),
         FormField(
             name="users",
             label="Users",
+            heading="Members",
             kind="lines",
             value="\n".join(role.users),
             placeholder="alice",
@@ -185,24 +215,33 @@ def _make_call(name: str, values: FormValues) -> ApiCall:
         "service_accounts": values.get_lines("service_accounts"),
         "kubernetes_namespaces": values.get_lines("kubernetes_namespaces"),
         "anonymous": values.has_flag("anonymous") or None,
-        "grants": [_read_config_grant(line) for line in values.get_lines("grants")],
-        "service_grants": [
-            _read_grant(line, "service_grants", "service") for line in values.get_lines("service_grants")
-        ],
+        **_read_grants(values),
     }
     return ApiCall("put_role", {"role": name}, body=drop_empty(body))
 
 
-def _read_config_grant(line: str) -> dict[str, object]:
-    grant = _read_grant(line.removesuffix(_AND_SERVICES), "grants", "data_id")
-    return {**grant, "services": True} if line.endswith(_AND_SERVICES) else {**grant}
-
-
-def _read_grant(line: str, field: str, name: str) -> dict[str, str]:
-    access, _, pattern = line.partition(" ")
-    parts = pattern.strip().split("/")
-    names = ("namespace", "group", name)
-    if access not in {READ, WRITE, WRITE_ONLY} or len(parts) != len(names):
-        accepted = _GRANT_FORMAT.format(name.replace("_", "").upper())
-        raise bad_value(field, line, f"{accepted}, such as write shop/*/orders-*")
-    return {"access": access, **dict(zip(names, parts, strict=True))}
+def _read_grants(values: FormValues) -> dict[str, list[Any]]:
+    """Convert the rows to the API's two lists. They are validated here, so that errors can name the row."""
+    found: dict[str, list[Any]] = {"grants": [], "service_grants": []}
+    for n, row in enumerate(values.get_rows(_GRANTS)):
+        kind, access, namespace, group, name = row
+        field, name_field = ("service_grants", "service") if kind == _SERVICES else ("grants", "data_id")
+        grant: dict[str, object] = {
+            "access": access,
+            "namespace": namespace,
+            "group": group,
+            name_field: name,
+        }
+        if kind == _BOTH:
+            grant["services"] = True
+        try:
+            for column, value in zip(_GRANTS.columns, row, strict=True):
+                if column.choices and value not in column.choices:
+                    raise bad_value(column.name, value, f"one of: {', '.join(column.choices)}")
+            check_grant(msgspec.convert(grant, ServiceGrant if kind == _SERVICES else Grant))
+        except Problem as problem:
+            cell = "name" if problem.field == name_field else problem.field
+            detail = f"permission {n + 1}: {problem.detail}"
+            raise Problem("bad_value", detail, field=f"{_GRANTS.name}.{n}.{cell}") from None
+        found[field].append(grant)
+    return found

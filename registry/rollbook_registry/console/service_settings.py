@@ -10,6 +10,7 @@ from rollbook._shared.model.balancing_settings import Balancing
 from rollbook._shared.model.identifiers import check_cluster, make_service_key
 from rollbook._shared.model.record_models import Check, ClusterSettings, ServiceSettings
 from rollbook.balance.strategies import DEFAULT_STRATEGY, STRATEGIES
+from rollbook_registry.console.abilities import Abilities
 from rollbook_registry.console.action_pages import Action, compute_version
 from rollbook_registry.console.api_calls import make_service_call
 from rollbook_registry.console.forms import (
@@ -30,8 +31,6 @@ if TYPE_CHECKING:
     from rollbook_registry.registry import Registry
 
 SETTINGS_PATH: Final = "/console/services/{namespace}/{group}/{service}/settings"
-
-_CHANGE: Final = "change a service's settings"
 
 
 def make_check_fields(check: Check | None) -> tuple[FormField, ...]:
@@ -97,7 +96,7 @@ def read_service(request: PageRequest) -> ServiceKey:
 
 class SettingsActions:
     def __init__(self, registry: Registry, access: ServiceAccess) -> None:
-        self._access = access
+        self._can = Abilities(access, registry.catalog.durable_records)
         self._records = registry.catalog.durable_records
 
     def make_pages(self, actions: ActionPages) -> list[Page]:
@@ -137,7 +136,7 @@ class SettingsActions:
             button="Save settings",
             fields=self._make_fields(settings),
             make_call=make_call,
-            check_permission=lambda viewer: self._access.check_can_write_record(viewer, service, _CHANGE),
+            check_permission=lambda viewer: self._can.check_change_settings(viewer, service),
             result=f"Settings saved for {service.name}.",
             back=make_service_url(service),
             version=compute_version(settings),
@@ -167,7 +166,7 @@ class SettingsActions:
             button="Save settings",
             fields=(*make_check_fields(cluster.check), _make_metadata_field(cluster.metadata)),
             make_call=make_call,
-            check_permission=lambda viewer: self._access.check_can_write_record(viewer, service, _CHANGE),
+            check_permission=lambda viewer: self._can.check_change_settings(viewer, service),
             result=f"Settings saved for instance cluster {name}.",
             back=make_service_url(service),
             version=compute_version(settings),
@@ -228,7 +227,7 @@ class SettingsActions:
             ),
             button="Delete settings",
             make_call=lambda _: make_service_call("delete_settings", service),
-            check_permission=lambda viewer: self._access.check_can_write_record(viewer, service, _CHANGE),
+            check_permission=lambda viewer: self._can.check_change_settings(viewer, service),
             result=f"Settings deleted for {service.name}.",
             back=make_service_url(service),
             is_destructive=True,

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from rollbook.errors import Problem
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.identity import Role
-from rollbook_registry.console.action_pages import Action
+from rollbook_registry.console.abilities import find_refusal
+from rollbook_registry.console.action_pages import Action, check_name_is_free, compute_version
 from rollbook_registry.console.api_calls import ApiCall
-from rollbook_registry.console.forms import FormField, FormValues, drop_empty
+from rollbook_registry.console.forms import MAX_FIELDS, FormField, FormValues, drop_empty
 from rollbook_registry.console.login_pages import LOGIN_PATH
 from rollbook_registry.console.page import Page
+from rollbook_registry.console.role_pages import describe_built_in
+from rollbook_registry.records.roles import BUILT_IN_ROLES, MAX_ROLES, is_built_in
 from rollbook_registry.records.users import check_username
 
 if TYPE_CHECKING:
@@ -24,6 +28,9 @@ if TYPE_CHECKING:
     from rollbook_registry.records.durable_records import DurableRecords
 
 USERS_PATH: Final = "/console/users"
+
+_ROLE_PREFIX: Final = "role."
+_MAX_FIELDS: Final = MAX_FIELDS + MAX_ROLES
 
 _PASSWORD: Final = FormField(
     name="password", label="Password", kind="password", help="At least 8 characters.", required=True
@@ -45,29 +52,33 @@ class UserPages:
     def make_pages(self, actions: ActionPages) -> list[Page]:
         return [
             Page("GET", USERS_PATH, self.show_users),
-            *actions.make_pages("/console/new-user", self.open_new),
-            *actions.make_pages(f"{USERS_PATH}/{{username}}", self.open_user),
+            *actions.make_pages("/console/new-user", self.open_new, max_fields=_MAX_FIELDS),
+            *actions.make_pages(f"{USERS_PATH}/{{username}}", self.open_user, max_fields=_MAX_FIELDS),
             *actions.make_pages(f"{USERS_PATH}/{{username}}/password", self.open_password),
             *actions.make_pages(f"{USERS_PATH}/{{username}}/delete", self.open_deletion),
         ]
 
     async def show_users(self, request: PageRequest) -> web.Response:
+        if not self._logins.login_required:
+            return self._renderer.render_page("users.html", None, viewer=request.viewer, path=USERS_PATH)
         self._logins.check_can_manage_users(request.viewer)
         rows = [
-            UserRow(
-                user.username,
-                user.global_admin,
-                sorted(name for name, role in self._records.roles.items() if user.username in role.users),
-            )
+            UserRow(user.username, user.global_admin, self._find_roles(user.username))
             for user in self._logins.list_users(by=request.viewer)
         ]
         return self._renderer.render_page("users.html", rows, viewer=request.viewer, path=USERS_PATH)
 
-    async def open_new(self, _: PageRequest) -> Action:
+    async def open_new(self, request: PageRequest) -> Action:
+        can_see_roles = not find_refusal(lambda: self._logins.check_can_manage_users(request.viewer))
+
         def make_call(values: FormValues) -> ApiCall:
             return _make_call(
                 check_username(values.get_text("username")),
-                {"password": values.get_raw("password"), "administrator": values.has_flag("administrator")},
+                {
+                    "password": values.get_raw("password"),
+                    "administrator": values.has_flag("administrator"),
+                    "add_roles": values.get_flags(_ROLE_PREFIX),
+                },
             )
 
         return Action(
@@ -80,24 +91,46 @@ class UserPages:
                 FormField(name="username", label="Username", required=True, placeholder="alice"),
                 _PASSWORD,
                 _make_administrator_field(is_administrator=False),
+                *(self._make_role_fields([]) if can_see_roles else ()),
             ),
             make_call=make_call,
             check_permission=self._logins.check_can_manage_users,
+            check_new=lambda values: check_name_is_free(
+                "username", values.get_text("username"), self._records.users
+            ),
             result="User created.",
             back=USERS_PATH,
         )
 
     async def open_user(self, request: PageRequest) -> Action:
         name = check_username(request.path["username"])
+        self._logins.check_can_manage_users(request.viewer)
+        if not self._logins.has_user(name):
+            raise Problem("not_found", f"user {name} not found")
+        is_administrator, roles = self._logins.is_administrator(name), self._find_roles(name)
+
+        def make_call(values: FormValues) -> ApiCall:
+            selected = set(values.get_flags(_ROLE_PREFIX))
+            body = {
+                "administrator": values.has_flag("administrator"),
+                "add_roles": sorted(selected.difference(roles)),
+                "remove_roles": [role for role in roles if role not in selected],
+            }
+            return _make_call(name, body)
+
         return Action(
             title=f"Edit user {name}",
             effect=(
-                f"Choose whether {name} is an administrator. Other users can access only the configurations "
-                "that their roles allow. The change takes effect immediately."
+                f"Unless {name} is an administrator, roles determine what this user can access. Changes take "
+                "effect immediately."
             ),
             button="Save user",
-            fields=(_make_administrator_field(is_administrator=self._logins.is_administrator(name)),),
-            make_call=lambda values: _make_call(name, {"administrator": values.has_flag("administrator")}),
+            fields=(
+                _make_administrator_field(is_administrator=is_administrator),
+                *self._make_role_fields(roles),
+            ),
+            make_call=make_call,
+            version=compute_version((is_administrator, roles)),
             check_permission=self._logins.check_can_manage_users,
             result=f"User {name} saved.",
             back=USERS_PATH,
@@ -141,6 +174,24 @@ class UserPages:
             is_destructive=True,
         )
 
+    def _find_roles(self, username: str) -> list[str]:
+        return sorted(name for name, role in self._records.roles.items() if username in role.users)
+
+    def _make_role_fields(self, selected: list[str]) -> list[FormField]:
+        return [
+            FormField(
+                name=_ROLE_PREFIX + name,
+                label=name,
+                kind="flag",
+                value="yes" if name in selected else "",
+                heading="" if n else "Roles",
+                help=f"Can {describe_built_in(name)} all configurations and services."
+                if is_built_in(name, role)
+                else role.description,
+            )
+            for n, (name, role) in enumerate(sorted({**BUILT_IN_ROLES, **self._records.roles}.items()))
+        ]
+
 
 def _make_administrator_field(*, is_administrator: bool) -> FormField:
     return FormField(
@@ -152,5 +203,5 @@ def _make_administrator_field(*, is_administrator: bool) -> FormField:
     )
 
 
-def _make_call(username: str, body: dict[str, object]) -> ApiCall:
+def _make_call(username: str, body: dict[str, Any]) -> ApiCall:
     return ApiCall("put_user", {"username": username}, body=drop_empty(body))

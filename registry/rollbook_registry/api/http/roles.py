@@ -285,8 +285,8 @@ class RolesApi:
         """Create or replace a role.
 
         Requires an administrator. The change takes effect on the next request. With `If-Match`, the role is
-        replaced only if its current ETag matches. To assign the built-in role `viewer` or `editor`, omit the
-        grants.
+        replaced only if its current ETag matches. With `If-None-Match: *`, an existing role is never
+        replaced. To assign the built-in role `viewer` or `editor`, omit the grants.
         """
         name, identity = values[ROLE], await authenticate_request(request)
         # Authorize first, so that an unauthorized client receives a permission error instead of a validation
@@ -299,6 +299,8 @@ class RolesApi:
 
         def replace(current: RoleRecord | None) -> RoleRecord:
             _check_if_match(request, current or BUILT_IN_ROLES.get(name))
+            if request.headers.get("If-None-Match") == "*" and (current or name in BUILT_IN_ROLES):
+                raise Problem("precondition_failed", f"role {name} already exists", field="role")
             if not wanted.grants and not wanted.service_grants and roles.is_built_in(name, current):
                 return msgspec.structs.replace(wanted, grants=BUILT_IN_ROLES[name].grants)
             known = current or RoleRecord()
@@ -392,10 +394,10 @@ def _show_role(name: str, role: RoleRecord) -> RoleShown:
 
 
 def _make_role_response(name: str, role: RoleRecord) -> web.Response:
-    return make_json_response(_show_role(name, role), headers={"ETag": _compute_etag(role)})
+    return make_json_response(_show_role(name, role), headers={"ETag": compute_role_etag(role)})
 
 
-def _compute_etag(role: RoleRecord) -> str:
+def compute_role_etag(role: RoleRecord) -> str:
     return f'"{hashlib.sha256(msgspec.json.encode(role)).hexdigest()[:32]}"'
 
 
@@ -403,7 +405,7 @@ def _check_if_match(request: web.Request, current: RoleRecord | None) -> None:
     expected = request.headers.get("If-Match")
     if expected is None:
         return
-    found = _compute_etag(current) if current is not None else ""
+    found = compute_role_etag(current) if current is not None else ""
     if not found or expected not in {"*", found}:
         raise Problem(
             "precondition_failed",

@@ -11,21 +11,34 @@ from rollbook._shared.model.responses import UserList, UserShown
 from rollbook.errors import Problem
 from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response, read_json_body
+from rollbook_registry.api.http.roles import ROLE
 from rollbook_registry.api.http.routes import RequestBody, ResponseSpec, Route, RouteParameter
 from rollbook_registry.auth import permissions
+from rollbook_registry.pacing import paced
+from rollbook_registry.records.roles import MAX_ROLES
 from rollbook_registry.records.users import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
 
 if TYPE_CHECKING:
     from rollbook_registry.api.http.routes import ParameterValues
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.auth.logins import LoginService
+    from rollbook_registry.auth.roles import RoleService
+
+_RoleNames = Annotated[
+    list[Annotated[str, msgspec.Meta(extra_json_schema=ROLE.schema)]], msgspec.Meta(max_length=MAX_ROLES)
+]
 
 
 class UserBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """The fields to set on a user. Omitted fields keep their values, but a new user requires a password."""
+    """The fields to set on a user. Omitted fields keep their values, but a new user requires a password.
+
+    `add_roles` and `remove_roles` change the user's membership in the named roles, one role at a time.
+    """
 
     password: Annotated[str, msgspec.Meta(extra_json_schema={"minLength": 8})] | None = None
     administrator: bool | None = None
+    add_roles: _RoleNames | msgspec.UnsetType = msgspec.UNSET
+    remove_roles: _RoleNames | msgspec.UnsetType = msgspec.UNSET
 
     def __repr__(self) -> str:
         return f"UserBody(administrator={self.administrator})"  # keeps the password out of logs
@@ -45,7 +58,8 @@ USERNAME: Final = RouteParameter(
 class UsersApi:
     """Serves the user routes. Handler docstrings are published in ``/openapi.json``."""
 
-    def __init__(self, logins: LoginService) -> None:
+    def __init__(self, logins: LoginService, roles: RoleService) -> None:
+        self._roles = roles
         self._logins = logins
 
     def routes(self) -> list[Route]:
@@ -110,6 +124,9 @@ class UsersApi:
         username, identity = values[USERNAME], await self._authenticate(request)
         permissions.check_can_set_password(identity, username)
         body = await read_json_body(request, UserBody)
+        for field in ("add_roles", "remove_roles"):
+            if names := getattr(body, field):
+                await self._roles.check_roles_exist(names, field, by=identity)
         if self._logins.has_user(username):
             await self._logins.update_user(
                 username, by=identity, password=body.password, admin=body.administrator
@@ -125,6 +142,11 @@ class UsersApi:
             await self._logins.create_user(
                 username, body.password, by=identity, admin=bool(body.administrator)
             )
+        memberships = dict.fromkeys(body.remove_roles or (), False) | dict.fromkeys(
+            body.add_roles or (), True
+        )
+        async for role in paced(list(memberships)):
+            await self._roles.set_membership(role, username, is_member=memberships[role], by=identity)
         return make_json_response(
             UserShown(username=username, administrator=self._logins.is_administrator(username))
         )

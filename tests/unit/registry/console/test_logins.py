@@ -298,13 +298,14 @@ async def test_administrators_manage_users_and_roles(registry, person):
     await person.open("/console/new-user")
     await person.submit(username="bob", password=PASSWORD, administrator=None)
     await person.open("/console/new-role")
-    page = await person.submit(role="team", users="bob\r\nnobody", grants="write shop/*/orders-*")
+    await person.submit(role="team", users="bob\r\nnobody", step="add")
+    page = await person.submit(grants__0__namespace="shop", grants__0__name="orders-*")
     assert person.status == 409
     assert "User nobody does not exist" in page
     await person.submit(users="bob")
     assert "<code>shop/*/orders-*</code>" in person.text
     await person.open("/console/roles/team")
-    await person.submit(grants="read it")
+    await person.submit(grants__0__name="read it")
     assert person.status == 400
     assert "bob" in await person.open("/console/users")
 
@@ -368,6 +369,8 @@ async def test_no_login_is_offered_where_all_may_do_everything(start):
         assert person.path == "/console/namespaces"
         assert "Auth disabled" in page
         assert "--auth none" in await person.open("/console/account")
-        assert "Cannot manage users while password authentication is off" in await person.open(
-            "/console/users"
-        )
+        for path in ("/console/users", "/console/roles"):
+            page = await person.open(path)
+            assert person.status == 200
+            assert "--auth users" in page
+            assert "/console/new-" not in page

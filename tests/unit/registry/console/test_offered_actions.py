@@ -1,0 +1,124 @@
+"""Every link and form that the console offers to a viewer must be one that the viewer can use."""
+
+from __future__ import annotations
+
+import html
+import re
+
+import pytest
+from yarl import URL
+
+from apiserverkit import ApiServer, Key
+from configkit import ALICE, KEY
+from consolekit import fill_with_pods
+from loginkit import SECRET, start_with_users
+from rollbook._shared.model.identifiers import ServiceKey
+from rollbook._shared.model.record_models import Check, PersistentInstance, ServiceSettings
+from rollbook.model import Entry
+from rollbook_registry.auth.api_server_client import ApiServerClient
+from rollbook_registry.auth.identity import make_user_identity
+from rollbook_registry.configs.records import GrayRule
+from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.records.kinds import Namespace, Override
+from rollbook_registry.records.roles import Grant, RoleRecord
+from visitorkit import visitor
+
+TARGET = re.compile(r'\b(?:href|formaction)="(/console[^"#]*)')
+POST_FORM = re.compile(r'<form(?=[^>]*method="post")(?![^>]*(?:action|enctype)=)')
+REFUSAL = re.compile("You cannot|You must be logged in|is not allowed to")
+# These pages lead to a change, but cannot reject the viewer until a name is entered or selected.
+FIRST_STEPS = re.compile("new-service|new-config|(?:import|copy|delete)-configs")
+SKIPPED = ("/console/static/", "/console/login")
+
+
+async def fill(registry):
+    """Add records that belong to pods, to an administrator, and to nobody."""
+    server = registry.server
+    fill_with_pods(registry)
+    entry = Entry(service="orders", ip="10.0.0.1", port=80)
+    registry.core.register_http_instance(http_lease_id(entry), entry)
+    await server.record_writer.write_override(entry.ref, Override(enabled=False))
+    database = Entry(service="db", ip="127.0.0.1", port=5432, ephemeral=False)
+    await server.record_writer.write_persistent_instance(
+        PersistentInstance(entry=database, check=Check(type="none"))
+    )
+    await server.record_writer.write_service_settings(
+        ServiceKey("public", "DEFAULT_GROUP", "db"), ServiceSettings(check=Check(type="none"))
+    )
+    await server.record_writer.write_namespace_record("public", Namespace(title="Public"))
+    for text in (b"a: 1", b"a: 2"):
+        await server.configs.writer.publish(KEY, text, author=ALICE)
+    await server.configs.writer.publish(KEY, b"a: 3", author=ALICE, gray="tag_a", rule=GrayRule(tag="a"))
+    registry.core.complete_initial_sync()
+
+
+async def use_everything(person):
+    """Follow every link and submit every form. Return the pages that were offered."""
+    sources, queue, forms, denied = {"/console": ""}, ["/console"], [], []
+    for address in queue:
+        page = await person.open(address)
+        has_form = POST_FORM.search(page)
+        if (
+            person.status in {401, 403, 409, 500}
+            or person.path.startswith(SKIPPED)
+            or (has_form and REFUSAL.search(page))
+        ):
+            denied.append(f"{sources[URL(address).path]} offers {address}")
+            continue
+        if has_form:
+            forms.append((person.path, page))
+        for target in map(html.unescape, TARGET.findall(page)):
+            if URL(target).path not in sources and not target.startswith(SKIPPED):
+                sources[URL(target).path] = address
+                queue.append(target)
+    for path, page in sorted(forms, key=lambda form: form[0].endswith(("/delete", "/remove"))):
+        person.path, person.text = path, page
+        await person.submit()
+        if person.status in {401, 403, 500}:
+            denied.append(f"the form at {path} returns {person.status}")
+    assert not denied, "\n".join(denied)
+    return " ".join(sources)
+
+
+@pytest.mark.parametrize(
+    ("user", "access", "service_roles", "expected"),
+    [
+        ("root", "", True, ("/new-role", "/new-namespace", "/db/settings", "/offline", "/promote")),
+        ("ann", "", False, ("/remove", "/ann/password")),
+        ("ann", "read", True, ("/orders", "/app.yaml")),
+        ("ann", "write", True, ("/register", "/orders/settings", "/online", "/remove", "/promote")),
+    ],
+    ids=["administrator", "no-roles", "reader", "writer"],
+)
+async def test_users_are_offered_only_what_they_can_do(start, user, access, service_roles, expected):
+    registry = await start_with_users(lambda **more: start(service_roles=service_roles, **more))
+    await fill(registry)
+    if access:
+        role = RoleRecord(users=("ann",), grants=(Grant(access=access, services=True),))
+        await registry.server.roles.update_role(
+            "a", lambda _: role, by=make_user_identity("root", admin=True)
+        )
+    async with visitor(registry) as person:
+        await person.log_in(user, SECRET)
+        offered = await use_everything(person)
+    assert [path for path in expected if path not in offered] == []
+    assert bool(FIRST_STEPS.search(offered)) == (user == "root" or access == "write")
+
+
+@pytest.mark.parametrize("account", ["", "shop/orders", "ops/admin"])
+async def test_service_accounts_and_anonymous_viewers_are_offered_only_what_they_can_do(start, account):
+    key = Key("k1")
+    server = ApiServer(key)
+    async with server.server:
+        api = ApiServerClient(server.url, ssl_context=None, token="own")
+        registry = await start(
+            api, auth="kubernetes", administrator_accounts=("ops/admin",), anonymous_configs="read"
+        )
+        await fill(registry)
+        async with visitor(registry) as person:
+            if account:
+                await person.open("/console/login")
+                await person.submit("/console/login", token=key.token(account=account))
+            offered = await use_everything(person)
+    assert "/instances/" in offered
+    assert ("/new-role" in offered) == bool(FIRST_STEPS.search(offered)) == (account == "ops/admin")
