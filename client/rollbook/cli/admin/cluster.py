@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 @api_command("cluster")
 @output_option
 async def show_cluster(api: ApiClient, output: str) -> None:
-    """Show the registry's replicas and whether they are in sync.
+    """Show whether the registry's replicas are in sync.
 
     The command gets the list of replicas from the registry that it connects to, and then queries each replica
     on the same port. If a replica is unreachable, for example because you are using port forwarding, its row

@@ -36,7 +36,7 @@ def namespace_url_path(name: str) -> str:
 @click.argument("name", type=NAMESPACE_NAME, required=False)
 @output_option
 async def get_namespaces(api: ApiClient, name: str | None, output: str) -> None:
-    """List Rollbook namespaces, or show a single namespace.
+    """List or show Rollbook namespaces.
 
     Exits with code 1 if NAME does not exist.
     """

@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-import signal
-import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 import click
 
 from rollbook._shared.model.responses import UserList, UserShown
-from rollbook._shared.program.text_files import decode_text
 from rollbook.cli import exit_codes
-from rollbook.cli.command import GroupWithGlobalOptions, api_command, handle_interrupts
+from rollbook.cli.command import GroupWithGlobalOptions, api_command
 from rollbook.cli.output.formats import format_table, output_option, print_result
+from rollbook.cli.passwords import read_password
 
 if TYPE_CHECKING:
     from rollbook.cli.api_client import ApiClient
-
-STANDARD_INPUT: Final = "-"
 
 
 @api_command("get")
@@ -60,31 +56,16 @@ async def get_users(api: ApiClient, name: str | None, output: str) -> None:
 async def set_user(
     api: ApiClient, name: str, password_file: Path | None, *, administrator: bool | None
 ) -> None:
-    """Create a user, or change a user's password or privileges.
+    """Create or update a user.
 
     The command prompts for a new password unless you pass --password-file, --administrator or
     --no-administrator. Changing a password revokes the user's existing tokens.
     """
     body: dict[str, str | bool] = {} if administrator is None else {"administrator": administrator}
     if password_file is not None or administrator is None:
-        body["password"] = _read_password(name, password_file)
+        body["password"] = read_password(f"New password for {name}", password_file, confirm=True)
     await api.send_json("PUT", _user_url_path(name), UserShown, body, scoped=False)
     click.echo(f"Password set for user {name}" if "password" in body else f"User {name} updated")
-
-
-def _read_password(name: str, file: Path | None) -> str:
-    if file is None:
-        if not sys.stdin.isatty():
-            raise click.UsageError(
-                "cannot prompt for a password because standard input is not a terminal; use --password-file"
-            )
-        with handle_interrupts(signal.default_int_handler):
-            return str(click.prompt(f"New password for {name}", hide_input=True, confirmation_prompt=True))
-    try:
-        data = sys.stdin.buffer.read() if str(file) == STANDARD_INPUT else file.read_bytes()
-        return decode_text(data).rstrip("\r\n")
-    except (OSError, ValueError) as error:
-        raise click.UsageError(f"cannot read --password-file {file}: {error}") from None
 
 
 @api_command("delete")

@@ -32,7 +32,7 @@ from rollbook._shared.net.http_client import config_url_path
 from rollbook._shared.program.text_files import UTF_8, convert_to_utf8, detect_content_encoding
 from rollbook._shared.program.wording import format_count
 from rollbook.cli import exit_codes
-from rollbook.cli.api_client import RefusedError
+from rollbook.cli.api_client import RefusedError, is_unknown_parameter
 from rollbook.cli.command import api_command, handle_interrupts
 from rollbook.cli.completion import CONFIG_NAME
 from rollbook.cli.configs.diff import format_diff, format_text_diff
@@ -42,7 +42,7 @@ from rollbook.errors import Problem
 from rollbook.patterns import WILDCARD
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Iterator
 
     from rollbook.cli.api_client import ApiClient
 
@@ -55,7 +55,7 @@ _QUERY_DETAILS: Final = frozenset({"namespace", "group", "type", "description", 
 _MAX_QUERY_LENGTH: Final = 4096
 """Keeps the request line within the limits of servers. A Chinese character takes nine bytes in a URL."""
 
-_PRINTED_FIELDS: Final = (
+PRINTED_FIELDS: Final = (
     *("namespace", "group", "data_id", "version", "md5", "size", "type", "description", "tags"),
     *("app", "use", "effect", "schema", "changed_at", "changed_by", "source"),
 )
@@ -85,6 +85,21 @@ def _check_data_id_argument(_: click.Context, __: click.Parameter, value: str) -
 data_id_argument = click.argument(
     "data_id", metavar="DATAID", type=CONFIG_NAME, callback=_check_data_id_argument
 )
+
+note_option = click.option("--note", help="Description of the change, shown by `rollbook config history`.")
+
+
+@contextlib.contextmanager
+def note_query(note: str | None) -> Iterator[dict[str, str]]:
+    """Yield the query parameters for ``--note``, and explain the error of a registry that predates notes."""
+    try:
+        yield {"note": note} if note else {}
+    except RefusedError as error:
+        if note and is_unknown_parameter(error):
+            raise click.ClickException(
+                "this registry is too old to store change notes; omit --note"
+            ) from None
+        raise
 
 
 def data_id_pattern_argument(**options: Any) -> Callable[[CommandT], CommandT]:
@@ -134,18 +149,29 @@ async def publish_text(
 
 
 async def write_config(
-    api: ApiClient, data_id: str, text: bytes, *, expected_md5: str, details: dict[str, Any]
+    api: ApiClient,
+    data_id: str,
+    text: bytes,
+    *,
+    expected_md5: str,
+    details: dict[str, Any],
+    note: str | None = None,
 ) -> None:
     """Publish content with its metadata, using the batch endpoint if query parameters cannot carry it all."""
-    if details.keys() <= _QUERY_DETAILS and len(quote(str(details))) <= _MAX_QUERY_LENGTH:
-        query = {
-            name: value if isinstance(value, str) else ",".join(value) for name, value in details.items()
-        }
-        headers = make_precondition(expected_md5)
-        await api.send_json("PUT", config_url_path(data_id), msgspec.Raw, text, query=query, headers=headers)
-    else:
-        item = {**api.scope, "data_id": data_id, "text": text.decode(), "md5": expected_md5, **details}
-        await api.send_json("POST", "/configs", msgspec.Raw, {"configs": [item]}, scoped=False)
+    with note_query(note) as query:
+        if details.keys() <= _QUERY_DETAILS and len(quote(str(details | query))) <= _MAX_QUERY_LENGTH:
+            query |= {
+                name: value if isinstance(value, str) else ",".join(value) for name, value in details.items()
+            }
+            headers = make_precondition(expected_md5)
+            await api.send_json(
+                "PUT", config_url_path(data_id), msgspec.Raw, text, query=query, headers=headers
+            )
+        else:
+            item = {**api.scope, "data_id": data_id, "text": text.decode(), "md5": expected_md5, **details}
+            await api.send_json(
+                "POST", "/configs", msgspec.Raw, {"configs": [item]}, query=query, scoped=False
+            )
 
 
 async def change_after_question(
@@ -272,8 +298,13 @@ async def _list_configs(api: ApiClient, search: str, output: str) -> None:
         (c.group, c.data_id, c.type, str(c.size), str(c.version), format_time(c.changed_at), c.changed_by)
         for c in found
     ]
-    result = [select_fields(config, *_PRINTED_FIELDS) for config in found]
-    print_result(output, result, lambda: format_table(rows) if found else "No configurations found.")
+    result = [select_fields(config, *PRINTED_FIELDS) for config in found]
+    print_result(
+        output,
+        result,
+        lambda: format_table(rows) if found else "No configurations found.",
+        names=lambda: [c.data_id for c in found],
+    )
 
 
 async def fetch_config_pages(api: ApiClient, **filters: str) -> list[ConfigInfo]:
@@ -296,13 +327,16 @@ async def fetch_config_pages(api: ApiClient, **filters: str) -> list[ConfigInfo]
     help="Publish only if the current content has this MD5 hash, as shown by `rollbook config get -o json`. "
     "Pass an empty string to publish only if the configuration does not exist yet.",
 )
+@note_option
 async def put_config(
     api: ApiClient,
     data_id: str,
     file: str,
     config_type: str | None,
     description: str | None,
+    *,
     expected_md5: str | None,
+    note: str | None,
 ) -> None:
     """Create or update a configuration.
 
@@ -310,13 +344,9 @@ async def put_config(
     """
     text = read_text_argument(file)
     details = {"type": config_type, "description": description}
-    published = await publish_text(
-        api,
-        data_id,
-        text,
-        expected_md5=expected_md5,
-        details={name: value for name, value in details.items() if value is not None},
-    )
+    with note_query(note) as query:
+        query |= {name: value for name, value in details.items() if value is not None}
+        published = await publish_text(api, data_id, text, expected_md5=expected_md5, details=query)
     warn_of_syntax_error(data_id, text, published.type)
     click.echo(f"{data_id} published (version {published.version})")
 
@@ -324,7 +354,8 @@ async def put_config(
 @api_command("edit")
 @data_id_argument
 @click.option("--yes", "-y", is_flag=True, help="Publish the edited content without asking for confirmation.")
-async def edit_config(api: ApiClient, data_id: str, *, yes: bool) -> None:
+@note_option
+async def edit_config(api: ApiClient, data_id: str, *, yes: bool, note: str | None) -> None:
     """Edit a configuration in your editor.
 
     Opens the content in $VISUAL or $EDITOR. When you close the editor, shows the diff and asks for
@@ -354,7 +385,8 @@ async def edit_config(api: ApiClient, data_id: str, *, yes: bool) -> None:
                 return
         check_text(text, data_id)
         try:
-            published = await publish_text(api, data_id, text, expected_md5=present.md5, details={})
+            with note_query(note) as query:
+                published = await publish_text(api, data_id, text, expected_md5=present.md5, details=query)
         except RefusedError as error:
             if error.code != "precondition_failed":
                 raise
@@ -402,7 +434,7 @@ def _ask_to_publish(data_id: str, present: PresentText, text: bytes) -> str:
 async def diff_config(
     api: ApiClient, data_id: str, file: str, from_: str, to: str, from_namespace: str
 ) -> None:
-    """Show differences between versions of a configuration.
+    """Compare versions of a configuration.
 
     Compares the current content with FILE ('-' for standard input), with another version, or with the same
     configuration in another namespace. By default, shows the most recent change.
@@ -436,33 +468,45 @@ async def diff_config(
 @data_id_argument
 @output_option
 async def list_config_history(api: ApiClient, data_id: str, output: str) -> None:
-    """List the versions of a configuration, newest first.
+    """List the versions of a configuration.
 
-    The history remains available for 30 days after a configuration is deleted.
+    The newest version comes first. The history remains available for 30 days after a configuration is
+    deleted.
     """
     versions = (await api.fetch_json(f"{config_url_path(data_id)}/history", ConfigHistory)).versions
-    rows = [("VERSION", "CHANGED (UTC)", "BY", "TYPE", "BYTES", "MD5")]
+    rows: list[tuple[str, ...]] = [("VERSION", "CHANGED (UTC)", "BY", "TYPE", "BYTES", "MD5")]
     rows += [
         (str(v.version), format_time(v.changed_at), v.changed_by, v.type, str(v.size), v.md5)
         if v.md5
         else (str(v.version), format_time(v.changed_at), v.changed_by, "deleted", "", "")
         for v in versions
     ]
-    print_result(output, [select_fields(v, *_PRINTED_FIELDS) for v in versions], lambda: format_table(rows))
+    notes = [_describe_change(v) for v in versions]
+    if any(notes):
+        rows = [(*row, note) for row, note in zip(rows, ["NOTE", *notes], strict=True)]
+    result = [select_fields(v, *PRINTED_FIELDS, "note", "restored_version") for v in versions]
+    print_result(output, result, lambda: format_table(rows, width=0 if any(notes) else None))
+
+
+def _describe_change(version: ConfigInfo) -> str:
+    rollback = f"Rolled back to version {version.restored_version}" if version.restored_version else ""
+    return ": ".join(filter(None, (rollback, version.note)))
 
 
 @api_command("rollback")
 @data_id_argument
 @click.argument("version", type=click.IntRange(min=1), required=False)
-async def roll_back_config(api: ApiClient, data_id: str, version: int | None) -> None:
-    """Roll back a configuration to an earlier version.
+@note_option
+async def roll_back_config(api: ApiClient, data_id: str, version: int | None, note: str | None) -> None:
+    """Roll back to an earlier version.
 
     Publishes the content of VERSION as a new version. VERSION defaults to the previous version. You can also
     use this command to restore a deleted configuration.
     """
     query = {} if version is None else {"version": str(version)}
     path = f"{config_url_path(data_id)}/rollback"
-    published = await api.send_json("POST", path, ConfigInfo, query=query)
+    with note_query(note) as noted:
+        published = await api.send_json("POST", path, ConfigInfo, query=query | noted)
     old = "the previous version" if version is None else f"version {version}"
     click.echo(f"{data_id} rolled back to {old} (now version {published.version})")
 

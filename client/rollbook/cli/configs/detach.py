@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 @data_id_pattern_argument()
 @click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 async def detach_configs(api: ApiClient, data_id: str, *, yes: bool) -> None:
-    """Make the read-only copies that a bridge has imported writable.
+    """Make configurations imported by a bridge writable.
 
     Run this after you have removed the bridge, because a bridge that still imports the namespace takes the
     copies back. DATAID can contain the wildcard '*', and matches in all groups unless you set --group. The

@@ -36,11 +36,12 @@ from rollbook.cli.configs.commands import (
     check_text,
     fetch_config_pages,
     fetch_formal_text,
+    note_option,
     warn_of_syntax_error,
     write_config,
 )
 from rollbook.cli.configs.directories import DirectorySource, DirectoryWriter
-from rollbook.cli.output.formats import format_table
+from rollbook.cli.output.formats import format_table, no_headers_option
 from rollbook.errors import Problem
 
 if TYPE_CHECKING:
@@ -143,8 +144,10 @@ async def _warn_of_gray_releases(api: ApiClient, **filters: str) -> None:
     help="Skip files that are too large or corrupt instead of aborting the import.",
 )
 @click.option("--yes", "-y", is_flag=True, help="Import without asking for confirmation.")
+@note_option
+@no_headers_option
 async def import_configs(
-    api: ApiClient, source: Path, *, skip_existing: bool, skip_unreadable: bool, yes: bool
+    api: ApiClient, source: Path, *, skip_existing: bool, skip_unreadable: bool, yes: bool, note: str | None
 ) -> None:
     """Import configurations from a directory or zip file.
 
@@ -161,13 +164,13 @@ async def import_configs(
             readable = _examine_files(archive, skip_unreadable=skip_unreadable)
         if not archive.configs and not archive.losses:
             _warn(f"{source} contains no configurations")
-        for note in sorted(archive.notes):
-            _warn(note)
+        for warning in sorted(archive.notes):
+            _warn(warning)
         for name, reason in archive.losses:
             _warn(f"skipping {name}: {reason}")
         planned = await _plan_imports(api, readable, skip_existing=skip_existing)
         if planned:
-            await _publish_all(api, archive, planned, yes=yes)
+            await _publish_all(api, archive, planned, yes=yes, note=note)
         elif readable or not archive.losses:
             click.echo("No changes to publish.")
     if archive.losses:
@@ -237,7 +240,7 @@ async def _differs(api: ApiClient, item: _PlannedImport, info: ConfigInfo) -> bo
 
 
 async def _publish_all(
-    api: ApiClient, archive: ConfigArchive, planned: list[_PlannedImport], *, yes: bool
+    api: ApiClient, archive: ConfigArchive, planned: list[_PlannedImport], *, yes: bool, note: str | None
 ) -> None:
     rows = [("CHANGE", "GROUP", "NAME", "BYTES")]
     rows += [
@@ -248,7 +251,7 @@ async def _publish_all(
     for item in planned:
         _check_syntax(archive, item)
     await change_after_question(
-        {item.config.name: partial(_publish, api, archive, item) for item in planned},
+        {item.config.name: partial(_publish, api, archive, item, note) for item in planned},
         question="" if yes else f"Publish these configurations to namespace {api.scope['namespace']}?",
         result="published",
     )
@@ -269,7 +272,7 @@ def _check_syntax(archive: ConfigArchive, item: _PlannedImport) -> None:
             warn_of_syntax_error(config.name, _read_again(archive, item), stored_type)
 
 
-async def _publish(api: ApiClient, archive: ConfigArchive, item: _PlannedImport) -> None:
+async def _publish(api: ApiClient, archive: ConfigArchive, item: _PlannedImport, note: str | None) -> None:
     config, text = item.config, _read_again(archive, item)
     if compute_md5(text) != item.md5:
         raise click.ClickException("the file has changed since the import started")
@@ -279,6 +282,7 @@ async def _publish(api: ApiClient, archive: ConfigArchive, item: _PlannedImport)
         check_text(text, "the content"),
         expected_md5=item.present_md5,
         details={"group": config.group, **config.details},
+        note=note,
     )
 
 
