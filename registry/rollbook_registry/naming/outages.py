@@ -36,6 +36,9 @@ MAX_INSTANCE_KEYS: Final = 5
 PEER_MEMORY: Final = 60.0
 """Seconds for which a peer's subscriber counts stay valid, and its reports of an ended outage are ignored."""
 
+RECONNECTION_GRACE: Final = 60.0
+"""Seconds to keep a record after its last subscriber left, because clients may be moving between replicas."""
+
 LOSS_REASONS: Final = {
     EventReason.EXPIRED: "expired",
     EventReason.PROTECTED: "expired",
@@ -102,6 +105,12 @@ def is_available(service: Service | None) -> bool:
     return any(instance.healthy and instance.enabled for instance in service.instances.values())
 
 
+def _find_reason(service: Service | None) -> str:
+    if service is None or not service.instances:
+        return "no_instances"
+    return "disabled" if service.healthy else "unhealthy"
+
+
 class OutageTracker:
     """``listeners`` are called with a service's key whenever its outage starts, changes, or ends."""
 
@@ -114,6 +123,7 @@ class OutageTracker:
         self._wall = wall
         self._records: dict[ServiceKey, OutageRecord] = {}
         self._ended_at: dict[ServiceKey, float] = {}
+        self._needed_at: dict[ServiceKey, float] = {}
         self._suspected: dict[ServiceKey, tuple[int, str]] = {}
         self._own_subscribers: dict[ServiceKey, int] = {}
         self._peers: dict[int, _PeerCounts] = {}
@@ -127,13 +137,9 @@ class OutageTracker:
 
     def find_outage(self, key: ServiceKey) -> Outage | None:
         record = self._records.get(key)
-        if record is None or record.is_dismissed:
+        if record is None or record.is_dismissed or not self._is_needed(record):
             return None
-        reason, service = record.loss, self._services.get(key)
-        if not reason:
-            has_instances = service is not None and service.instances
-            reason = "disabled" if service and service.healthy else "unhealthy"
-            reason = reason if has_instances else "no_instances"
+        reason = record.loss or _find_reason(self._services.get(key))
         return Outage(
             namespace=key.namespace,
             group=key.group,
@@ -160,9 +166,9 @@ class OutageTracker:
 
     def dismiss_outage(self, key: ServiceKey) -> bool:
         """Hide an outage until the service recovers and fails again. Return whether it was down."""
-        record = self._records.get(key)
-        if record is None or record.is_dismissed:
+        if self.find_outage(key) is None:
             return False
+        record = self._records[key]
         self._store(msgspec.structs.replace(record, dismissed_at=max(self._wall(), record.since)))
         return True
 
@@ -199,18 +205,19 @@ class OutageTracker:
         self._own_subscribers = counts
         self._ended_at = {key: at for key, at in self._ended_at.items() if now - at < PEER_MEMORY}
         self._peers = {o: p for o, p in self._peers.items() if o in replicas and now - p.at < PEER_MEMORY}
-        previous = self._count_subscribers()
+        self._count_subscribers()
         for key, record in list(self._records.items()):
-            if not self._is_current(record):
+            if key in self._subscribers:
+                self._needed_at[key] = now
+            elif not self._is_needed(record) and now - self._needed_at.get(key, 0.0) >= RECONNECTION_GRACE:
                 self._end(key)
-            elif previous[key] != self._subscribers[key]:
-                self._notify(key)
         for key in self._subscribers if settled else ():
             if key not in self._records and len(self._records) < MAX_OUTAGES and self.is_known(key):
                 service = self._services.get(key)
                 if not is_available(service):
                     past = (event.key for event in islice(self._history.service_events(key), 1))
                     instances = service.instances if service and service.instances else past
+                    self._needed_at[key] = now
                     self._store(OutageRecord(key, now, tuple(islice(instances, MAX_INSTANCE_KEYS))))
 
     def export_state(self) -> OutageState:
@@ -230,17 +237,19 @@ class OutageTracker:
             ):
                 self._store(record)
 
-    def _count_subscribers(self) -> Counter[ServiceKey]:
-        """Add up the subscribers on all replicas, and return the previous totals."""
+    def _count_subscribers(self) -> None:
         previous, self._subscribers = self._subscribers, Counter(self._own_subscribers)
         for peer in self._peers.values():
             self._subscribers.update(peer.subscribers)
-        return previous
+        for key in self._records:
+            if previous.get(key) != self._subscribers.get(key):
+                self._notify(key)
+
+    def _is_needed(self, record: OutageRecord) -> bool:
+        return record.service in self._subscribers or self._wall() - record.lost_at < self._retention
 
     def _is_current(self, record: OutageRecord) -> bool:
-        is_retained = self._wall() - record.lost_at < self._retention
-        is_needed = is_retained or record.service in self._subscribers
-        return is_needed and not is_available(self._services.get(record.service))
+        return self._is_needed(record) and not is_available(self._services.get(record.service))
 
     def _store_loss(self, key: ServiceKey, reason: str, instances: Iterable[str]) -> None:
         now = self._wall()
@@ -259,6 +268,7 @@ class OutageTracker:
 
     def _end(self, key: ServiceKey) -> None:
         since = self._records.pop(key).since
+        self._needed_at.pop(key, None)
         if len(self._ended_at) < MAX_OUTAGES:
             self._ended_at[key] = max(self._wall(), since)
         self._notify(key)

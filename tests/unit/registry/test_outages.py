@@ -104,6 +104,8 @@ async def test_a_service_whose_heartbeats_stop_is_down_even_after_it_leaves_the_
         assert status == 0, output
         assert "payments" in output
         assert "down: its last instance stopped sending heartbeats" in output
+    (row,) = (await run_command(*at, "top", "--no-headers"))[1].splitlines()
+    assert row.split()[:5] == ["public", "payments", "0", "0", "down:"]
     _, output = await run_command(*at, "explain", "payments", "10.0.0.1:80")
     assert "it was removed because its heartbeats stopped" in output
 
@@ -229,6 +231,18 @@ async def test_a_dismissal_lasts_until_the_next_outage(registry):
     expire(registry, register(registry))
     registry.core.outages.merge_state(1, delayed)
     assert list(list_down(registry)) == ["orders"]
+
+
+async def test_a_dismissal_survives_the_reconnection_of_the_only_subscriber(registry):
+    deregister(registry, register(registry))
+    session = await subscribe(registry)
+    await wait_for_down(registry, orders=("no_instances", 1))
+    await registry.request("DELETE", "/outages/orders")
+    await session.ws.close()
+    await wait_for_check(registry)
+    await subscribe(registry)
+    await wait_for_check(registry)
+    assert list_down(registry) == {}
 
 
 async def test_a_delayed_report_does_not_bring_back_an_outage_that_has_ended(registry):

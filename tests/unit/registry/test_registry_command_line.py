@@ -166,7 +166,7 @@ async def test_an_explanation_shows_each_publishers_data_and_the_result(registry
     assert lines[3].split()[:2] == ["session", "yes"]
     assert "override: weight 2.5" in lines
     assert [line.split()[-1] for line in lines[-2:]] == ["overridden", "registered"]
-    assert "no publisher has registered it" in await output_of(registry, "explain", "orders", "10.9.9.9:1")
+    assert "it is not registered now" in await output_of(registry, "explain", "orders", "10.9.9.9:1")
 
 
 async def test_events_are_listed_the_newest_first(registry):
@@ -187,7 +187,7 @@ async def test_events_are_listed_the_newest_first(registry):
 
 async def test_disagreements_are_reported(registry):
     assert await output_of(registry, "disagreements") == (
-        "No drift detected between Kubernetes and the registry.\n"
+        "Drift cannot be detected: no Kubernetes operator is connected to this registry.\n"
     )
     registry.core.apply(lambda c, now: c.fence_pods([protocol.GonePod(uid="u", ips=["10.0.0.1"])], now))
     await registry.problem("POST", INSTANCES, json={**BODY, "owner": "u"})
@@ -419,9 +419,10 @@ async def test_diff_waits_for_a_registry_that_has_just_started(start, kubernetes
     _, command = kubernetes
     registry = await start(heartbeat_interval=0.1, unhealthy_after=0.3, remove_after=1.0)
     assert not registry.core.subscriptions.initial_sync_complete
-    notice, verdict = (await output_of(registry, *command)).splitlines()
+    notice, warning, verdict = (await output_of(registry, *command)).splitlines()
+    assert warning.startswith("Warning: no Kubernetes operator is connected")
     assert notice == "The registry has just started. Waiting for it to finish its initial sync..."
-    assert verdict == "No differences found in 0 pods."
+    assert verdict == "Nothing to compare: no pod is registered or requests registration."
 
 
 async def test_diff_says_why_a_pod_is_missing(start, kubernetes):

@@ -19,7 +19,7 @@ from rollbook._shared.program.settings import option_type
 from rollbook.cli.api_client import RefusedError
 from rollbook.cli.command import api_command
 from rollbook.cli.diagnose.top_view import TopState, describe_replicas, parse_totals
-from rollbook.cli.output.formats import no_headers_option, use_colors
+from rollbook.cli.output.formats import no_headers_option, shows_headers, use_colors
 from rollbook.cli.output.terminal import FullScreen, has_full_screen
 from rollbook.cli.services.listing import fetch_selected_services
 
@@ -41,14 +41,16 @@ async def show_top(api: ApiClient, interval: float) -> None:
 
     Lists the services in all namespaces, starting with those that are down or have unhealthy instances. Use
     the keys shown at the bottom of the screen to sort and filter the list, and press q to quit. If the output
-    is not a terminal, prints the list once and exits.
+    is not a terminal or --no-headers is set, prints the list once and exits.
 
     This command must connect to a registry rather than a sidecar.
     """
     state = TopState(api.url)
     await _update(api, state)
-    if not has_full_screen():
-        click.echo("\n".join(state.render(now=time.monotonic(), clock=_read_clock())))
+    if not has_full_screen() or not shows_headers():
+        click.echo(
+            "\n".join(state.render(now=time.monotonic(), clock=_read_clock(), has_summary=shows_headers()))
+        )
         return
     with FullScreen() as screen:
         updating = asyncio.create_task(_update_periodically(api, state, screen, interval))

@@ -184,7 +184,14 @@ class TopState:
             self.search += key
 
     def render(
-        self, *, width: int = 0, height: int = 0, now: float, clock: str, has_colors: bool = False
+        self,
+        *,
+        width: int = 0,
+        height: int = 0,
+        now: float,
+        clock: str,
+        has_colors: bool = False,
+        has_summary: bool = True,
     ) -> list[str]:
         """Render the screen as a list of lines. A ``width`` or ``height`` of 0 means no limit."""
         totals = self._totals
@@ -218,6 +225,8 @@ class TopState:
             changed = f"{now - row.changed_at:.0f} s ago" if row.changed_at else ""
             down = [row.down_because and f"down: {row.down_because}"] if status else []
             table.append((namespace, service, str(row.healthy), str(row.instances), changed, *down))
+        if not has_summary:
+            return click.unstyle(format_table(table)).splitlines()
         lines += (
             click.unstyle(format_table(table, width=width)).splitlines() if rows else ["No services found."]
         )

@@ -263,7 +263,8 @@ def test_a_pods_address_is_enough(state):
 def test_an_instance_without_a_publisher_is_explained(state):
     found = explained(state)
     assert (
-        found.because == "it is not listed: no publisher has registered it; check its events for the reason"
+        found.because
+        == "it is not listed: it is not registered now, and the registry has no recent record of its removal"
     )
     assert (found.instance, found.entries, found.pod, found.override) == (None, [], "", None)
 

@@ -59,6 +59,7 @@ async def test_working_registry_has_no_findings(start):
         "store",
         "identity",
         "rejected clients",
+        "services",
         "sessions",
         "Nacos gRPC",
         "UDP",

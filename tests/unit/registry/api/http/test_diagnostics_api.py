@@ -157,7 +157,7 @@ async def test_an_unregistered_instance_is_explained(registry):
     found = await explanation(registry)
     assert (found["instance"], found["entries"], found["pod"]) == (None, [], "")
     assert found["because"] == (
-        "it is not listed: no publisher has registered it; check its events for the reason"
+        "it is not listed: it is not registered now, and the registry has no recent record of its removal"
     )
     problem = await registry.problem("GET", f"{INSTANCES}/10.0.0.1/explain")
     assert (problem["field"], problem["accepted"]) == (
