@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -12,6 +13,22 @@ if TYPE_CHECKING:
     from collections.abc import Generator
 
 MAIN_JOB = Path(__file__).parent / "main_job"
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Keep the tests, their fixtures and their subprocesses away from the user's own CLI contexts."""
+    directory = tempfile.TemporaryDirectory(prefix="rollbook-contexts-")
+    config.add_cleanup(directory.cleanup)
+    os.environ["ROLLBOOKCONFIG"] = f"{directory.name}/contexts.json"
+    os.environ.pop("ROLLBOOK_CONTEXT", None)
+
+
+@pytest.fixture(autouse=True)
+def _forget_logins() -> Generator[None]:
+    """Prevent a ``rollbook login`` in one test from redirecting the commands of later tests."""
+    path = Path(os.environ["ROLLBOOKCONFIG"])
+    yield
+    path.unlink(missing_ok=True)
 
 
 @pytest.hookimpl(trylast=True)

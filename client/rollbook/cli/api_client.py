@@ -8,14 +8,17 @@ distinction between :class:`UnreachableError`, which may be temporary, and :clas
 from __future__ import annotations
 
 import copy
+from http import HTTPStatus
 from typing import TYPE_CHECKING, TypeVar
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 
 import click
+import msgspec
 
 from rollbook._session.registry_address import DEFAULT_HTTP_PORT, make_authorization_header
 from rollbook._shared.model.identifiers import format_url_host
 from rollbook._shared.net.http_client import HttpClient, HttpRequest, HttpResponse
+from rollbook.cli.connection_errors import CHECK_PORT, explain_connection_error
 
 if TYPE_CHECKING:
     import ssl
@@ -46,6 +49,11 @@ def open_http(tls: ssl.SSLContext | bool) -> aiohttp.ClientSession:  # noqa: FBT
 class UnreachableError(click.ClickException):
     """The server is unreachable or temporarily unavailable, so a retry may succeed."""
 
+    def __init__(self, cause: str, advice: str = "") -> None:
+        super().__init__(f"{cause}. {advice}" if advice else cause)
+        self.cause = cause
+        self.advice = advice
+
 
 class RefusedError(click.ClickException):
     """The server rejected a request. ``code`` and ``field`` come from its :class:`rollbook.Problem`."""
@@ -54,6 +62,10 @@ class RefusedError(click.ClickException):
         super().__init__(message)
         self.code = code
         self.field = field
+
+
+class _Login(msgspec.Struct, rename="camel"):
+    access_token: str
 
 
 class ApiClient(HttpClient):
@@ -65,6 +77,8 @@ class ApiClient(HttpClient):
         token: A token or ``NAME:PASSWORD``. If it is empty, requests are anonymous.
         server_hostname: The name to verify the server's certificate against. Defaults to the host in
             ``address``.
+        is_stored: Whether the token comes from a context that ``rollbook login`` saved.
+        timeout: The time limit for each request, in seconds.
         scope: The ``namespace`` and ``group`` query parameters that are added to scoped requests.
     """
 
@@ -75,12 +89,16 @@ class ApiClient(HttpClient):
         token: str = "",
         *,
         server_hostname: str | None = None,
+        is_stored: bool = False,
+        timeout: float = LONG_POLL_SECONDS + 15,
         **scope: str,
     ) -> None:
         self._base = parse_at_option(address)
         self._http = http
         self._server_hostname = server_hostname
         self._headers = {"Authorization": make_authorization_header(token)} if token else {}
+        self._is_stored = is_stored
+        self._timeout = timeout
         self.scope = scope
         self._is_dry_run = False
         self.is_sidecar = False
@@ -115,6 +133,25 @@ class ApiClient(HttpClient):
     async def fetch_text(self, path: str, query: dict[str, str] | None = None) -> HttpResponse:
         return await self.send("GET", path, query={**self.scope, **(query or {})})
 
+    async def log_in(self, username: str, password: str) -> str:
+        """Exchange a password for a token. The native API accepts the tokens that the Nacos API issues."""
+        import aiohttp  # noqa: PLC0415  # aiohttp is slow to import
+
+        form = urlencode({"username": username, "password": password}, errors="replace").encode()
+        headers = {"Content-Type": "application/x-www-form-urlencoded"}
+        request = HttpRequest("POST", self._base, "/nacos/v1/auth/login", {}, headers, form)
+        try:
+            # A redirect would send the password to another address.
+            response = await self._exchange(request, allow_redirects=False)
+        except (aiohttp.ClientError, OSError) as error:
+            raise self._make_unreachable_error(request, "", error) from None
+        if response.status == HTTPStatus.OK:
+            return self.decode(response, _Login).access_token
+        reason = f"HTTP status {response.status}, {response.body.decode(errors='replace').strip()[:200]!r}"
+        if response.status == HTTPStatus.FORBIDDEN:
+            reason = "incorrect username or password"
+        raise click.ClickException(f"cannot log in to {self._base} as {username}: {reason}")
+
     @property
     def is_stale(self) -> bool:
         """Whether the last response came from a sidecar that could not reach a registry."""
@@ -140,9 +177,9 @@ class ApiClient(HttpClient):
 
     def for_registry(self, url: str) -> ApiClient:
         """Return a client for the registry of this sidecar, with the same scope."""
-        return ApiClient(url, self._http, **self.scope)
+        return ApiClient(url, self._http, is_stored=False, timeout=self._timeout, **self.scope)
 
-    async def _exchange(self, request: HttpRequest) -> HttpResponse:
+    async def _exchange(self, request: HttpRequest, *, allow_redirects: bool = True) -> HttpResponse:
         import aiohttp  # noqa: PLC0415  # aiohttp is slow to import
 
         dry_run = {"dry_run": "true"} if self._is_dry_run and request.method != "GET" else {}
@@ -152,8 +189,9 @@ class ApiClient(HttpClient):
             params=request.query | dry_run,
             data=request.body,
             headers=self._headers | request.headers,
-            timeout=aiohttp.ClientTimeout(total=LONG_POLL_SECONDS + 15),
+            timeout=aiohttp.ClientTimeout(total=self._timeout),
             server_hostname=self._server_hostname,
+            allow_redirects=allow_redirects,
         ) as response:
             body = await response.read()
         if (stale := response.headers.get("X-Rollbook-Stale")) is not None:
@@ -161,12 +199,19 @@ class ApiClient(HttpClient):
             self._stale_seconds = response.headers.get("Age") if stale == "true" else None
         return HttpResponse(request, response.status, response.headers, body)
 
-    def _make_unreachable_error(self, request: HttpRequest, reason: str, _: Exception, /) -> Exception:
-        return UnreachableError(f"cannot reach {request.base_url}: {reason}")
+    def _make_unreachable_error(self, request: HttpRequest, _: str, error: Exception, /) -> Exception:
+        cause, advice = explain_connection_error(request.base_url, error)
+        return UnreachableError(f"cannot reach {request.base_url}: {cause}", advice)
 
     def _make_decode_error(self, response: HttpResponse) -> Exception:
+        advice = CHECK_PORT
+        if response.status in _UNAVAILABLE_STATUSES:
+            advice = "If this is a proxy or an ingress, check that the registry behind it is ready"
+        elif response.status == HTTPStatus.BAD_REQUEST and b"https" in response.body.lower():
+            advice = "The server seems to require TLS, so use an https:// address"
         return click.ClickException(
-            f"unexpected response from {response.request.url}: not a Rollbook registry or sidecar"
+            f"unexpected response from {response.request.url}: not a Rollbook registry or sidecar "
+            f"(HTTP status {response.status}). {advice}"
         )
 
     def _make_problem_error(self, details: ProblemDetails, status: int) -> Exception:
@@ -175,8 +220,12 @@ class ApiClient(HttpClient):
         # route itself is missing, which is typical of a sidecar.
         if details.code in {"not_found", "method_not_allowed"} and not details.field:
             text += f". If {self._base} is a sidecar, connect to a registry instead with --at HOST:8848"
-        if details.code == "unauthenticated":
-            text += ". Provide credentials with --token-file"
+        if details.code in {"unauthenticated", "token_expired"} and self._is_stored:
+            text += ". The saved login is no longer valid; renew it with `rollbook login`"
+        elif details.code == "unauthenticated":
+            text += ". Provide credentials with --token-file, or run `rollbook login`"
+        if details.code == "tls_required":
+            text += f". Connect to {self._base.replace('http://', 'https://', 1)}"
         if status in _UNAVAILABLE_STATUSES:
             return UnreachableError(text)
         return RefusedError(text, details.code, details.field)

@@ -1,8 +1,8 @@
 """Turns async functions into click subcommands.
 
 Click accepts a group's options only before the subcommand name, whereas kubectl users expect to put them
-anywhere. The command classes in this module therefore add the global options to each subcommand, and run the
-root command's callback again if any of them appear after the subcommand name.
+anywhere. The command classes in this module therefore add the global options to each subcommand, and
+resolve them only once the whole command line has been parsed.
 """
 
 from __future__ import annotations
@@ -13,17 +13,20 @@ import functools
 import signal
 import sys
 import threading
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 from click.core import ParameterSource
 
+from rollbook._shared.program.command_group import CommandGroup
 from rollbook.cli import exit_codes, server_choice
 from rollbook.cli.api_client import ApiClient, UnreachableError, open_http
-from rollbook.cli.server_choice import choose_server
+from rollbook.cli.server_choice import choose_server, load_client_settings
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
+
+_SYNONYMS: Final = {"list": "get", "get": "list", "ns": "namespace"}
 
 
 class _TakesGlobalOptions(click.Command):
@@ -37,20 +40,40 @@ class _TakesGlobalOptions(click.Command):
         given = {
             n: v for n, v in options.items() if ctx.get_parameter_source(n) is ParameterSource.COMMANDLINE
         }
-        root = ctx.find_root()
-        if given and root.command.callback is not None:
-            root.params |= given
-            root.invoke(root.command.callback, **root.params)
-            ctx.obj = root.obj
+        ctx.find_root().params |= given
+        self._prepare(ctx)
         return super().invoke(ctx)
+
+    def _prepare(self, ctx: click.Context) -> None:
+        """Run after the global options have been parsed and before the command's function."""
+
+
+class LocalCommand(_TakesGlobalOptions):
+    """A subcommand that accepts the global options, but must work even if they select no usable server."""
 
 
 class CommandWithGlobalOptions(_TakesGlobalOptions):
     """A subcommand that accepts the global options, as in ``rollbook get orders --namespace shop``."""
 
+    def _prepare(self, ctx: click.Context) -> None:
+        ctx.obj = load_client_settings(ctx)
 
-class GroupWithGlobalOptions(_TakesGlobalOptions, click.Group):
-    """A command group, such as ``rollbook config``, that accepts the global options."""
+
+class GroupWithGlobalOptions(_TakesGlobalOptions, CommandGroup):
+    """A command group that accepts the global options, and its subgroups' names in singular or plural."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        name, *rest = args
+        other = name[:-1] if name.endswith("s") else f"{name}s"
+        group = self.commands.get(other)
+        # `overrides` is also a command of its own, which takes no arguments.
+        if isinstance(group, click.Group) and (name not in self.commands or (rest and rest[0][:1] != "-")):
+            name = other
+        elif name not in self.commands and (synonym := _SYNONYMS.get(name, "")) in self.commands:
+            name = synonym
+        return super().resolve_command(ctx, [name, *rest])
 
 
 def _global_options(context: click.Context) -> list[click.Parameter]:
@@ -75,7 +98,7 @@ def api_command(
         def run(**options: Any) -> None:
             try:
                 bound = functools.partial(function, **options)
-                asyncio.run(_run_with_api_client(bound, needs_server=needs_server))
+                asyncio.run(run_with_api_client(bound, needs_server=needs_server))
             except KeyboardInterrupt:
                 sys.exit(exit_codes.INTERRUPTED)
 
@@ -84,8 +107,8 @@ def api_command(
     return decorate
 
 
-async def _run_with_api_client(
-    function: Callable[[ApiClient], Awaitable[None]], *, needs_server: bool
+async def run_with_api_client(
+    function: Callable[[ApiClient], Awaitable[None]], *, needs_server: bool = True
 ) -> None:
     settings = dict(click.get_current_context().obj)
     async with open_http(settings.pop("tls")) as http:

@@ -14,7 +14,7 @@ from rollbook.cli.admin.namespaces import namespace_commands
 from rollbook.cli.admin.roles import role_commands
 from rollbook.cli.admin.users import user_commands
 from rollbook.cli.command import GroupWithGlobalOptions
-from rollbook.cli.completion import NAMESPACE_NAME, print_completion
+from rollbook.cli.completion import NAMESPACE_NAME, complete_context_name, print_completion
 from rollbook.cli.configs.commands import (
     diff_config,
     edit_config,
@@ -26,17 +26,21 @@ from rollbook.cli.configs.commands import (
 )
 from rollbook.cli.configs.delete import delete_config
 from rollbook.cli.configs.detach import detach_configs
+from rollbook.cli.configs.gray import gray_commands
+from rollbook.cli.configs.listing import list_configs
 from rollbook.cli.configs.transfer import export_configs, import_configs
 from rollbook.cli.configs.watch import watch_config
 from rollbook.cli.dev.command import run_dev
 from rollbook.cli.diagnose.diff import compare_with_kubernetes, list_drift
 from rollbook.cli.diagnose.doctor import run_doctor
 from rollbook.cli.diagnose.top import show_top
+from rollbook.cli.login import context_commands, log_in, log_out
 from rollbook.cli.manifests.apply import apply_manifests
+from rollbook.cli.manifests.delete import delete_manifests
 from rollbook.cli.manifests.export import export_manifests
-from rollbook.cli.server_choice import make_client_settings
+from rollbook.cli.services.describe import describe_services, dismiss_outage
+from rollbook.cli.services.get import list_instances, list_services, show_instances
 from rollbook.cli.services.instances import explain_instances, list_events
-from rollbook.cli.services.listing import list_instances, list_services, show_instances
 from rollbook.cli.services.overrides import (
     disable_instance,
     enable_instance,
@@ -47,6 +51,7 @@ from rollbook.cli.services.registration import deregister_instance, register_ins
 from rollbook.cli.services.settings import settings_commands
 from rollbook.cli.services.wait import wait_for_instances
 from rollbook.cli.services.watch import watch_instances
+from rollbook.cli.version import show_version
 
 
 @click.group(
@@ -54,6 +59,8 @@ from rollbook.cli.services.watch import watch_instances
     cls=GroupWithGlobalOptions,
     commands=[
         get_config,
+        list_configs,
+        gray_commands,
         put_config,
         edit_config,
         diff_config,
@@ -75,10 +82,13 @@ def config_commands() -> None:
 
 
 @click.group(
+    cls=GroupWithGlobalOptions,
     commands=[
         list_instances,
         list_services,
         show_instances,
+        describe_services,
+        dismiss_outage,
         watch_instances,
         wait_for_instances,
         show_top,
@@ -101,9 +111,14 @@ def config_commands() -> None:
         namespace_commands,
         user_commands,
         apply_manifests,
+        delete_manifests,
         export_manifests,
+        log_in,
+        log_out,
+        context_commands,
+        show_version,
         print_completion,
-    ]
+    ],
 )
 @click.version_option(__version__)
 @click.option(
@@ -112,8 +127,17 @@ def config_commands() -> None:
     show_envvar=True,
     metavar="ADDRESS",
     help="Address of the registry or sidecar to connect to, as HOST, HOST:PORT or a URL. The default port is "
-    "8848; sidecars listen on port 8849. For TLS, use https://HOST:8848. Defaults to the registry that the "
-    "local sidecar uses, or to the local registry if there is no sidecar.",
+    "8848; sidecars listen on port 8849. For TLS, use https://HOST:8848. Defaults to the current context. "
+    "Without one, defaults to the registry that the local sidecar uses, or else to the local registry.",
+)
+@click.option(
+    "--context",
+    "context_name",
+    envvar="ROLLBOOK_CONTEXT",
+    show_envvar=True,
+    metavar="NAME",
+    shell_complete=complete_context_name,
+    help="Context to use instead of the current one. `rollbook login` creates contexts.",
 )
 @click.option(
     "--namespace",
@@ -134,7 +158,7 @@ def config_commands() -> None:
     envvar="ROLLBOOK_TOKEN_FILE",
     show_envvar=True,
     help="File that contains a service account token or a user's credentials as NAME:PASSWORD. Required if "
-    "the registry enforces authentication.",
+    "the registry enforces authentication and you have not logged in.",
 )
 @click.option(
     "--registry-ca",
@@ -144,23 +168,11 @@ def config_commands() -> None:
     help="CA bundle for verifying the registry's TLS certificate, as a file path or as PEM content. Defaults "
     "to the system trust store.",
 )
-@click.pass_context
-def main(
-    context: click.Context,
-    *,
-    at: str | None,
-    namespace: str,
-    group: str | None,
-    token_file: Path | None,
-    registry_ca: str,
-) -> None:
+def main(**_: object) -> None:
     """Inspect and manage Rollbook services, instances and configurations.
 
     Run `rollbook COMMAND --help` for more information about a command.
     """
-    context.obj = make_client_settings(
-        at=at, namespace=namespace, group=group, token_file=token_file, registry_ca=registry_ca
-    )
 
 
 # `get` and `override get` supersede these commands, which remain for compatibility with version 0.1.0.

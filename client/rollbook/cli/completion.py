@@ -14,7 +14,6 @@ import os
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import click
-from click.core import ParameterSource
 from click.shell_completion import (
     BashComplete,
     CompletionItem,
@@ -28,7 +27,8 @@ from rollbook._shared.configs.responses import ConfigPage
 from rollbook._shared.model.responses import Namespaces
 from rollbook._shared.net.http_client import MAX_PAGE_SIZE, service_url_path
 from rollbook.cli.api_client import ApiClient, open_http
-from rollbook.cli.server_choice import choose_server, make_client_settings
+from rollbook.cli.context_file import read_contexts
+from rollbook.cli.server_choice import choose_server, load_client_settings
 from rollbook.model import ServiceList, ServicePage
 from rollbook.patterns import WILDCARD
 
@@ -75,7 +75,7 @@ class RegistryName(click.ParamType[str]):
         return [CompletionItem(name) for name in found[:MAX_NAMES]]
 
     async def _fetch(self, context: click.Context, incomplete: str) -> Iterable[str]:
-        settings = make_client_settings(**_collect_global_options(context))
+        settings = load_client_settings(context)
         async with asyncio.timeout(TIMEOUT):
             async with open_http(settings.pop("tls")) as http:
                 address = settings.pop("address")
@@ -87,18 +87,10 @@ class RegistryName(click.ParamType[str]):
                 return await self._fetch_names(api, context, incomplete)
 
 
-def _collect_global_options(context: click.Context) -> dict[str, Any]:
-    """Return the global options, whether they appear before or after the subcommand name."""
-    root = context.find_root()
-    options = {str(p.name): root.params.get(str(p.name)) for p in root.command.params if p.expose_value}
-    while context.parent is not None:
-        options |= {
-            name: context.params[name]
-            for name in options
-            if context.get_parameter_source(name) is ParameterSource.COMMANDLINE
-        }
-        context = context.parent
-    return options
+def complete_context_name(_: click.Context, __: click.Parameter, incomplete: str) -> list[str]:
+    with contextlib.suppress(click.ClickException):
+        return sorted(name for name in read_contexts().contexts if name.startswith(incomplete))
+    return []
 
 
 async def _fetch_service_names(api: ApiClient, _: click.Context, incomplete: str) -> Iterable[str]:

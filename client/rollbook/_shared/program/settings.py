@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, get_type_hint
 import click
 from click.core import ParameterSource
 
+from rollbook._shared.program.command_group import HELP_OPTIONS
 from rollbook._shared.program.parsing import (
     ACCEPTED_BOOLEAN,
     ACCEPTED_DURATION,
@@ -538,7 +539,12 @@ def settings_command(
     items = list_settings(settings)
 
     def decorate(run: Callable[[S], None]) -> SettingsCommand:
-        @click.command(name, cls=SettingsCommand, help=summary, context_settings={"max_content_width": 110})
+        @click.command(
+            name,
+            cls=SettingsCommand,
+            help=summary,
+            context_settings={"max_content_width": 110, "help_option_names": HELP_OPTIONS},
+        )
         @click.version_option(version, prog_name=name)
         @click.pass_context
         def cli(context: click.Context, /, **values: Any) -> None:

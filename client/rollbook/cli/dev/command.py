@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-from click.core import ParameterSource
 
 from rollbook._shared.model.identifiers import MAX_PORT, check_service
 from rollbook._shared.program.extras import find_package_faults
 from rollbook._shared.program.settings import VARIABLE_PREFIX, option_type
 from rollbook.cli.change_command import check_command
-from rollbook.cli.command import CommandWithGlobalOptions
+from rollbook.cli.command import LocalCommand
 from rollbook.cli.dev.processes import is_port_free
 from rollbook.cli.dev.session import DevOptions, run_until_stopped
+from rollbook.cli.server_choice import is_on_command_line, load_client_settings
 from rollbook.errors import Problem
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ def _port_option(flag: str) -> Callable[[Callable[..., None]], Callable[..., Non
     return click.option(flag, default=0, type=port, envvar=variable, hidden=True)
 
 
-@click.command("dev", cls=CommandWithGlobalOptions, context_settings={"allow_interspersed_args": False})
+@click.command("dev", cls=LocalCommand, context_settings={"allow_interspersed_args": False})
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option(
     "--name", default="app", show_default=True, help="Service name under which the application is registered."
@@ -81,12 +81,14 @@ def run_dev(context: click.Context, /, **options: Any) -> None:
     """
     _check_packages()
     root = context.find_root()
-    given = {context.get_parameter_source("at"), root.get_parameter_source("at")}
+    # The sidecars cannot use a saved login, and it must not be sent to the registry that this command starts.
+    if is_on_command_line(context, "context_name"):
+        raise click.UsageError("rollbook dev does not use contexts; pass --at and --token-file instead")
     credentials = {name: root.params[name] for name in ("token_file", "registry_ca") if root.params[name]}
     found = DevOptions(
         **options,
-        at=context.obj,
-        joins_registry=ParameterSource.COMMANDLINE in given,
+        at=load_client_settings(context, uses_context=False),
+        joins_registry=is_on_command_line(context, "at"),
         credentials=credentials,
     )
     _check_options(found)

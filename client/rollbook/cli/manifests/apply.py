@@ -117,7 +117,7 @@ async def apply_manifests(
     if prune_set is not None and (deletions := await _skip_foreign_records(prune_set, deletions)):
         await prune_set.check_can_prune([change.identity for change in deletions])
     _warn_of_syntax_errors(writes, wanted)
-    await _validate_changes(api, [*writes, *deletions], places, prints_plan=dry_run)
+    await validate_changes(api, [*writes, *deletions], places, prints_plan=dry_run)
     if dry_run:
         click.echo(_summarize(len(wanted), len(writes) + len(deletions), "would change"))
         return
@@ -125,7 +125,7 @@ async def apply_manifests(
         # A record that was up to date may have been pruned by its previous set before this set claimed it.
         unchecked = await prune_set.add_wanted() - {change.identity for change in writes}
         writes += await plan_changes(api, {each: wanted[each] for each in sorted(unchecked)}, frozenset())
-    await _write_changes(api, writes, later=deletions)
+    await write_changes(api, writes, later=deletions)
     deleted = await _prune(api, prune_set, deletions) if prune_set is not None else 0
     click.echo(_summarize(len(wanted), len(writes) + deleted, "changed"))
 
@@ -165,7 +165,7 @@ async def _prune(api: ApiClient, prune_set: PruneSet, deletions: list[Change]) -
     between is restored. A set that claims it any later finds it missing and writes it again.
     """
     deletions = await _skip_foreign_records(prune_set, deletions)
-    await _write_changes(api, deletions)
+    await write_changes(api, deletions)
     owners = await prune_set.find_other_owners() if deletions else {}
     claimed = {
         each.identity: each.present.record for each in deletions if each.present and each.identity in owners
@@ -192,8 +192,13 @@ def _warn_of_syntax_errors(writes: Sequence[Change], wanted: dict[str, Record]) 
                 warn_of_syntax_error(record.data_id, record.text.encode(), regular.effective_type)
 
 
-async def _validate_changes(
-    api: ApiClient, changes: Sequence[Change], places: dict[str, str], *, prints_plan: bool
+async def validate_changes(
+    api: ApiClient,
+    changes: Sequence[Change],
+    places: dict[str, str],
+    *,
+    prints_plan: bool,
+    verb: str = "apply",
 ) -> None:
     refusals = await _find_refusals(api, changes)
     if prints_plan:
@@ -202,9 +207,11 @@ async def _validate_changes(
                 click.echo(f"{change.identity} would be {change.result}")
     for identity, reason in refusals.items():
         place = f" (defined at {places[identity]})" if identity in places else ""
-        click.echo(escape_unprintable(f"cannot apply {identity}: {reason}{place}"), err=True)
+        click.echo(escape_unprintable(f"cannot {verb} {identity}: {reason}{place}"), err=True)
     if refusals:
-        raise click.ClickException("validation failed, so nothing was written")
+        raise click.ClickException(
+            f"validation failed, so nothing was {'written' if verb == 'apply' else 'deleted'}"
+        )
     await _check_quotas(api, changes)
 
 
@@ -310,7 +317,7 @@ async def _check_quotas(api: ApiClient, changes: Sequence[Change]) -> None:
             raise
 
 
-async def _write_changes(api: ApiClient, changes: Sequence[Change], *, later: Sequence[Change] = ()) -> None:
+async def write_changes(api: ApiClient, changes: Sequence[Change], *, later: Sequence[Change] = ()) -> None:
     """Apply the changes in order. If one fails, report those that were not applied, including ``later``.
 
     Raises:

@@ -11,7 +11,7 @@ import shutil
 import sys
 import unicodedata
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 import msgspec
@@ -20,6 +20,8 @@ from rollbook.cli.output.yaml_output import format_yaml
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
+
+F = TypeVar("F", bound="Callable[..., Any]")
 
 COLUMN_SEPARATOR: Final = "  "
 MIN_COLUMN_WIDTH: Final = 12
@@ -33,13 +35,12 @@ NAME: Final = "name"
 
 _CELL_COLORS: Final = {
     "healthy": "green",
-    "not ready": "red",
-    "not alive": "red",
-    "disabled": "yellow",
+    "unhealthy": "red",
+    "down": "red",
     "offline": "yellow",
 }
 
-output_option = click.option(
+_format_option = click.option(
     "--output",
     "-o",
     type=click.Choice([TABLE, WIDE, JSON, YAML, NAME]),
@@ -47,6 +48,24 @@ output_option = click.option(
     show_default=True,
     help="Output format. `wide` adds columns to the table, and `name` prints one name per line.",
 )
+
+no_headers_option = click.option(
+    "--no-headers",
+    is_flag=True,
+    expose_value=False,
+    callback=lambda context, _, value: value and context.meta.update(no_headers=True),
+    help="Omit the header row of tables.",
+)
+
+
+def output_option(function: F) -> F:
+    """Add ``--output`` and ``--no-headers``. :func:`format_table` reads the latter from the click context."""
+    return _format_option(no_headers_option(function))
+
+
+def shows_headers() -> bool:
+    context = click.get_current_context(silent=True)
+    return context is None or "no_headers" not in context.meta
 
 
 def print_result(
@@ -78,7 +97,9 @@ def print_result(
             for name in names():
                 click.echo(name)
         case _:
-            click.echo(format_text(), color=use_colors())
+            # A script that counts rows must not mistake a message such as "No users found" for one.
+            if text := format_text():
+                click.echo(text, color=use_colors(), err=not result and not shows_headers())
 
 
 def select_fields(value: object, *names: str) -> dict[str, Any]:
@@ -109,7 +130,9 @@ def format_table(rows: Sequence[Sequence[str]], *, width: int | None = None) -> 
     """
     if width is None:
         width = shutil.get_terminal_size().columns if sys.stdout.isatty() else 0
-    rows = [[make_visible(cell) for cell in row] for row in rows]
+    rows = [[make_visible(cell) for cell in row] for row in rows[0 if shows_headers() else 1 :]]
+    if not rows:
+        return ""
     widths = [max(measure_text(row[n]) for row in rows) for n in range(len(rows[0]))]
     separators = len(COLUMN_SEPARATOR) * (len(widths) - 1)
     while width and sum(widths) + separators > width and max(widths) > MIN_COLUMN_WIDTH:

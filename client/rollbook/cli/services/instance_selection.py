@@ -14,7 +14,7 @@ import click
 from rollbook._shared.model.identifiers import InstanceKey, format_instance_key, parse_instance_key
 from rollbook._shared.net.http_client import service_url_path
 from rollbook.cli.completion import INSTANCE_NAME
-from rollbook.cli.services.listing import fetch_service_pages
+from rollbook.cli.services.suggestions import add_hints
 from rollbook.errors import Problem
 from rollbook.model import Instance, ServiceList
 
@@ -62,11 +62,7 @@ async def describe_missing_instance(api: ApiClient, service: str, which: str) ->
     """Return the error message for an instance that was not found, suggesting similar names if possible."""
     found = (await api.fetch_json(service_url_path(service), ServiceList)).instances
     if not found:
-        services = [each.service for each in await fetch_service_pages(api)]
-        similar = difflib.get_close_matches(service, services)
-        return f"service {service} has no instances" + (
-            f". Did you mean {' or '.join(similar)}?" if similar else "."
-        )
+        return await add_hints(api, service, f"service {service} has no instances.")
     keys = {str(name): str(i.key) for i in found for name in (i.key, i.url_host, i.instance_id)}
     similar = list(dict.fromkeys(keys[name] for name in difflib.get_close_matches(which, keys)))
     hint = (

@@ -13,8 +13,17 @@ from rollbook._shared.net.http_client import instance_url_path, service_url_path
 from rollbook._shared.program.settings import option_type
 from rollbook.cli.command import api_command
 from rollbook.cli.completion import INSTANCE_NAME, SERVICE_NAME
-from rollbook.cli.output.formats import format_table, make_visible, output_option, print_result, select_fields
+from rollbook.cli.output.formats import (
+    TABLE,
+    WIDE,
+    format_table,
+    make_visible,
+    output_option,
+    print_result,
+    select_fields,
+)
 from rollbook.cli.services.instance_selection import is_named_instance
+from rollbook.cli.services.suggestions import print_hints
 from rollbook.model import ServiceList
 
 if TYPE_CHECKING:
@@ -34,6 +43,8 @@ async def explain_instances(api: ApiClient, service: str, which: str, output: st
     explains every instance of SERVICE. This command requires a registry (--at).
     """
     instances = (await api.fetch_json(service_url_path(service), ServiceList)).instances
+    if not instances:
+        await print_hints(api, service)
     keys = [str(each.key) for each in instances if is_named_instance(which, each)]
     if which and not keys:
         # The registry can still explain a removed instance, but only by its key, which contains a colon.
@@ -44,8 +55,8 @@ async def explain_instances(api: ApiClient, service: str, which: str, output: st
             )
         keys = [which]
     paths = [f"{instance_url_path(service, key)}/explain" for key in keys]
-    if output == "json":
-        print_result(output, [await api.fetch_json(path, object) for path in paths], str)
+    if output not in {TABLE, WIDE}:
+        print_result(output, [await api.fetch_json(path, object) for path in paths], str, names=lambda: keys)
     else:
         texts = [_format_explanation(await api.fetch_json(path, ExplainedInstance)) for path in paths]
         click.echo(
@@ -73,7 +84,9 @@ async def list_events(api: ApiClient, service: str, limit: int, output: str) -> 
     events = (await api.fetch_json(path, ServiceEvents, query={"limit": str(limit)})).events
     nothing = f"No events found for service {service}"
     result = [select_fields(event, "at", "key", "reason") for event in events]
-    print_result(output, result, lambda: _format_events(events) if events else nothing)
+    print_result(output, result, lambda: format_events(events) if events else nothing)
+    if not events:
+        await print_hints(api, service)
 
 
 def format_override(override: Override) -> str:
@@ -82,12 +95,12 @@ def format_override(override: Override) -> str:
     return ", ".join([*values, *(f"{key}={value}" for key, value in override.metadata.items())])
 
 
-def _format_events(events: Sequence[ServiceEvent]) -> str:
+def format_events(events: Sequence[ServiceEvent], width: int | None = None) -> str:
     rows = [("TIME (UTC)", "INSTANCE", "EVENT")]
     for event in events:
         time = datetime.fromtimestamp(event.at, UTC).isoformat(sep=" ", timespec="milliseconds")
         rows.append((time.removesuffix("+00:00"), event.key, event.reason))
-    return format_table(rows)
+    return format_table(rows, width=width)
 
 
 def _format_explanation(answer: ExplainedInstance) -> str:
@@ -104,5 +117,5 @@ def _format_explanation(answer: ExplainedInstance) -> str:
         summary = format_override(Override(enabled=override.enabled, weight=override.weight))
         parts.append(f"override: {summary}{f' ({override.reason})' if override.reason else ''}")
     if answer.events:
-        parts.append(_format_events(answer.events))
+        parts.append(format_events(answer.events))
     return "\n\n".join(parts)

@@ -25,6 +25,7 @@ from rollbook.cli.services.instance_selection import (
 )
 from rollbook.cli.services.instances import format_override
 from rollbook.cli.services.record_options import change_metadata, metadata_option
+from rollbook.cli.services.suggestions import print_hints
 
 if TYPE_CHECKING:
     from rollbook.cli.api_client import ApiClient
@@ -98,6 +99,8 @@ async def get_overrides(api: ApiClient, service: str | None, *, absent: bool, ou
     either the instance has not registered yet or the key in the override is mistyped.
     """
     await _print_overrides(api, service, output, absent=absent)
+    if service is not None:
+        await print_hints(api, service)
 
 
 async def _print_overrides(api: ApiClient, service: str | None, output: str, *, absent: bool) -> None:
@@ -189,6 +192,7 @@ async def delete_override(api: ApiClient, service: str, which: str) -> None:
     """
     keys = await _find_overridden_keys(api, service, which)
     if not keys:
+        await print_hints(api, service)
         raise click.ClickException(
             f"no override found for instance {which} of service {service}. "
             "Run `rollbook override get` to list all overrides."
@@ -208,6 +212,8 @@ async def _find_keys_to_override(api: ApiClient, service: str, which: str, *, ab
     if not keys and not absent:
         missing = await describe_missing_instance(api, service, which)
         raise click.ClickException(f"{missing} If the instance has not registered yet, add --absent.")
+    if not keys:
+        await print_hints(api, service)
     return keys or [which]
 
 

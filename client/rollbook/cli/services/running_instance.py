@@ -24,7 +24,7 @@ from rollbook._shared.net.local_address import find_address_facing_registry
 from rollbook._shared.program.text_files import read_token_file
 from rollbook.cli import exit_codes
 from rollbook.cli.dev.processes import ChildProcess, ProcessGuard, StopSignals, start_application
-from rollbook.cli.server_choice import find_session_address
+from rollbook.cli.server_choice import find_session_address, make_session_address
 from rollbook.client import Client
 from rollbook.errors import Problem
 from rollbook.events import Event, Rejected
@@ -149,7 +149,7 @@ async def run_instance(api: ApiClient, entry: Entry, check: Check, command: Sequ
         ip = entry.ip or await find_address_facing_registry([address])
         instance_id = f"{entry.service}:{entry.port}:{socket.gethostname()}"
         entry = msgspec.structs.replace(entry, ip=ip, instance_id=instance_id)
-        async with ProcessGuard() as guard, _make_client(address) as client:
+        async with ProcessGuard() as guard, _make_client(api, address) as client:
             running, received = await signals.run(RunningInstance(client, entry, check, guard, command))
         return running.result() if received is None else exit_codes.for_signal(received)
     except (Problem, OSError) as error:
@@ -157,13 +157,15 @@ async def run_instance(api: ApiClient, entry: Entry, check: Check, command: Sequ
         raise click.ClickException(detail) from None
 
 
-def _make_client(address: str) -> Client:
+def _make_client(api: ApiClient, address: str) -> Client:
     context = click.get_current_context()
     token_file, tls = context.find_root().params["token_file"], context.obj["tls"]
+    # Saved credentials are valid only for the context's address, not for a registry that a sidecar names.
+    saved = context.obj["token"] if address == make_session_address(api.url) else ""
     return Client(
         address,
         # Pass a callable so that the file is read again, because Kubernetes rotates service account tokens.
-        token=partial(read_token_file, token_file) if token_file is not None else None,
+        token=partial(read_token_file, token_file) if token_file is not None else saved or None,
         ssl=tls if isinstance(tls, ssl.SSLContext) else None,
     )
 

@@ -29,6 +29,7 @@ from rollbook.cli.services.record_options import (
     metadata_option,
 )
 from rollbook.cli.services.strategy_names import describe_unknown_strategy
+from rollbook.cli.services.suggestions import print_hints
 
 if TYPE_CHECKING:
     from rollbook.cli.api_client import ApiClient
@@ -58,6 +59,7 @@ async def get_settings(api: ApiClient, service: str | None, output: str) -> None
         names=lambda: [each.service for each in found],
     )
     if service and not found:
+        await print_hints(api, service)
         raise click.exceptions.Exit(exit_codes.NOT_FOUND)
 
 
@@ -117,7 +119,7 @@ async def set_settings(
     immediately. The --check options set the default health check for the service's persistent instances.
     """
     path = f"{service_url_path(service)}/settings"
-    present = ServiceSettings() if replace else await _fetch_settings(api, path)
+    present = ServiceSettings() if replace else await fetch_settings(api, path)
     balancing = Balancing(strategy=strategy, prefer_zone=prefer_zone, slow_start=slow_start)
     balancing = balancing.over(present.balancing or Balancing())
     changed = msgspec.structs.replace(
@@ -135,9 +137,10 @@ async def set_settings(
     if warning := describe_unknown_strategy(strategy):
         click.echo(f"Warning: {warning}", err=True)
     click.echo(f"Settings updated for service {service}")
+    await print_hints(api, service)
 
 
-async def _fetch_settings(api: ApiClient, path: str) -> ServiceSettings:
+async def fetch_settings(api: ApiClient, path: str) -> ServiceSettings:
     try:
         return await api.fetch_json(path, ServiceSettings)
     except RefusedError as error:
@@ -150,6 +153,7 @@ async def _fetch_settings(api: ApiClient, path: str) -> ServiceSettings:
 @click.argument("service", type=SERVICE_NAME)
 async def delete_settings(api: ApiClient, service: str) -> None:
     """Delete a service's settings and restore the defaults."""
+    await print_hints(api, service)
     await api.send_json("DELETE", f"{service_url_path(service)}/settings", type(None))
     click.echo(f"Settings deleted for service {service}")
 

@@ -16,6 +16,7 @@ from rollbook._shared.program.settings import option_type
 from rollbook.cli.command import api_command
 from rollbook.cli.completion import SERVICE_NAME
 from rollbook.cli.long_poll import poll_instances
+from rollbook.cli.services.suggestions import print_hints
 
 if TYPE_CHECKING:
     from rollbook.cli.api_client import ApiClient, UnreachableError
@@ -97,6 +98,7 @@ async def wait_for_instances(
                 )
             )
     if texts := list(filter(None, missing.values())):
+        await print_hints(api, *(name for name, text in missing.items() if text.startswith(f"{name} has ")))
         raise click.ClickException("; ".join(dict.fromkeys(texts)))
 
 

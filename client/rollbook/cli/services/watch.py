@@ -17,8 +17,9 @@ from rollbook.cli.change_command import check_command, command_argument, run_cha
 from rollbook.cli.command import api_command
 from rollbook.cli.completion import SERVICE_NAME
 from rollbook.cli.long_poll import poll_instances
-from rollbook.cli.output.formats import JSON, TABLE, make_visible
+from rollbook.cli.output.formats import JSON, TABLE, make_visible, no_headers_option
 from rollbook.cli.services.listing import format_instance_state, format_instances
+from rollbook.cli.services.suggestions import print_hints
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator, Sequence
@@ -67,6 +68,7 @@ class InstanceChange(NamedTuple):
     "change, and `json` prints one JSON object per change. Defaults to `changes` on a terminal and `table` "
     "otherwise.",
 )
+@no_headers_option
 async def watch_instances(api: ApiClient, service: str, command: tuple[str, ...], output: str | None) -> None:
     """Watch a service's instances for changes.
 
@@ -116,6 +118,8 @@ async def _follow_list(api: ApiClient, service: str) -> AsyncIterator[ServiceLis
     revision = ""
     async for found in poll_instances(api, service):
         if found.revision != revision:
+            if not revision and not found.instances:
+                await print_hints(api, service)
             revision = found.revision
             api.warn_if_stale()
             yield found
