@@ -102,6 +102,10 @@ async def delete_configs(page: Page) -> None:
     await page.locator("main").get_by_role("button", name="Delete").click()
 
 
+async def open_switcher(page: Page) -> None:
+    await page.locator("#switcher summary").click()
+
+
 async def focus_by_keyboard(page: Page) -> None:
     for _ in range(12):
         await page.keyboard.press("Tab")
@@ -119,11 +123,15 @@ class Shot(NamedTuple):
 SHOP = (
     Shot("overview", "/"),
     Shot("overview-anonymous", "/", ""),
+    Shot("overview-switcher", "/console?namespace=staging", "ann", open_switcher),
     Shot("services", "/console/services"),
     Shot("services-focus", "/console/services", "root", focus_by_keyboard),
     Shot("services-unhealthy", "/console/services?health=unhealthy&sort=unhealthy"),
     Shot("services-nothing-fits", "/console/services?q=nothing"),
     Shot("service", f"{SERVICES}/orders"),
+    Shot("service-down", f"{SERVICES}/invoices-pdf"),
+    Shot("service-down-dismiss", f"{SERVICES}/invoices-pdf/dismiss"),
+    Shot("service-dips", f"{SERVICES}/thumbnails"),
     Shot("service-odd-names", f"{SERVICES}/%3Cb%3Epromo%26amp%3B%3Cb%3E"),
     Shot("service-long-name", f"/console/services/public/DUBBO_GROUP/{shopsamples.LONG_NAME}"),
     Shot("service-hosts", f"{SERVICES}/search"),
@@ -136,6 +144,7 @@ SHOP = (
     Shot("client", f"{SERVICES}/orders", "root", open_first_client),
     Shot("instance", f"{POSTGRES}/10.40.0.3:5432:DEFAULT"),
     Shot("instance-pod", f"{SERVICES}/orders", "root", open_first_instance),
+    Shot("instance-removed", f"{SERVICES}/invoices-pdf/instances/10.30.2.1:8080:DEFAULT"),
     Shot("instance-unknown", f"{POSTGRES}/10.40.0.9:5432:DEFAULT"),
     Shot("instance-offline", f"{POSTGRES}/10.40.0.1:5432:DEFAULT/offline"),
     Shot("instance-online", f"{POSTGRES}/10.40.0.3:5432:DEFAULT/online"),
@@ -146,6 +155,7 @@ SHOP = (
     Shot("instance-register-wrong", "/console/register?service=postgres", "root", name_wrong_address),
     Shot("instance-register-anonymous", "/console/register", ""),
     Shot("search", "/console/search?q=orders"),
+    Shot("search-removed", "/console/search?q=10.30.2"),
     Shot("search-empty", "/console/search"),
     Shot("search-nothing", "/console/search?q=nothing+has+this"),
     Shot("configs", "/console/configs"),
@@ -155,6 +165,9 @@ SHOP = (
     Shot("config", f"{CONFIGS}/orders.yaml"),
     Shot("config-reader", f"{CONFIGS}/orders.yaml", "ann"),
     Shot("config-long-lines", f"{CONFIGS}/motd.txt"),
+    Shot("config-secret", f"{CONFIGS}/database.yaml"),
+    Shot("config-secret-revealed", f"{CONFIGS}/database.yaml?reveal=1"),
+    Shot("config-gray", f"{CONFIGS}/orders.yaml?variant=beta"),
     Shot("config-deleted", f"{CONFIGS}/retired.yaml"),
     Shot("config-edit", f"{CONFIGS}/orders.yaml/edit"),
     Shot("config-review", f"{CONFIGS}/orders.yaml/edit", "root", change_text),
@@ -221,6 +234,7 @@ async def run_registries(directory: Path):
         shopsamples.fill_with_services(shop)
         await shopsamples.fill_with_records(shop, token)
         await shopsamples.fill_with_configs(shop, token)
+        shopsamples.fill_with_outage(shop)
         await shopsamples.follow_as_clients(shop, token)
         replica, peer = await cluster.ready(0, 1)  # the third replica stays down
         client = await peer.client()
@@ -265,6 +279,7 @@ async def take_pictures(browser, registry, shots, directory: Path) -> dict[str, 
                 await page.screenshot(path=directory / picture, full_page=True)
                 for fault in await pagechecks.find_faults(page):
                     faults[fault].append(picture)
+        await contexts[shot.viewer].clear_cookies(name="rollbook-namespace")
         await page.close()
     for context in contexts.values():
         await context.close()

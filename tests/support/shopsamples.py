@@ -8,6 +8,7 @@ import random
 import msgspec
 
 from loginkit import CHEAP, SECRET
+from rollbook._session.protocol import GonePod
 from rollbook.model import Entry
 from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_check import PasswordHasher
@@ -103,6 +104,31 @@ def fill_with_services(registry):
         core.apply(lambda c, now, e=entry: c.register_http_instance(http_lease_id(e), e, term=0, now=now))
 
 
+def fill_with_outage(registry):
+    """Play through 45 minutes of health history that end with the loss of the ``invoices-pdf`` service."""
+    core = registry.server.registry
+
+    def register(service, n, *, alive=True):
+        entry = Entry(service=service, ip=f"10.30.1.{n}", port=8080, alive=alive)
+        core.register_http_instance(http_lease_id(entry), entry)
+
+    for minute in range(45):
+        core.health_history._started -= 60
+        for n in range(1, 7):
+            register("thumbnails", n, alive=not (20 <= minute < 26 and n > 2) and (minute, n) != (35, 1))
+    lose_service(registry, "invoices-pdf", ip="10.30.2.1")
+
+
+def lose_service(registry, service, *, ip="10.0.9.1", namespace="public"):
+    """Register the only instance of a service, and end its pod without deregistering it."""
+    core = registry.server.registry
+    uid = f"{namespace}-{service}"
+    entry = Entry(service=service, namespace=namespace, ip=ip, port=8080, owner=uid)
+    core.apply(lambda c, now: c.attach_lease(uid, kind=LeaseKind.SESSION, term=0, holder=uid, now=now))
+    core.apply(lambda c, now: c.register_entries(uid, [entry], now))
+    core.apply(lambda c, now: c.fence_pods([GonePod(uid=uid, ips=[ip])], now))
+
+
 async def fill_with_records(registry, token):
     """Write databases, overrides, settings, namespaces, users and roles."""
 
@@ -181,6 +207,8 @@ async def fill_with_configs(registry, token):
     await write("PUT", "/configs/orders.yaml?namespace=staging", orders.replace("EUR", "CHF"))
     await write("PUT", "/configs/gateway.json?namespace=staging", CONFIGS["gateway.json"])
     await write("PUT", "/configs/only-here.yaml?namespace=staging", "debug: true\n")
+    database = "url: jdbc:postgresql://postgres/orders\nusername: orders\npassword: correct-horse\n"
+    await write("PUT", "/configs/database.yaml?note=Rotate+the+password", database)
     await write("PUT", "/configs/retired.yaml", "old: true\n")
     await write("DELETE", "/configs/retired.yaml")
 

@@ -54,6 +54,10 @@ class _Watcher:
         self.changed = asyncio.Event()
         self.remove_barrier: Callable[[], int] = lambda: 0
 
+    def notify_of_outage(self, key: ServiceKey) -> None:
+        if self.config is None and self.service in {None, key} and self.can_read(key):
+            self.changed.set()
+
 
 class LiveUpdates:
     def __init__(self, context: ConsoleContext) -> None:
@@ -71,7 +75,8 @@ class LiveUpdates:
         """Stream ``change`` events until the browser disconnects."""
         service = config = None
         interval = MIN_INTERVAL_FOR_ALL
-        if request.get_choice("of", ("", "nodes")):
+        page = request.get_choice("of", ("", "nodes", "overview"))
+        if page == "nodes":
             interval = MIN_INTERVAL_FOR_NODES
         elif request.get_text("config"):
             config = make_config_key(
@@ -93,7 +98,14 @@ class LiveUpdates:
         )
         access = self._configs.access.services
         watcher = _Watcher(service, config, access.make_live_filter(request.viewer))
+
+        def notify_overview(changed: Sequence[ConfigKey]) -> None:
+            if page == "overview" and any(self._configs.access.can_read(request.viewer, k) for k in changed):
+                watcher.changed.set()
+
         self._add_watcher(watcher)
+        self._registry.outages.listeners.append(watcher.notify_of_outage)
+        self._configs.change_listeners.append(notify_overview)
         access.change_listeners.append(watcher.changed.set)
         try:
             await response.prepare(request.http)
@@ -111,6 +123,8 @@ class LiveUpdates:
             pass
         finally:
             access.change_listeners.remove(watcher.changed.set)
+            self._configs.change_listeners.remove(notify_overview)
+            self._registry.outages.listeners.remove(watcher.notify_of_outage)
             self._remove_watcher(watcher)
         return response
 

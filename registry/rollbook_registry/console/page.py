@@ -32,12 +32,14 @@ class PageRequest:
         path: The URL-decoded path parameters.
         viewer: The identity of the person viewing the page.
         can_read: The filter for the services that the viewer can read.
+        namespace: The namespace selected in the switcher, or an empty string for all namespaces.
     """
 
     http: web.Request
     path: Mapping[str, str]
     viewer: ClientIdentity
     can_read: ServiceFilter
+    namespace: str = ""
 
     def get_text(self, name: str, default: str = "") -> str:
         """Return a query parameter with surrounding whitespace removed."""

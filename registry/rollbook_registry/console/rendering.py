@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from rollbook._shared.configs.models import ConfigKey
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.console.namespace_switcher import NamespaceSwitcher
 
 STATIC_DIRECTORY: Final = Path(__file__).parent / "static"
 TEMPLATE_DIRECTORY: Final = Path(__file__).parent / "templates"
@@ -68,12 +69,15 @@ PAGE_NOTICE: Final = ContextVar("page_notice", default="")
 REGISTRY_URL: Final = ContextVar("registry_url", default="")
 """The registry's base URL (scheme, host, and port) as seen by the viewer's browser."""
 
+SWITCHER: Final[ContextVar[NamespaceSwitcher | None]] = ContextVar("switcher", default=None)
+"""The namespace switcher of the current page, or ``None`` if the viewer cannot read anything."""
+
 
 class Renderer:
     """Renders templates with autoescaping enabled.
 
-    Every template receives ``view``, ``viewer``, ``now`` (Unix time), ``path``, ``notice``, and ``url`` (the
-    registry's base URL).
+    Every template receives ``view``, ``viewer``, ``now`` (Unix time), ``path``, ``notice``, ``switcher``,
+    and ``url`` (the registry's base URL).
     """
 
     def __init__(self, **constants: object) -> None:
@@ -111,6 +115,7 @@ class Renderer:
             node_url=make_node_url,
             service_examples=make_service_examples,
             service_url=make_service_url,
+            spans_namespaces=_spans_namespaces,
             static=self._make_static_url,
             store_advice=get_store_advice,
             with_query=make_query_url,
@@ -143,6 +148,7 @@ class Renderer:
             now=time.time(),
             path=path,
             notice=PAGE_NOTICE.get(),
+            switcher=SWITCHER.get(),
             url=REGISTRY_URL.get(),
         )
         head, mark, tail = text.encode().partition(_CONTENT_MARK.encode())
@@ -162,6 +168,11 @@ class Renderer:
 
     def _make_static_url(self, name: str) -> str:
         return f"/console/static/{name}?v={self.static_files[name].version}"
+
+
+def _spans_namespaces() -> bool:
+    switcher = SWITCHER.get()
+    return switcher is not None and not switcher.current and len(switcher.choices) > 1
 
 
 async def _stream_page(head: bytes, content: bytes, tail: bytes) -> AsyncIterator[bytes]:

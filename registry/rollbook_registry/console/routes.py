@@ -6,15 +6,18 @@ is also where each request is authenticated, so page handlers always receive an 
 
 from __future__ import annotations
 
+import contextlib
 from typing import TYPE_CHECKING
 
 from aiohttp import web
 
+from rollbook import __version__
 from rollbook.errors import Problem
 from rollbook_registry.api.http.requests import AUTHENTICATOR_KEY, IDENTITY_KEY, authenticate_request
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.config_access import READ
 from rollbook_registry.auth.identity import ANONYMOUS_CLIENT
+from rollbook_registry.console.abilities import Abilities
 from rollbook_registry.console.action_pages import ActionPages
 from rollbook_registry.console.api_calls import ApiCaller
 from rollbook_registry.console.client_pages import ClientPages
@@ -27,8 +30,16 @@ from rollbook_registry.console.instance_actions import InstanceActions
 from rollbook_registry.console.live import LiveUpdates
 from rollbook_registry.console.login_pages import LoginPages, make_login_url
 from rollbook_registry.console.namespace_pages import NamespacePages
+from rollbook_registry.console.namespace_switcher import build_switcher
+from rollbook_registry.console.outage_actions import make_outage_pages
 from rollbook_registry.console.page import Page, PageRequest
-from rollbook_registry.console.rendering import PAGE_NOTICE, REGISTRY_URL, SECURITY_HEADERS, Renderer
+from rollbook_registry.console.rendering import (
+    PAGE_NOTICE,
+    REGISTRY_URL,
+    SECURITY_HEADERS,
+    SWITCHER,
+    Renderer,
+)
 from rollbook_registry.console.role_pages import RolePages
 from rollbook_registry.console.service_pages import ServicePages, get_service_key
 from rollbook_registry.console.service_settings import SettingsActions
@@ -51,12 +62,15 @@ class Console:
 
     def __init__(self, context: ConsoleContext) -> None:
         registry, logins = context.registry, context.logins
+        self._context = context
         self._access = context.configs.access.services
         self._sessions = sessions = BrowserSessions(logins, registry.settings)
         self._renderer = renderer = Renderer(
             login_kinds=sessions.login_kinds,
             has_configs=context.configs.enabled,
             store=context.store,
+            version=__version__,
+            can=Abilities(self._access, registry.catalog.durable_records),
             dashboard_links=parse_dashboard_links(registry.settings.dashboard_links, "--dashboard-links"),
         )
         api = ApiCaller(context.api_routes)
@@ -74,6 +88,7 @@ class Console:
             *LoginPages(renderer, sessions, api, audience=registry.settings.audience).make_pages(),
             *InstanceActions(registry, self._access).make_pages(actions),
             *SettingsActions(registry, self._access).make_pages(actions),
+            *make_outage_pages(registry.outages, self._access, actions),
             *NamespacePages(registry, context.configs, renderer).make_pages(actions),
             *UserPages(logins, registry.catalog.durable_records, renderer).make_pages(actions),
             *RolePages(context.roles, renderer, is_enforced=self._access.is_enforced).make_pages(actions),
@@ -87,20 +102,35 @@ class Console:
         sessions = self._sessions
         if request.path == "/" and sessions.login_kinds.any:
             # The session cookie is scoped to the console's path, so browsers do not send it for "/".
-            raise web.HTTPSeeOther(COOKIE_PATH)
+            raise web.HTTPSeeOther(request.rel_url.with_path(COOKIE_PATH, keep_query=True))
         REGISTRY_URL.set(f"{get_scheme(request)}://{request.host}")
         PAGE_NOTICE.set(notice := sessions.get_notice(request))
+        SWITCHER.set(None)
         viewer = await self._identify_viewer(request)
+        can_read = switcher = None
+        if not request.path.startswith(("/console/static/", "/console/live", "/console/login")):
+            # Error pages have a switcher too, so build it first and leave any rejection to the checks below.
+            with contextlib.suppress(Problem):
+                _check_can_read(request, viewer)
+                can_read = self._access.authorize_listing(viewer)
+                SWITCHER.set(switcher := await build_switcher(self._context, request, viewer, can_read))
         page, path = self._find_page(request)
-        authenticator = request.app[AUTHENTICATOR_KEY]
-        if not page.open_to_all and authenticator is not None and authenticator.reads_need_login:
-            permissions.check_can_read(viewer)
-        asked = PageRequest(http=request, path=path, viewer=viewer, can_read=self._find_filter(page, viewer))
+        if not page.open_to_all:
+            _check_can_read(request, viewer)
+        asked = PageRequest(
+            http=request,
+            path=path,
+            viewer=viewer,
+            can_read=can_read or self._find_filter(page, viewer),
+            namespace=switcher.current if switcher else request.query.get("namespace", "").strip(),
+        )
         if "service" in path:
             self._access.check_access(viewer, get_service_key(asked), READ)
         response = await page.handler(asked)
         if not response.prepared:
             sessions.remember_form_secret(request, response)
+            if switcher is not None:
+                switcher.remember_choice(response)
             if notice and response.content_type == "text/html":
                 sessions.forget_notice(response)
         return response
@@ -166,3 +196,9 @@ class Console:
             headers=SECURITY_HEADERS
             | {"Cache-Control": "public, max-age=31536000, immutable" if is_versioned else "no-cache"},
         )
+
+
+def _check_can_read(request: web.Request, viewer: ClientIdentity) -> None:
+    authenticator = request.app[AUTHENTICATOR_KEY]
+    if authenticator is not None and authenticator.reads_need_login:
+        permissions.check_can_read(viewer)

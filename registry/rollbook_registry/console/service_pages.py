@@ -21,13 +21,15 @@ from rollbook._shared.model.identifiers import (
     make_service_key,
     parse_instance_key,
 )
+from rollbook.errors import Problem
 from rollbook.model import EntryRef
 from rollbook.selector import parse_selector
 from rollbook_registry.api.http.diagnostics import collect_rejections
 from rollbook_registry.api.http.service_access import prepare_filter
 from rollbook_registry.configs.search import ConfigFilter, make_name_pattern
+from rollbook_registry.console.configs.summaries import ConfigSearch, list_recent_changes
 from rollbook_registry.console.page import Page
-from rollbook_registry.console.rendering import make_service_url
+from rollbook_registry.console.rendering import format_address, make_service_url
 from rollbook_registry.console.views.instance import build_instance_view
 from rollbook_registry.console.views.instance_search import INSTANCE_HEALTH_CHOICES, InstanceSearch
 from rollbook_registry.console.views.nodes import NodeScan
@@ -40,29 +42,51 @@ from rollbook_registry.console.views.service_list import (
     SORT_CHOICES,
     ServiceQuery,
     find_services,
+    limit_to_namespace,
     list_services,
 )
 from rollbook_registry.console.views.subscribers import MAX_SUBSCRIBERS
-from rollbook_registry.naming.namespaces import find_namespaces
+from rollbook_registry.naming.diagnostics import REMOVAL_REASONS
 from rollbook_registry.pacing import run_paced
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
 
 if TYPE_CHECKING:
     from rollbook._shared.configs.models import ConfigKey
+    from rollbook_registry.console.configs.summaries import ConfigMatch, RecentChange
     from rollbook_registry.console.entrance import ConsoleContext
     from rollbook_registry.console.page import PageRequest
     from rollbook_registry.console.rendering import Renderer
+    from rollbook_registry.console.views.event_texts import EventGroup
+    from rollbook_registry.console.views.overview import Overview
+    from rollbook_registry.naming.diagnostics import PastEvent
     from rollbook_registry.subscriptions.progress import SubscriberReport
 
 SERVICE_PATH = "/console/services/{namespace}/{group}/{service}"
 
 
 class SearchResults(NamedTuple):
-    """The data for the search page. ``configs`` pairs each key with whether it has been deleted."""
+    """The data for the search page.
+
+    Attributes:
+        removed: The removal events of matching instances, each with its reason in words.
+        config_error: The reason why configurations could not be searched, if any.
+    """
 
     found: Findings
-    configs: list[tuple[ConfigKey, bool]]
-    more_configs: int
+    removed: list[tuple[PastEvent, str]]
+    more_removed: int
+    configs: list[ConfigMatch]
+    deleted_configs: list[ConfigKey]
+    has_more_configs: bool
+    config_error: str
+
+
+class OverviewPage(NamedTuple):
+    """The data for the overview page. ``activity`` contains instance events and configuration changes."""
+
+    overview: Overview
+    counts: list[tuple[int, int]]
+    activity: list[EventGroup | RecentChange]
 
 
 class ServicePages:
@@ -70,6 +94,7 @@ class ServicePages:
         self._registry = context.registry
         self._replication = context.replication
         self._configs = context.configs
+        self._config_search = ConfigSearch(context.configs)
         self._renderer = renderer
 
     def pages(self) -> list[Page]:
@@ -89,34 +114,46 @@ class ServicePages:
         rejected = await collect_rejections(self._registry, self._replication, request.viewer)
         await prepare_filter(request.can_read, self._registry.catalog.services)
         cluster = self._replication.describe_cluster() if self._replication is not None else None
-        view = build_overview(
-            self._registry, cluster, self._registry.now(), request.can_read, rejected.rejections
+        history = self._registry.health_history
+        counts = await run_paced(
+            history.sum_counts(
+                history.list_services(), limit_to_namespace(request.can_read, request.namespace)
+            )
         )
-        view = view._replace(namespaces=len(await self._find_namespaces(request)))
+        changes = await list_recent_changes(
+            self._configs, request.viewer, namespace=request.namespace or None
+        )
+        overview = build_overview(
+            self._registry,
+            cluster,
+            self._registry.now(),
+            request.can_read,
+            rejected.rejections,
+            request.namespace,
+        )
+        activity: list[EventGroup | RecentChange] = [*overview.changes, *changes]
+        view = OverviewPage(overview, counts, sorted(activity, key=lambda change: -change.at))
         return self._renderer.render_page("overview.html", view, viewer=request.viewer, path="/")
 
     async def show_services(self, request: PageRequest) -> web.Response:
         query = ServiceQuery(
             text=request.get_text("q"),
-            namespace=request.get_text("namespace"),
+            namespace=request.namespace,
             group=request.get_text("group"),
             kind=request.get_choice("kind", KIND_CHOICES),
             health=request.get_choice("health", HEALTH_CHOICES),
             sort=request.get_choice("sort", SORT_CHOICES),
             page=request.get_page_number(),
         )
-        catalog = self._registry.catalog
-        view = list_services(catalog, query, await run_paced(find_services(catalog, query, request.can_read)))
-        view = view._replace(namespaces=sorted(await self._find_namespaces(request)))
+        catalog, down = self._registry.catalog, self._find_down(request)
+        found = await run_paced(find_services(catalog, query, request.can_read, down))
+        view = list_services(catalog, query, found, down)
         return self._renderer.render_page(
             "services.html", view, viewer=request.viewer, path="/console/services"
         )
 
-    async def _find_namespaces(self, request: PageRequest) -> set[str]:
-        await prepare_filter(request.can_read, self._registry.catalog.services)
-        return find_namespaces(
-            self._registry.catalog, await self._configs.count_readable(request.viewer), request.can_read
-        )
+    def _find_down(self, request: PageRequest) -> set[ServiceKey]:
+        return {o.key for o in self._registry.outages.list_outages(request.can_read, request.namespace)}
 
     async def name_service(self, request: PageRequest) -> web.Response:
         """Prompt for the name of a new service, then redirect to its settings form."""
@@ -129,7 +166,7 @@ class ServicePages:
             )
             raise web.HTTPSeeOther(f"{make_service_url(key)}/settings")
         return self._renderer.render_page(
-            "service_new.html", namespace, viewer=request.viewer, path="/console/services"
+            "service_new.html", request.namespace, viewer=request.viewer, path="/console/services"
         )
 
     async def show_service(self, request: PageRequest) -> web.Response:
@@ -144,7 +181,10 @@ class ServicePages:
             wanted=_read_instance_search(request),
         )
         callers = [caller for caller in view.subscribers.callers if request.can_read(caller.service)]
-        view = view._replace(subscribers=view.subscribers._replace(callers=callers))
+        view = view._replace(
+            subscribers=view.subscribers._replace(callers=callers),
+            elsewhere=list(filter(request.can_read, view.elsewhere)),
+        )
         return self._renderer.render_page("service.html", view, viewer=request.viewer, path=request.http.path)
 
     async def _describe_subscribers(self, key: ServiceKey) -> dict[int, SubscriberReport | None]:
@@ -188,14 +228,35 @@ class ServicePages:
 
     async def show_search(self, request: PageRequest) -> web.Response:
         found = Findings(request.get_text("q"))
-        await run_paced(found.search_steps(self._registry.catalog, request.can_read))
-        configs: list[tuple[ConfigKey, bool]] = []
-        if found.text:
-            wanted = ConfigFilter(data_id=make_name_pattern(found.text))
-            present = await self._configs.search_configs(wanted, request.viewer)
-            deleted = await self._configs.search_deleted(wanted, request.viewer)
-            configs = [(c.key.config, False) for c in present] + [(c.key.config, True) for c in deleted]
-        view = SearchResults(found, configs[:MAX_FOUND], max(0, len(configs) - MAX_FOUND))
+        catalog, in_scope = self._registry.catalog, limit_to_namespace(request.can_read, request.namespace)
+        await run_paced(found.search_steps(catalog, in_scope, self._find_down(request)))
+        removed: list[PastEvent] = []
+        configs: list[ConfigMatch] = []
+        deleted: list[ConfigKey] = []
+        error, text, namespace = "", found.text.lower(), request.namespace or None
+        if text:
+            removed = await run_paced(
+                self._registry.history.find_removed_instances(
+                    catalog.services, lambda e: in_scope(e.service) and text in format_address(e.key).lower()
+                )
+            )
+            wanted = ConfigFilter(namespace=namespace, data_id=make_name_pattern(found.text))
+            try:
+                configs = await self._config_search.search(
+                    request.viewer, found.text, namespace=namespace, limit=MAX_FOUND + 1
+                )
+                deleted = [c.key.config for c in await self._configs.search_deleted(wanted, request.viewer)]
+            except Problem as problem:
+                error = problem.detail  # services must remain searchable while the record store is down
+        view = SearchResults(
+            found=found,
+            removed=[(event, REMOVAL_REASONS[event.reason]) for event in removed[:MAX_FOUND]],
+            more_removed=max(0, len(removed) - MAX_FOUND),
+            configs=configs[:MAX_FOUND],
+            deleted_configs=deleted[:MAX_FOUND],
+            has_more_configs=max(len(configs), len(deleted)) > MAX_FOUND,
+            config_error=error,
+        )
         return self._renderer.render_page("search.html", view, viewer=request.viewer, path="/console/search")
 
 

@@ -1,4 +1,4 @@
-// Adds live updates, keyboard shortcuts, and copy buttons. Every page also works without this script. When
+// Adds live updates, local times, keyboard shortcuts, and copy buttons. Every page also works without it. When
 // the registry reports a change, the page is fetched again and each [data-part] element is patched in place.
 
 const REFRESH_MS = 10000; // keeps relative times such as "5 s ago" current
@@ -30,6 +30,41 @@ for (const box of document.querySelectorAll("[data-tick-all]")) {
     for (const other of box.form.querySelectorAll("[type=checkbox]")) other.checked = box.checked;
   });
 }
+
+const switcher = document.getElementById("switcher");
+document.addEventListener("click", (event) => {
+  if (switcher && !switcher.contains(event.target)) switcher.open = false;
+});
+switcher?.addEventListener("keydown", (event) => {
+  if (event.key !== "Escape") return;
+  switcher.open = false;
+  switcher.firstElementChild.focus();
+});
+
+// --- local times ---------------------------------------------------------------------------------------
+
+// Swedish dates follow ISO 8601, like the UTC times that the server renders.
+const dayFormat = new Intl.DateTimeFormat("sv-SE");
+const clockFormat = new Intl.DateTimeFormat("en-US", {
+  hour: "2-digit",
+  minute: "2-digit",
+  second: "2-digit",
+  hourCycle: "h23",
+  timeZoneName: "short",
+});
+
+function showLocalTimes(page) {
+  const today = dayFormat.format(new Date());
+  for (const time of page.querySelectorAll("time[datetime]")) {
+    const at = new Date(time.dateTime);
+    const [day, clock] = [dayFormat.format(at), clockFormat.format(at)];
+    time.title = `${day} ${clock} (${time.title})`;
+    const shown = time.querySelector("[data-clock]");
+    if (shown) shown.textContent = day === today ? clock : `${day} ${clock}`;
+  }
+}
+
+showLocalTimes(document);
 
 // --- patching the page ---------------------------------------------------------------------------------
 
@@ -99,8 +134,7 @@ function showConnection(text, isGood = false) {
 function showLoss() {
   if (lostAt) return;
   lostAt = Date.now();
-  const clock = new Date(lostAt).toISOString().slice(11, 19);
-  showConnection(`Connection to the registry lost at ${clock} UTC. Showing the last known state.`);
+  showConnection(`Connection to the registry lost at ${clockFormat.format(lostAt)}. Showing the last known state.`);
 }
 
 function showAnswer() {
@@ -144,13 +178,15 @@ async function refresh() {
   fetching = true;
   const late = expectAnswer();
   try {
-    const answer = await fetch(location.href, { headers: { Accept: "text/html" } });
+    const namespace = encodeURIComponent(switcher?.dataset.namespace ?? "");
+    const answer = await fetch(location.href, { headers: { Accept: "text/html", "Rollbook-Namespace": namespace } });
     if (answer.redirected) {
       location.replace(answer.url); // the session has expired, so go to the login page
       return;
     }
     const page = new DOMParser().parseFromString(await answer.text(), "text/html");
     if (answer.ok) {
+      showLocalTimes(page);
       for (const part of page.querySelectorAll("[data-part]")) {
         const old = document.getElementById(part.id);
         if (old) update(old, part);

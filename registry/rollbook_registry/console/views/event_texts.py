@@ -34,7 +34,7 @@ EVENT_TEXTS: Final = {
     EventReason.SUPERSEDED: "taken over by a newer publisher",
     EventReason.RELEASED: "released by the publisher",
     EventReason.ATTACHED: "connected to the registry",
-    EventReason.DETACHED: "disconnected from the registry",
+    EventReason.DETACHED: "removed (connection lost without deregistration)",
     EventReason.YIELDED: "moved to another replica",
     EventReason.TAKEN_UP: "moved here from another replica",
     EventReason.ORPHANED: "orphaned (the owning replica was lost)",
@@ -53,6 +53,7 @@ EVENT_TEXTS: Final = {
 _BAD: Final = {
     EventReason.SILENT,
     EventReason.EXPIRED,
+    EventReason.DETACHED,
     EventReason.PROTECTED,
     EventReason.APPLICATION_DOWN,
     EventReason.ORPHANED,

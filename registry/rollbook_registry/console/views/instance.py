@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook._shared.model.identifiers import format_url_host
 from rollbook_registry.console.views.event_texts import group_events
 from rollbook_registry.console.views.publishers import describe_publisher
-from rollbook_registry.naming.diagnostics import explain_instance
+from rollbook_registry.naming.diagnostics import REMOVAL_REASONS, explain_instance
 from rollbook_registry.naming.merge import group_key
 from rollbook_registry.records.authorship import describe_override_creator
 
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from rollbook.model import EntryRef, Instance
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.publishers import Publisher
+    from rollbook_registry.naming.diagnostics import PastEvent
     from rollbook_registry.registry import Registry
 
 MAX_EVENTS: Final = 50
@@ -32,16 +33,19 @@ class InstanceView(NamedTuple):
     verdict: str
     tone: str
     events: list[EventGroup]
+    removal: PastEvent | None
 
 
 def build_instance_view(registry: Registry, ref: EntryRef, now: float) -> InstanceView:
     """Build the data for an instance page. ``now`` is the current time on the catalog's clock."""
-    explanation = explain_instance(registry.catalog, ref, now)
-    instance = explanation.instance
     address = f"{format_url_host(ref.ip)}:{ref.port}"
     group = registry.catalog.groups.get(group_key(ref))
     events = [e for e in registry.history.service_events(ref.service_key) if e.key.startswith(f"{address}:")]
-    override = explanation.override
+    # Pods can reuse an address, so the events of this exact instance take precedence.
+    own_events = [e for e in events if e.key == ref.key] or events
+    explanation = explain_instance(registry.catalog, ref, now, own_events)
+    instance, override = explanation.instance, explanation.override
+    removals = (e for e in own_events if e.reason in REMOVAL_REASONS and instance is None)
     overridden_by = describe_override_creator(override.reason) if override is not None else ""
     return InstanceView(
         service=ref.service_key,
@@ -53,6 +57,7 @@ def build_instance_view(registry: Registry, ref: EntryRef, now: float) -> Instan
         verdict=f"{_summarize(explanation, overridden_by)}.",
         tone="bad" if instance is None or not instance.healthy else "good" if instance.enabled else "warn",
         events=group_events(events, MAX_EVENTS),
+        removal=next(removals, None),
     )
 
 

@@ -1,12 +1,13 @@
-"""Builds the overview page: totals, recent changes, self-preservation, drift, and replica status."""
+"""Builds the overview page: outages, totals, recent changes, self-preservation, drift, and replica status."""
 
 from __future__ import annotations
 
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook._shared.program.wording import format_count
 from rollbook_registry.console.views.event_texts import group_events
-from rollbook_registry.console.views.service_list import make_service_row
+from rollbook_registry.console.views.service_list import limit_to_namespace, make_service_row
 from rollbook_registry.naming.diagnostics import find_drifting_pods
 from rollbook_registry.naming.service_filter import any_service
 
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from rollbook._shared.model.cluster_view import ClusterView
+    from rollbook._shared.model.outages import Outage
     from rollbook._shared.model.rejections import Rejection
     from rollbook._shared.model.responses import DriftingPod
     from rollbook_registry.console.views.event_texts import EventGroup
@@ -38,11 +40,13 @@ class Overview(NamedTuple):
 
     Attributes:
         unhealthy_services: Up to `MAX_LISTED` services with unhealthy instances, worst first.
+            Services that are down are in ``outages`` instead.
         unhealthy_total: The total number of services with unhealthy instances.
         kept_leases: The number of overdue leases that self-preservation has kept from expiring.
     """
 
-    namespaces: int
+    outages: list[Outage]
+    has_operator: bool
     services: int
     instances: int
     healthy: int
@@ -71,9 +75,14 @@ def build_overview(
     now: float,
     can_read: ServiceFilter = any_service,
     rejections: Sequence[Rejection] = (),
+    namespace: str = "",
 ) -> Overview:
     """Build the data for the overview page. ``now`` is the current time on the catalog's clock."""
     catalog = registry.catalog
+    everywhere = registry.outages.list_outages(can_read)
+    outages = [outage for outage in everywhere if namespace in {"", outage.namespace}]
+    down = {outage.key for outage in outages}
+    can_read = limit_to_namespace(can_read, namespace)
     index = catalog.services
     readable = index if can_read is any_service else [s for s in index if can_read(s.key)]
     healthy = instances = 0
@@ -81,7 +90,7 @@ def build_overview(
     for service in readable:
         instances += len(service.instances)
         healthy += service.healthy
-        if service.healthy < len(service.instances):
+        if service.healthy < len(service.instances) and service.key not in down:
             partly.append(service)
     partly.sort(key=lambda s: (s.healthy > 0, s.healthy / len(s.instances), s.key))
     drift = list(
@@ -93,9 +102,11 @@ def build_overview(
     replicas = _describe_replicas(cluster) if cluster is not None else []
     kept = registry.expiry.self_preservation.kept_count
     settled = registry.subscriptions.initial_sync_complete
-    down = sum(not s.healthy for s in partly)
     verdict, tone = _summarize(
-        down=down,
+        namespace=namespace,
+        down=len(down),
+        down_elsewhere=len(everywhere) - len(down),
+        failing=sum(not s.healthy for s in partly),
         unhealthy=instances - healthy,
         kept=kept,
         drift=len(drift),
@@ -105,8 +116,9 @@ def build_overview(
         settled=settled,
     )
     return Overview(
-        namespaces=sum(1 for _ in index.namespaces()),
-        services=len(readable),
+        outages=outages,
+        has_operator=catalog.has_operator,
+        services=len(readable) + sum(index.get(key) is None for key in down),
         instances=instances,
         healthy=healthy,
         settled=settled,
@@ -127,7 +139,10 @@ def build_overview(
 
 def _summarize(
     *,
+    namespace: str,
     down: int,
+    down_elsewhere: int,
+    failing: int,
     unhealthy: int,
     kept: int,
     drift: int,
@@ -137,18 +152,26 @@ def _summarize(
     settled: bool,
 ) -> tuple[str, str]:
     """Return the headline and tone for the most serious condition that applies."""
+    where = f" in {namespace}" if namespace else ""
     facts = (
-        (down, f"{down:,} service{'s have' if down > 1 else ' has'} no healthy instances.", "bad"),
+        (down, f"{format_count(down, 'service')} {_is(down)} down{where}.", "bad"),
+        (failing, f"{failing:,} service{'s have' if failing > 1 else ' has'} no healthy instances.", "bad"),
+        (
+            down_elsewhere,
+            f"{format_count(down_elsewhere, 'service')} {_is(down_elsewhere)} down outside {namespace}.",
+            "bad",
+        ),
         (disagreeing, "Replicas are out of sync.", "warn"),
         (kept, "Self-preservation is active because many clients stopped sending heartbeats.", "warn"),
         (unhealthy, f"{unhealthy:,} of {instances:,} instances {_is(unhealthy)} unhealthy.", "warn"),
         (drift, f"{drift:,} pod{'s are' if drift > 1 else ' is'} out of sync with Kubernetes.", "warn"),
         (rejections, "The registry is rejecting some clients.", "warn"),
-        (not instances, "No instances are registered yet.", "neutral"),
-        (not settled, "All instances are healthy. Initial sync is still in progress.", "neutral"),
+        (not instances, f"No instances are registered{where or ' yet'}.", "neutral"),
+        (not settled, f"All instances{where} are healthy. Initial sync is still in progress.", "neutral"),
     )
     return next(
-        ((text, tone) for applies, text, tone in facts if applies), ("All instances are healthy.", "good")
+        ((text, tone) for applies, text, tone in facts if applies),
+        (f"All instances{where} are healthy.", "good"),
     )
 
 

@@ -9,12 +9,16 @@ import ipaddress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_registry.console.views.publishers import find_operator_entry
+from rollbook_registry.console.views.service_list import list_with_down, make_service_row
 from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.steps import sort_in_steps
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
+    from rollbook_registry.console.views.service_list import ServiceRow
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.state import CatalogState
     from rollbook_registry.steps import Steps
@@ -35,29 +39,31 @@ class FoundInstance(NamedTuple):
 
 
 class Findings:
-    """Accumulates search results. Services whose names start with the query are ranked first."""
+    """Accumulates search results. Down services come first, then names that start with the query."""
 
     def __init__(self, text: str) -> None:
         self.text = text.strip()
         self.ip = self.text if _is_ip_address(self.text) else ""
         """The query if it is a complete IP address, and otherwise an empty string."""
-        self.services: list[ServiceKey] = []
+        self.services: list[ServiceRow] = []
         self.instances: list[FoundInstance] = []
         self.more_services = 0
         self.more_instances = 0
 
-    def search_steps(self, catalog: CatalogState, can_read: ServiceFilter = any_service) -> Steps[None]:
+    def search_steps(
+        self, catalog: CatalogState, can_read: ServiceFilter = any_service, down: Collection[ServiceKey] = ()
+    ) -> Steps[None]:
         """Scan the catalog, yielding after each item so that the caller can let other tasks run."""
         wanted = self.text.lower()
         if not wanted:
             return
         services = []
-        for service in list(catalog.services):
+        for service in list_with_down(catalog, down):
             if not can_read(service.key):
                 yield
                 continue
             if wanted in service.key.name.lower():
-                services.append(service.key)
+                services.append(service)
             for instance in list(service.instances.values()):
                 where = find_match(catalog, instance, wanted)
                 if where and len(self.instances) < MAX_FOUND:
@@ -67,9 +73,10 @@ class Findings:
                 yield
             yield
         services = yield from sort_in_steps(
-            services, lambda key: (not key.name.lower().startswith(wanted), key.name, key)
+            services,
+            lambda s: (s.key not in down, not s.key.name.lower().startswith(wanted), s.key.name, s.key),
         )
-        self.services = services[:MAX_FOUND]
+        self.services = [make_service_row(s, catalog.durable_records, down) for s in services[:MAX_FOUND]]
         self.more_services = len(services) - len(self.services)
 
 
@@ -83,7 +90,7 @@ def _is_ip_address(text: str) -> bool:
 
 def find_match(catalog: CatalogState, instance: Instance, wanted: str) -> str:
     """Describe the property that matches the lowercase query, or return an empty string if none does."""
-    if wanted in f"{instance.ip}:{instance.port}":
+    if wanted in f"{instance.ip}:{instance.port}" or wanted in instance.url_host:
         return "address"
     if wanted in instance.owner.lower() or wanted in instance.instance_id.lower():
         return f"ID {instance.instance_id or instance.owner}"

@@ -12,15 +12,18 @@ from rollbook_registry.console.views.publishers import describe_publisher
 from rollbook_registry.console.views.service_list import paginate
 from rollbook_registry.console.views.shares import compute_request_shares
 from rollbook_registry.console.views.subscribers import combine_reports
-from rollbook_registry.naming.diagnostics import explain_instance
+from rollbook_registry.naming.diagnostics import REMOVAL_REASONS, explain_instance
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.merge import group_key
+from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.records.durable_records import instance_ref
+from rollbook_registry.steps import finish_steps
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from rollbook._shared.model.identifiers import InstanceKey, ServiceKey
+    from rollbook._shared.model.outages import Outage
     from rollbook.model import Instance
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.publishers import Publisher
@@ -37,18 +40,6 @@ MAX_MISSING: Final = 20
 MAX_EVENTS: Final = 50
 
 _ARRIVALS: Final = {EventReason.REGISTERED, EventReason.DEFINED}
-_REMOVALS: Final = {
-    EventReason.DEREGISTERED,
-    EventReason.FORCED,
-    EventReason.EXPIRED,
-    EventReason.POD_CLOSED,
-    EventReason.POD_FENCED,
-    EventReason.ADDRESS_FENCED,
-    EventReason.RELEASED,
-    EventReason.HIDDEN,
-    EventReason.OVERRULED,
-    EventReason.UNDEFINED,
-}
 
 
 class InstanceRow(NamedTuple):
@@ -84,6 +75,7 @@ class ServiceView(NamedTuple):
     """
 
     key: ServiceKey
+    outage: Outage | None
     verdict: str
     tone: str
     rows: list[InstanceRow]
@@ -101,6 +93,7 @@ class ServiceView(NamedTuple):
     metadata: dict[str, str]
     protect_threshold: float | None
     elsewhere: list[ServiceKey]
+    counts: list[tuple[int, int]]
 
 
 def build_service_view(
@@ -136,9 +129,14 @@ def build_service_view(
     healthy = service.healthy if service is not None else 0
     stored = catalog.durable_records.service_settings.get(key)
     offline = sum(not i.enabled for i in instances)
-    verdict, tone = _summarize(healthy, len(instances), missing, shares, known=service is not None)
+    verdict, tone = _summarize(
+        healthy, len(instances), missing, shares, known=service is not None or bool(events)
+    )
+    if outage := registry.outages.find_outage(key):
+        verdict, tone = f"This service is down: {outage.because}.", "bad"
     return ServiceView(
         key=key,
+        outage=outage,
         verdict=f"{verdict} {offline:,} {'is' if offline == 1 else 'are'} offline." if offline else verdict,
         tone=tone,
         rows=rows,
@@ -157,6 +155,7 @@ def build_service_view(
         subscribers=combine_reports(subscribers),
         events=group_events(events, MAX_EVENTS),
         metadata=stored.metadata if stored is not None else {},
+        counts=finish_steps(registry.health_history.sum_counts([key], any_service)),
         protect_threshold=settings.protect_threshold,
         elsewhere=[]
         if service is not None
@@ -238,7 +237,9 @@ def _find_missing(catalog: CatalogState, newest_first: list[PastEvent], now: flo
         if explanation.entries or explanation.pod:
             missing[event.key] = MissingInstance(event.key, explanation.because.partition(": ")[2], event.at)
         else:
-            ended = next((e for e in newest_first if e.key == event.key and e.reason in _REMOVALS), event)
+            ended = next(
+                (e for e in newest_first if e.key == event.key and e.reason in REMOVAL_REASONS), event
+            )
             missing[event.key] = MissingInstance(event.key, EVENT_TEXTS[ended.reason], ended.at)
         if len(missing) >= MAX_MISSING:
             break

@@ -8,16 +8,16 @@ from rollbook.model import is_protected
 from rollbook.patterns import compile_wildcards
 from rollbook_registry.configs.search import make_name_pattern
 from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.naming.services import Service, ServiceTotals
 from rollbook_registry.steps import finish_steps, sort_in_steps
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
     from typing import Any
 
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.naming.services import Service
     from rollbook_registry.naming.state import CatalogState
     from rollbook_registry.records.durable_records import DurableRecords
     from rollbook_registry.steps import Steps
@@ -28,7 +28,10 @@ KIND_CHOICES: Final = ("", "pods", "clients", "records")
 """Registration sources: any source, pods, clients without a pod, or persistent instances."""
 
 HEALTH_CHOICES: Final = ("", "healthy", "unhealthy", "down", "empty")
-"""Health filters: any state, all healthy, at least one unhealthy, all unhealthy, or no instances."""
+"""Health filters: any state, all healthy, at least one unhealthy, all unhealthy, or no instances.
+
+A service that is down matches both ``unhealthy`` and ``down``, even if it has no instances.
+"""
 
 _SORT_KEYS: Final[dict[str, Callable[[Service], Any]]] = {
     "name": lambda s: (s.key.name, s.key),
@@ -66,6 +69,7 @@ class ServiceRow(NamedTuple):
     healthy: int
     protected: bool = False
     offline: int = 0
+    is_down: bool = False
 
 
 class PageNumbers(NamedTuple):
@@ -90,41 +94,60 @@ def paginate(total: int, *, page: int, size: int) -> PageNumbers:
 
 class ServiceListing(NamedTuple):
     query: ServiceQuery
-    namespaces: list[str]
     rows: list[ServiceRow]
     pages: PageNumbers
 
 
-def make_service_row(service: Service, records: DurableRecords) -> ServiceRow:
+def make_service_row(
+    service: Service, records: DurableRecords, down: Collection[ServiceKey] = ()
+) -> ServiceRow:
     healthy, threshold = service.healthy, records.subscriber_settings(service.key).protect_threshold
     protected = healthy < len(service.instances) and is_protected(service.instances.values(), threshold)
     offline = sum(not i.enabled for i in service.instances.values())
-    return ServiceRow(service.key, len(service.instances), healthy, protected, offline)
+    return ServiceRow(service.key, len(service.instances), healthy, protected, offline, service.key in down)
+
+
+def limit_to_namespace(can_read: ServiceFilter, namespace: str) -> ServiceFilter:
+    return (lambda key: key.namespace == namespace and can_read(key)) if namespace else can_read
+
+
+def list_with_down(catalog: CatalogState, down: Collection[ServiceKey]) -> list[Service]:
+    """Return all services, plus an empty placeholder for each down service that has left the catalog."""
+    index = catalog.services
+    return [*index, *(Service(key, ServiceTotals(), 0.0) for key in down if index.get(key) is None)]
 
 
 def find_services(
-    catalog: CatalogState, query: ServiceQuery, can_read: ServiceFilter = any_service
+    catalog: CatalogState,
+    query: ServiceQuery,
+    can_read: ServiceFilter = any_service,
+    down: Collection[ServiceKey] = (),
 ) -> Steps[list[Service]]:
     """Return the services that match a query, in its sort order."""
-    index = catalog.services
     matches_name = compile_wildcards(make_name_pattern(query.text).lower())
     matches_group = compile_wildcards(make_name_pattern(query.group).lower())
     found = []
-    for service in list(index.services_in(query.namespace) if query.namespace else index):
+    for service in list_with_down(catalog, down):
         if (
-            can_read(service.key)
+            query.namespace in {"", service.key.namespace}
+            and can_read(service.key)
             and (not query.text or matches_name(service.key.name.lower()))
             and (not query.group or matches_group(service.key.group.lower()))
-            and (not query.health or _has_health(service, query.health))
+            and (not query.health or _has_health(service, query.health, is_down=service.key in down))
             and (not query.kind or any(_has_kind(i, query.kind) for i in service.instances.values()))
         ):
             found.append(service)
         yield
-    return (yield from sort_in_steps(found, _SORT_KEYS[query.sort]))
+    found = yield from sort_in_steps(found, _SORT_KEYS[query.sort])
+    # Whatever the order, an outage must not be buried on a later page.
+    return sorted(found, key=lambda s: s.key not in down) if down else found
 
 
 def list_services(
-    catalog: CatalogState, query: ServiceQuery, found: list[Service] | None = None
+    catalog: CatalogState,
+    query: ServiceQuery,
+    found: list[Service] | None = None,
+    down: Collection[ServiceKey] = (),
 ) -> ServiceListing:
     """Build one page of the list. ``found`` is the result of `find_services`, if the caller has it."""
     if found is None:
@@ -132,8 +155,7 @@ def list_services(
     pages = paginate(len(found), page=query.page, size=SERVICES_PER_PAGE)
     return ServiceListing(
         query=query._replace(page=pages.page),
-        namespaces=sorted(catalog.services.namespaces()),
-        rows=[make_service_row(s, catalog.durable_records) for s in found[pages.slice()]],
+        rows=[make_service_row(s, catalog.durable_records, down) for s in found[pages.slice()]],
         pages=pages,
     )
 
@@ -142,11 +164,11 @@ def _has_kind(instance: Instance, kind: str) -> bool:
     return kind == ("pods" if instance.owner else "clients" if instance.ephemeral else "records")
 
 
-def _has_health(service: Service, health: str) -> bool:
+def _has_health(service: Service, health: str, *, is_down: bool) -> bool:
     instances, healthy = len(service.instances), service.healthy
     return {
-        "healthy": instances > 0 and healthy == instances,
-        "unhealthy": healthy < instances,
-        "down": instances > 0 and not healthy,
+        "healthy": instances > 0 and healthy == instances and not is_down,
+        "unhealthy": is_down or healthy < instances,
+        "down": is_down or (instances > 0 and not healthy),
         "empty": not instances,
     }[health]

@@ -134,7 +134,7 @@ async def test_an_unknown_service_names_those_that_are_called_the_same(registry)
 async def test_an_instance_that_nobody_has_registered_is_explained(registry):
     core = registry.server.registry
     view = build_instance_view(core, EntryRef(service="orders", ip="10.0.0.9", port=1), core.now())
-    assert view.verdict.startswith("This instance is not discoverable: no publisher has registered it")
+    assert view.verdict.startswith("This instance is not discoverable: it is not registered now")
 
 
 @pytest.mark.parametrize(

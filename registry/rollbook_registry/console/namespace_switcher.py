@@ -1,0 +1,85 @@
+"""Determines which namespace the console is scoped to, and which namespaces the viewer can switch to.
+
+The ``namespace`` query parameter of a top-level page selects a namespace, so links can be shared, and a
+cookie carries the choice to other pages. An empty value selects all namespaces.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final, NamedTuple
+from urllib.parse import quote, unquote, urlencode
+
+from rollbook_registry.api.http.service_access import prepare_filter
+from rollbook_registry.naming.namespaces import find_namespaces
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.console.entrance import ConsoleContext
+    from rollbook_registry.naming.service_filter import ServiceFilter
+
+NAMESPACE_COOKIE: Final = "rollbook-namespace"
+REFRESH_HEADER: Final = "Rollbook-Namespace"
+"""Sent by live updates, so that an open tab neither follows nor overwrites a choice made in another tab."""
+
+_SECTIONS: Final = ("services", "configs", "search", "nodes", "namespaces", "users", "roles", "account")
+_TOP_LEVEL_PATHS: Final = {"/", "/console", *(f"/console/{section}" for section in _SECTIONS)}
+
+
+class NamespaceSwitcher(NamedTuple):
+    """The state of the switcher.
+
+    Attributes:
+        current: The selected namespace, or an empty string for all namespaces.
+        down: The number of services that are down in each namespace.
+        link: The URL that switches to the namespace that is appended to it.
+        is_new: Whether this request made the choice.
+    """
+
+    current: str
+    choices: list[str]
+    down: Counter[str]
+    link: str
+    is_new: bool
+
+    @property
+    def down_elsewhere(self) -> int:
+        return self.down.total() - self.down[self.current] if self.current else 0
+
+    def remember_choice(self, response: web.StreamResponse) -> None:
+        if self.is_new:
+            response.set_cookie(NAMESPACE_COOKIE, quote(self.current), httponly=True, samesite="Lax")
+
+
+async def build_switcher(
+    context: ConsoleContext, request: web.Request, viewer: ClientIdentity, can_read: ServiceFilter
+) -> NamespaceSwitcher:
+    registry = context.registry
+    await prepare_filter(can_read, registry.catalog.services)
+    choices = find_namespaces(registry.catalog, await context.configs.count_readable(viewer), can_read)
+    down = Counter(outage.namespace for outage in registry.outages.list_outages(can_read))
+    choices.update(down)
+    if request.path in _TOP_LEVEL_PATHS:
+        path, query = request.path, dict(request.query)
+    else:
+        section = "configs" if "config" in request.path.split("/")[2] else request.path.split("/")[2]
+        path, query = f"/console/{section}" if section in _SECTIONS else "/console", {}
+    chosen = query.pop("namespace", None)
+    query.pop("page", None)
+    is_refresh = REFRESH_HEADER in request.headers
+    if chosen is not None:
+        current = chosen.strip()
+    elif is_refresh:
+        current = unquote(request.headers[REFRESH_HEADER])
+    else:
+        current = unquote(request.cookies.get(NAMESPACE_COOKIE, ""))
+        current = current if current in choices else ""
+    return NamespaceSwitcher(
+        current=current,
+        choices=sorted(choices),
+        down=down,
+        link=f"{path}?{urlencode({**query, 'namespace': ''})}",
+        is_new=chosen is not None and not is_refresh and (not current or current in choices),
+    )

@@ -1,0 +1,39 @@
+"""The action that dismisses the outage of a service."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook.errors import Problem
+from rollbook_registry.console.action_pages import Action
+from rollbook_registry.console.api_calls import make_service_call
+from rollbook_registry.console.service_pages import SERVICE_PATH, get_service_key
+
+if TYPE_CHECKING:
+    from rollbook_registry.auth.service_roles import ServiceAccess
+    from rollbook_registry.console.action_pages import ActionPages
+    from rollbook_registry.console.page import Page, PageRequest
+    from rollbook_registry.naming.outages import OutageTracker
+
+
+def make_outage_pages(outages: OutageTracker, access: ServiceAccess, actions: ActionPages) -> list[Page]:
+    async def open_dismissal(request: PageRequest) -> Action:
+        key = get_service_key(request)
+        outage = outages.find_outage(key)
+        if outage is None:
+            raise Problem("not_found", f"{key.name} is not down, or its outage has already been dismissed")
+        return Action(
+            title=f"Dismiss the outage of {key.name}",
+            effect=(
+                f"{key.name} is down because {outage.because}. Dismissing the outage removes it from the "
+                "console, the CLI, metrics, and alerts for everyone, until the service recovers and fails "
+                "again. It does not restore the service."
+            ),
+            button="Dismiss",
+            make_call=lambda _: make_service_call("dismiss_outage", key),
+            check_permission=lambda viewer: access.check_can_write_record(viewer, key, "dismiss an outage"),
+            result=f"Dismissed the outage of {key.name}.",
+            back="/console",
+        )
+
+    return actions.make_pages(f"{SERVICE_PATH}/dismiss", open_dismissal)

@@ -1,0 +1,105 @@
+"""Records how many instances of each service were healthy and unhealthy during the last hour.
+
+Nothing is sampled. A service gets one record for each minute in which its counts changed, so heartbeats and
+idle services cost no CPU time, and a stable service needs a single record. Besides the counts at the end of
+the minute, a record keeps those of the deepest dip, so that a failure of a few seconds remains visible.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections import OrderedDict
+from itertools import accumulate
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
+    from rollbook_registry.naming.services import ServiceIndex
+    from rollbook_registry.steps import Steps
+
+MINUTES: Final = 60
+MAX_REMOVED_SERVICES: Final = 5000
+"""Limits the histories that outlive their service, because service names are client-controlled."""
+
+_RECORD: Final = 5
+"""A record consists of the minute, the healthy and unhealthy counts of the dip, and the final two counts."""
+_NO_DIP: Final = 2**32 - 1
+
+
+class HealthHistory:
+    def __init__(self, services: ServiceIndex, clock: Callable[[], float]) -> None:
+        self._services = services
+        self._clock = clock
+        self._started = clock()
+        self._records: dict[ServiceKey, array[int]] = {}
+        self._removed_in: OrderedDict[ServiceKey, int] = OrderedDict()
+
+    def record_change(self, event: ServiceChanged) -> None:
+        service = self._services.get(event.service)
+        if service is None:
+            return
+        healthy = service.healthy
+        unhealthy = len(service.instances) - healthy
+        records = self._records.get(service.key)
+        if records is None:
+            self._records[service.key] = array("I", (self._read_minute(), _NO_DIP, 0, healthy, unhealthy))
+            return
+        before = records[-2]
+        if healthy == before and unhealthy == records[-1]:
+            return
+        minute = self._read_minute()
+        if records[-_RECORD] != minute:
+            records.extend((minute, _NO_DIP, 0, 0, 0))
+            if len(records) > (MINUTES + 1) * _RECORD:
+                del records[:_RECORD]
+        if healthy < before and healthy < records[-4]:
+            records[-4], records[-3] = healthy, unhealthy
+        records[-2], records[-1] = healthy, unhealthy
+
+    def record_removal(self, event: ServiceRemoved) -> None:
+        """Keep the history of a removed service for an hour, and discard histories that are older."""
+        removed_in, minute = self._removed_in, self._read_minute()
+        removed_in[event.service] = minute
+        removed_in.move_to_end(event.service)
+        while len(removed_in) > MAX_REMOVED_SERVICES or next(iter(removed_in.values())) < minute - MINUTES:
+            key, _ = removed_in.popitem(last=False)
+            if self._services.get(key) is None:
+                self._records.pop(key, None)
+
+    def list_services(self) -> list[ServiceKey]:
+        return list(self._records)
+
+    def sum_counts(
+        self, keys: Iterable[ServiceKey], include: Callable[[ServiceKey], bool]
+    ) -> Steps[list[tuple[int, int]]]:
+        """Return the healthy and unhealthy instances per minute, oldest first, at each service's worst.
+
+        The list is shorter than `MINUTES` during the first hour after the registry starts.
+        """
+        last = self._read_minute()
+        first = max(0, last - MINUTES + 1)
+        # Add up the differences between minutes, so that the cost depends only on the number of records.
+        healthy, unhealthy = [0] * (last - first + 2), [0] * (last - first + 2)
+        for key in keys:
+            records = self._records.get(key, ()) if include(key) else ()
+            old_up = old_down = 0
+            for start in range(0, len(records), _RECORD):
+                minute, dip_up, dip_down, up, down = records[start : start + _RECORD]
+                if minute > last:
+                    break
+                if minute < first or (up, -down) <= (dip_up, -dip_down):
+                    dip_up, dip_down = up, down
+                at = max(0, minute - first)
+                healthy[at] += dip_up - old_up
+                unhealthy[at] += dip_down - old_down
+                healthy[at + 1] += up - dip_up
+                unhealthy[at + 1] += down - dip_down
+                old_up, old_down = up, down
+            yield
+        return list(zip(accumulate(healthy), accumulate(unhealthy), strict=True))[:-1]
+
+    def _read_minute(self) -> int:
+        return int(self._clock() - self._started) // 60
