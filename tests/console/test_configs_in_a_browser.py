@@ -72,6 +72,45 @@ async def test_all_findings_are_listed_and_a_byte_order_mark_can_be_removed(regi
     assert await registry.text("/configs/app.properties") == "a=2\n"
 
 
+async def test_secrets_are_revealed_and_hidden_again(registry, page):
+    content = "# 数据库\npassword: hunter2\n\nport:\t1\n\n"
+    await registry.request("PUT", "/configs/app.yaml", data=content.encode())
+    await page.goto(registry.url + APP.replace("txt", "yaml"))
+    assert "hunter2" not in await page.content()
+    await page.get_by_role("link", name="Reveal secrets").click()
+    await page.get_by_role("link", name="Hide secrets").wait_for()
+    assert await page.locator(".listing").text_content() == content
+
+    await registry.request("PUT", "/configs/app.yaml", data=b"password: hunter3")
+    await page.locator(".listing", has_text="hunter3").wait_for()
+    await page.get_by_role("link", name="Hide secrets").click()
+    await page.get_by_role("link", name="Reveal secrets").wait_for()
+    assert "hunter" not in await page.content()
+
+
+async def test_the_editor_highlights_a_draft_and_publishes_the_real_secret(registry, page):
+    original = "\ufeffpassword: hunter2\r\n\r\n名称: <b>\r\n"
+    await registry.request("PUT", "/configs/app.yaml", data=original.encode())
+    await page.goto(registry.url + APP.replace("txt", "yaml") + "/edit")
+    await page.locator(".backdrop .name", has_text="名称").wait_for()
+    text = page.get_by_label("Content", exact=True)
+    await text.press("Control+End")
+    await page.keyboard.type("port: 1\n")
+    assert await page.locator(".backdrop").text_content() == await text.input_value()
+    await page.locator(".backdrop .name", has_text="port").wait_for()
+    assert await page.locator(".backdrop").bounding_box() == await text.bounding_box()
+
+    await page.get_by_label("Change note").fill("Add the port")
+    await page.get_by_role("button", name="Review changes").last.click()
+    assert "hunter2" not in await page.locator(".diff").inner_text()
+    await page.get_by_role("button", name="Reveal secrets").click()
+    await page.locator(".diff", has_text="hunter2").wait_for()
+    await page.get_by_role("button", name="Publish", exact=True).click()
+    await page.locator("#config", has_text="Add the port").wait_for()
+    config = registry.server.configs.catalog.find_config(make_config_key("app.yaml"))
+    assert config.content.decode() == original + "port: 1\r\n"
+
+
 async def test_a_command_is_copied(registry, browser):
     context = await browser.new_context(permissions=["clipboard-read", "clipboard-write"])
     page = await context.new_page()

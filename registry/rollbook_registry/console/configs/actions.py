@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.auth.config_access import READ, WRITE
-from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
+from rollbook_registry.configs.content_work import RequestQueue
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.records import FORMAL, HistoryKey, VersionKey, check_gray_name
 from rollbook_registry.console.action_pages import Action
 from rollbook_registry.console.api_calls import make_config_call
-from rollbook_registry.console.configs.pages import CONFIG_PATH, CONFIGS_PATH, get_config_key
+from rollbook_registry.console.configs.pages import (
+    CONFIG_PATH,
+    CONFIGS_PATH,
+    compare_versions,
+    get_config_key,
+)
+from rollbook_registry.console.forms import FormField
 from rollbook_registry.console.rendering import make_config_url
-from rollbook_registry.console.views.config_text import compare_texts
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -23,10 +29,13 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.console.action_pages import ActionPages
+    from rollbook_registry.console.api_calls import ApiCall
+    from rollbook_registry.console.forms import FormValues
     from rollbook_registry.console.page import Page, PageRequest
     from rollbook_registry.console.views.config_text import DiffLine
 
 _MAX_VERSION_DIGITS = 15
+_NOTE_FIELD = FormField(name="note", label="Change note (optional)", help="Shown in the history.")
 
 
 class ConfigActions:
@@ -52,7 +61,7 @@ class ConfigActions:
         return Action(
             title=f"Delete {key.data_id}",
             effect=(
-                "This configuration and its gray releases will be deleted, and clients will be notified "
+                f"{key} and its gray releases will be deleted, and clients will be notified "
                 f"({count} currently watching on this replica). You can restore it from its history for 30 "
                 "days."
             ),
@@ -81,16 +90,18 @@ class ConfigActions:
         return Action(
             title=f"Roll back {key.data_id} to version {number}",
             effect=(
-                "This content will be published as a new version, so you can undo the rollback later. "
+                f"This content will be published as a new regular version of {key}, so you can undo the "
+                "rollback later. "
                 "Clients in a gray release are not affected."
             ),
             button=f"Roll back to version {number}",
-            make_call=lambda _: call,
+            fields=(_NOTE_FIELD,),
+            make_call=lambda values: _add_note(call, values),
             check_permission=self._make_check(key),
             result=f"Rolled back {key.data_id} to version {number}.",
             back=make_config_url(key),
             version=current.record.md5 if current is not None else "",
-            difference=await self._compare(current, old),
+            difference=await self._compare(request, current, old),
         )
 
     async def open_promotion(self, request: PageRequest) -> Action:
@@ -103,16 +114,17 @@ class ConfigActions:
         return Action(
             title=f"Promote gray release {name} of {key.data_id}",
             effect=(
-                "The content of this gray release will become the regular version, and the release will "
-                "end. Both changes are applied atomically."
+                f"The content of this gray release will become the regular version of {key}, and the release "
+                "will end. Both changes are applied atomically."
             ),
             button="Promote",
-            make_call=lambda _: call._replace(if_match=_make_etag(gray)),
+            fields=(dataclasses.replace(_NOTE_FIELD, value=gray.record.note),),
+            make_call=lambda values: _add_note(call._replace(if_match=_make_etag(gray)), values),
             check_permission=self._make_check(key),
             result=f"Promoted gray release {name}.",
             back=make_config_url(key),
             version=f"{gray.record.md5} {replaced}".strip(),
-            difference=await self._compare(formal, gray),
+            difference=await self._compare(request, formal, gray),
         )
 
     async def open_end(self, request: PageRequest) -> Action:
@@ -123,14 +135,14 @@ class ConfigActions:
         call = make_config_call("delete_gray_config", key, path={"gray": name})
         return Action(
             title=f"Stop gray release {name} of {key.data_id}",
-            effect="Clients in this gray release will return to the regular version.",
+            effect=f"Clients in this gray release will return to the regular version of {key}.",
             button="Stop gray release",
             make_call=lambda _: call._replace(if_match=_make_etag(gray)),
             check_permission=self._make_check(key),
             result=f"Stopped gray release {name}.",
             back=make_config_url(key),
             version=gray.record.md5,
-            difference=await self._compare(gray, formal),
+            difference=await self._compare(request, gray, formal),
         )
 
     async def _open_config(self, request: PageRequest) -> ConfigKey:
@@ -148,13 +160,19 @@ class ConfigActions:
             raise Problem("not_found", f"{what} {key} not found")
         return config
 
-    async def _compare(self, old: StoredConfig | None, new: StoredConfig | None) -> list[DiffLine]:
-        before, after = (config.content if config is not None else b"" for config in (old, new))
+    async def _compare(
+        self, request: PageRequest, old: StoredConfig | None, new: StoredConfig | None
+    ) -> list[DiffLine]:
         async with self._diffs.take_turn():
-            return await run_in_worker(compare_texts, before, after)
+            return await compare_versions(self._center, request, old, new)
 
     def _make_check(self, key: ConfigKey) -> Callable[[ClientIdentity], None]:
         return lambda viewer: self._center.access.check_access(viewer, key, WRITE)
+
+
+def _add_note(call: ApiCall, values: FormValues) -> ApiCall:
+    note = values.get_text("note")
+    return call._replace(query={**call.query, "note": note}) if note else call
 
 
 def _make_etag(config: StoredConfig) -> str:

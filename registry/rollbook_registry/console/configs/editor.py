@@ -4,6 +4,8 @@ Submitting the form first returns a diff together with a digest of the draft. A 
 the draft only if its digest still matches. If the user has edited the draft again, or someone else has
 changed the configuration, a new diff is shown instead. All state is carried in the form, so the two requests
 can go to different replicas.
+
+The text area always holds the real content, so that a mask cannot be published in place of a secret.
 """
 
 from __future__ import annotations
@@ -36,11 +38,15 @@ from rollbook_registry.configs.records import (
     VersionKey,
     check_gray_name,
 )
+from rollbook_registry.configs.write_request import MAX_NOTE_LENGTH, check_note
 from rollbook_registry.console.api_calls import ApiCall, make_config_call
+from rollbook_registry.console.configs.highlighting import MAX_HIGHLIGHTED_BYTES, highlight_lines
+from rollbook_registry.console.configs.masking import MASK, guess_format
 from rollbook_registry.console.configs.pages import CONFIG_PATH, find_write_refusal, get_config_key
+from rollbook_registry.console.configs.summaries import make_variant_url
 from rollbook_registry.console.forms import FormValues, read_form
 from rollbook_registry.console.page import Page
-from rollbook_registry.console.rendering import make_config_url
+from rollbook_registry.console.rendering import SECURITY_HEADERS, make_config_url
 from rollbook_registry.console.sessions import FORM_TOKEN_FIELD, get_scheme
 from rollbook_registry.console.views.config_text import (
     can_be_typed,
@@ -89,6 +95,7 @@ class Draft(NamedTuple):
     current: StoredConfig | None
     compared: StoredConfig | None
     copied_details: Mapping[str, str] = {}
+    note: str = ""
 
     def __repr__(self) -> str:
         return f"Draft({self.target})"  # the content may contain secrets
@@ -120,6 +127,7 @@ class Draft(NamedTuple):
 
     def make_call(self) -> ApiCall:
         key, gray = self.target
+        note = {"note": self.note} if self.note else {}
         if self.copied_details:
             # Use the batch endpoint, because some copied fields are too long for query parameters.
             namespace, group, data_id = key
@@ -129,12 +137,12 @@ class Draft(NamedTuple):
                 "tags": split_names(self.details.get("tags", "")),
                 **self.copied_details,
             }
-            return ApiCall("write_configs", {}, body={"configs": [{**item, "md5": "", **details}]})
+            return ApiCall("write_configs", {}, note, body={"configs": [{**item, "md5": "", **details}]})
         if gray == FORMAL:
-            call = make_config_call("publish_config", key, query=self.details)
+            call = make_config_call("publish_config", key, query=self.details | note)
         else:
             query = {"ips": self.ips} if gray == BETA else {}
-            call = make_config_call("publish_gray_config", key, path={"gray": gray}, query=query)
+            call = make_config_call("publish_gray_config", key, path={"gray": gray}, query=query | note)
         if self.current is None:
             return call._replace(text=self.content, must_be_new=True)
         return call._replace(text=self.content, if_match=f'"{self.current.record.md5}"')
@@ -144,6 +152,7 @@ class Review(NamedTuple):
     """The preview shown before a draft is published."""
 
     lines: list[DiffLine]
+    compared: str
     details: dict[str, str]
     digest: str
     findings: list[Finding]
@@ -180,6 +189,8 @@ class EditorView(NamedTuple):
     refusal: Problem | None
     problem: Problem | None
     review: Review | None
+    max_note_length: int = MAX_NOTE_LENGTH
+    max_highlighted: int = MAX_HIGHLIGHTED_BYTES
 
 
 class ConfigEditor:
@@ -211,7 +222,7 @@ class ConfigEditor:
             )
             return web.Response(status=303, headers={"Location": f"{make_config_url(key)}/edit"})
         return self._renderer.render_page(
-            "config_new.html", request.get_text("namespace"), viewer=request.viewer, path=request.http.path
+            "config_new.html", request.namespace, viewer=request.viewer, path=request.http.path
         )
 
     async def open_editor(self, request: PageRequest) -> web.Response:
@@ -262,6 +273,11 @@ class ConfigEditor:
     async def _review_or_publish(self, request: PageRequest, key: ConfigKey) -> web.Response:
         values = await read_form(request.http, content_field="text")
         self._sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
+        if values.get_text("step") == "highlight":
+            config_type = guess_format(key, values.get_text("type"))
+            lines = await run_in_worker(highlight_lines, values.get_raw("text").encode(), config_type)
+            headers = SECURITY_HEADERS | {"Cache-Control": "no-store"}
+            return web.json_response(lines or [], headers=headers)
         try:
             draft = await self._read_draft(request, key, values)
         except Problem as problem:
@@ -276,10 +292,11 @@ class ConfigEditor:
                 # The write may have lost a race, so diff against the latest version.
                 draft = await self._read_draft(request, key, values)
             else:
-                return self._sessions.redirect_with_notice(
-                    request.http, make_config_url(key), f"Published {key.data_id}."
-                )
-        review = await self._review(request, draft)
+                gray, notice = draft.target.gray, f"Published {key.data_id}."
+                if gray != FORMAL:
+                    notice = f"Published gray release {gray}. Other clients are not affected."
+                return self._sessions.redirect_with_notice(request.http, make_variant_url(key, gray), notice)
+        review = await self._review(request, draft, reveal=values.has_flag("reveal"))
         return await self._render(request, key, values, refusal, review, base=draft.base)
 
     async def _authorize(self, request: PageRequest, key: ConfigKey) -> ConfigKey:
@@ -311,6 +328,7 @@ class ConfigEditor:
         if values.has_flag("remove_bom"):
             content = content.removeprefix(codecs.BOM_UTF8)
         check_config_content(content, "text")
+        _check_no_mask(content, original_text)
         catalog = self._center.catalog
         current, formal = catalog.find_version(target), catalog.find_version(VersionKey(key))
         details = {}
@@ -332,6 +350,7 @@ class ConfigEditor:
             details=details,
             current=current,
             compared=current or formal,
+            note=check_note(values.get_text("note")),
             copied_details=_get_hidden_details(original, content)
             if original is not None and current is None and gray == FORMAL
             else {},
@@ -348,14 +367,24 @@ class ConfigEditor:
         history_key = HistoryKey(source, check_gray_name(gray, "original"), int(number[:15]))
         return await self._history.restore_version(history_key)
 
-    async def _review(self, request: PageRequest, draft: Draft) -> Review:
+    async def _review(self, request: PageRequest, draft: Draft, *, reveal: bool) -> Review:
         before = draft.compared.content if draft.compared is not None else b""
         formal = self._center.catalog.find_version(VersionKey(draft.target.config))
         type_ = draft.details.get("type") or (
             formal.record.type if formal is not None else guess_config_type(draft.target.config.data_id)
         )
+        key = draft.target.config
+        old_type = guess_format(key, formal.record.type if formal is not None else type_)
         return Review(
-            lines=await run_in_worker(compare_texts, before, draft.content),
+            lines=await run_in_worker(
+                compare_texts,
+                before,
+                draft.content,
+                guess_format(key, type_),
+                old_type=old_type,
+                reveal=reveal,
+            ),
+            compared=draft.compared.key.gray if draft.compared is not None else "",
             details=draft.details if draft.target.gray == FORMAL else {"recipients": draft.audience},
             digest=draft.compute_digest(),
             findings=await run_in_worker(check_syntax, draft.content.decode(), type_),
@@ -424,6 +453,18 @@ class ConfigEditor:
             path=request.http.path,
             status=problem.status if problem is not None else web.HTTPOk.status_code,
             content=values.get_raw("text").encode(),
+        )
+
+
+def _check_no_mask(content: bytes, original: bytes) -> None:
+    """Reject content that was copied from a page on which its secrets were masked."""
+    if content.count(MASK) > original.count(MASK):
+        line = content.count(b"\n", 0, content.rfind(MASK)) + 1
+        raise Problem(
+            "bad_value",
+            f"line {line} contains the mask {MASK.decode()} instead of a value. Reveal the secrets before "
+            "you copy content, or use the rollbook config command to publish these characters",
+            field="text",
         )
 
 

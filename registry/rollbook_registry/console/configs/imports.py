@@ -33,7 +33,8 @@ from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
 from rollbook_registry.configs.records import VersionKey
 from rollbook_registry.configs.write_request import MAX_WRITES, ConfigDetails, check_details
 from rollbook_registry.console.api_calls import ApiCall
-from rollbook_registry.console.configs.pages import CONFIGS_PATH
+from rollbook_registry.console.configs.masking import guess_format
+from rollbook_registry.console.configs.pages import CONFIGS_PATH, reveals_secrets
 from rollbook_registry.console.page import Page
 from rollbook_registry.console.rendering import make_query_url
 from rollbook_registry.console.sessions import FORM_TOKEN_FIELD
@@ -175,7 +176,7 @@ class ConfigImport:
 
     async def show_form(self, request: PageRequest) -> web.Response:
         self._center.check_enabled()
-        return await self._render(request, request.get_text("namespace") or DEFAULT_NAMESPACE)
+        return await self._render(request, request.namespace or DEFAULT_NAMESPACE)
 
     async def handle_file(self, request: PageRequest) -> web.Response:
         self._center.check_enabled()
@@ -221,7 +222,7 @@ class ConfigImport:
         configs = await self._compare_all(request, namespace, archive)
         published: list[ConfigKey] = []
         problem = None
-        if reviewed := texts.get("reviewed"):
+        if "reveal" not in texts and (reviewed := texts.get("reviewed")):
             taken = _find_taken(configs, texts)
             if reviewed != await asyncio.to_thread(_compute_digest, configs):
                 problem = Problem(
@@ -242,7 +243,9 @@ class ConfigImport:
                 configs = await self._compare_all(request, namespace, archive)
         needs_file = len(data) > MAX_EMBEDDED_BYTES
         preview = await asyncio.to_thread(_make_preview, archive, configs, notes, needs_file=needs_file)
-        preview = preview._replace(configs=await run_in_worker(_add_differences, archive, preview.configs))
+        reveal = "reveal" in texts or reveals_secrets(request)
+        compared = await run_in_worker(_add_differences, archive, preview.configs, reveal=reveal)
+        preview = preview._replace(configs=compared)
         del archive, configs
         response = await self._render(
             request,
@@ -429,7 +432,9 @@ def _explain_refusal(problem: Problem, step: list[ImportedConfig], published: li
     return Problem(problem.code, f"{written}: {detail}")
 
 
-def _add_differences(archive: ConfigArchive, configs: list[ImportedConfig]) -> list[ImportedConfig]:
+def _add_differences(
+    archive: ConfigArchive, configs: list[ImportedConfig], *, reveal: bool
+) -> list[ImportedConfig]:
     """Add a diff to each of the first configurations, skipping any that would exceed the limits."""
     shown = list(configs)
     bytes_left, lines_left = MAX_COMPARED_BYTES, MAX_COMPARED_LINES
@@ -441,7 +446,11 @@ def _add_differences(archive: ConfigArchive, configs: list[ImportedConfig]) -> l
         line_count = old.count(b"\n") + new.count(b"\n")
         if line_count <= lines_left:
             bytes_left, lines_left = bytes_left - len(old) - len(new), lines_left - line_count
-            shown[index] = config._replace(lines=compare_texts(old, new))
+            old_type = guess_format(config.key, config.present.record.type if config.present else "text")
+            new_type = guess_format(config.key, str(config.archived.details.get("type") or old_type))
+            shown[index] = config._replace(
+                lines=compare_texts(old, new, new_type, old_type=old_type, reveal=reveal)
+            )
     return shown
 
 

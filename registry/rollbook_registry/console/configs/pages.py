@@ -8,11 +8,12 @@ from urllib.parse import quote
 
 from aiohttp import web
 
-from rollbook._shared.configs.models import CONFIG_TYPES, make_config_key
+from rollbook._shared.configs.models import CONFIG_TYPES, check_config_group, check_data_id, make_config_key
 from rollbook._shared.model.identifiers import check_namespace
 from rollbook.errors import Problem, bad_value
-from rollbook.patterns import WILDCARD
+from rollbook.patterns import WILDCARD, compile_wildcards
 from rollbook_registry.api.http.configs.requests import split_names
+from rollbook_registry.api.http.configs.versions import ConfigVersionsApi
 from rollbook_registry.api.nacos.http.configs.exports import (
     ConfigExporter,
     Export,
@@ -21,15 +22,23 @@ from rollbook_registry.api.nacos.http.configs.exports import (
 )
 from rollbook_registry.auth.config_access import READ, WRITE
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
-from rollbook_registry.configs.records import FORMAL, VersionKey
+from rollbook_registry.configs.gray_releases import search_gray_releases
+from rollbook_registry.configs.records import FORMAL, VersionKey, check_gray_name
 from rollbook_registry.configs.search import ConfigFilter, make_name_pattern
 from rollbook_registry.console.api_calls import make_config_call
+from rollbook_registry.console.configs.masking import guess_format
 from rollbook_registry.console.configs.selection import find_selected
 from rollbook_registry.console.page import Page
 from rollbook_registry.console.rendering import SECURITY_HEADERS
-from rollbook_registry.console.views.config_text import DiffLine, describe_hidden_characters, split_diff
+from rollbook_registry.console.views.config_text import (
+    DiffLine,
+    Listing,
+    compare_texts,
+    describe_hidden_characters,
+    make_listing,
+)
 from rollbook_registry.console.views.service_list import PageNumbers, paginate
-from rollbook_registry.pacing import paced, run_paced
+from rollbook_registry.pacing import paced, run_paced, select_paced
 from rollbook_registry.steps import sort_in_steps
 
 if TYPE_CHECKING:
@@ -53,6 +62,7 @@ ROWS_PER_PAGE: Final = 100
 """The page size of a history or a comparison, either of which can have thousands of rows."""
 
 DELETED: Final = "deleted"
+GRAY: Final = "gray"
 FILTERS: Final = ("q", "namespace", "group", "type", "tags", "app", "text", "state", "sort")
 _SORT_KEYS: Final[dict[str, Callable[[StoredConfig], Any] | None]] = {
     "": None,
@@ -63,19 +73,32 @@ SORT_CHOICES: Final = tuple(_SORT_KEYS)
 
 
 class ConfigListing(NamedTuple):
-    """The data for the configuration list. ``query`` holds the filters as raw URL parameters."""
+    """The data for the configuration list. ``query`` holds the filters as raw URL parameters.
+
+    Attributes:
+        gray: The names of each row's gray releases.
+        writable: The rows that the viewer can change.
+        can_create: Whether the viewer can publish anything in the selected namespace.
+        can_copy: Whether the viewer can publish anything in any namespace.
+    """
 
     query: dict[str, str]
     namespaces: list[str]
     types: tuple[str, ...]
     rows: list[StoredConfig]
     pages: PageNumbers
+    gray: dict[ConfigKey, list[str]]
+    writable: set[ConfigKey]
+    can_create: bool
+    can_copy: bool
 
 
 class ConfigView(NamedTuple):
     """The data for a configuration page.
 
     Attributes:
+        shown: The variant whose content is displayed: ``config`` or one of ``gray``.
+        ended: The requested gray release, if it no longer exists.
         record: The latest record, which may be a deletion. ``None`` if there are only gray releases.
         clients: The API response that reports which version each client has.
         refusal: The reason why the viewer is not allowed to change the configuration.
@@ -83,6 +106,10 @@ class ConfigView(NamedTuple):
 
     key: ConfigKey
     config: StoredConfig | None
+    shown: StoredConfig | None
+    listing: Listing
+    ended: str
+    query: dict[str, str]
     notes: list[str]
     record: ConfigRecord | None
     history: Sequence[ConfigRecord]
@@ -114,6 +141,7 @@ class NamespaceComparison(NamedTuple):
     different: list[ConfigKey]
     equal: int
     pages: PageNumbers
+    can_write: Callable[[ConfigKey], bool]
 
     def list_sections(self) -> Iterator[tuple[str, list[ConfigKey]]]:
         """Yield the title and the rows of each section that appears on the current page."""
@@ -134,6 +162,8 @@ class ConfigPages:
         self._renderer = renderer
         self._api = api
         self._diffs = RequestQueue("diffs")
+        self._listings = RequestQueue("requests for configuration pages")
+        self._versions = ConfigVersionsApi(center)
         self._exporter = ConfigExporter(center)
 
     def make_pages(self) -> list[Page]:
@@ -146,17 +176,30 @@ class ConfigPages:
             Page("GET", f"{CONFIG_PATH}/diff", self.show_diff),
         ]
 
-    async def _find_configs(self, request: PageRequest) -> tuple[dict[str, str], list[StoredConfig]]:
+    async def _find_configs(
+        self, request: PageRequest, *, with_gray: bool = False
+    ) -> tuple[dict[str, str], list[StoredConfig]]:
         """Return the filters from the URL and the configurations that match them."""
         self._center.check_enabled()
-        query = {name: request.get_text(name) for name in FILTERS}
+        query = {name: request.get_text(name) for name in FILTERS} | {"namespace": request.namespace}
         request.get_choice("type", ("", *CONFIG_TYPES))
         wanted = _make_filter(query)
-        if request.get_choice("state", ("", DELETED)):
+        state = request.get_choice("state", ("", DELETED, GRAY))
+        if state == DELETED:
             await self._center.confirm_current()
             found = await self._center.search_deleted(wanted, request.viewer)
         else:
             found = await self._center.search_configs(wanted, request.viewer)
+            grays = await search_gray_releases(self._center, wanted, request.viewer)
+            if state == GRAY:
+                keys = {gray.key.config for gray in grays}
+                found = await select_paced(found, lambda config: config.key.config in keys)
+            # A configuration can consist of nothing but gray releases.
+            find = self._center.catalog.find_record
+            if with_gray and (
+                only := [g for g in grays if not (r := find(VersionKey(g.key.config))) or r.is_deleted]
+            ):
+                found = await run_paced(sort_in_steps(found + only, lambda config: config.key))
         if not found:
             self._center.access.check_reads_any(request.viewer)
         if sort_key := _SORT_KEYS[request.get_choice("sort", SORT_CHOICES)]:
@@ -188,14 +231,23 @@ class ConfigPages:
         return Export(found, warnings, _make_download_headers(f"configs-{namespace}.zip", "application/zip"))
 
     async def show_configs(self, request: PageRequest) -> web.Response:
-        query, found = await self._find_configs(request)
+        query, found = await self._find_configs(request, with_gray=True)
         pages = paginate(len(found), page=request.get_page_number(), size=CONFIGS_PER_PAGE)
+        center, keys = self._center, [config.key.config for config in found[pages.slice()]]
+        grants = [grant for grant, _ in center.access.list_grants(request.viewer) if grant.allows(WRITE)]
         view = ConfigListing(
             query,
             sorted(await self._center.count_readable(request.viewer)),
             CONFIG_TYPES,
             found[pages.slice()],
             pages,
+            gray={key: [gray.key.gray for gray in center.catalog.gray_versions(key)] for key in keys},
+            writable={key for key in keys if _can_change(center, request, key)},
+            can_create=any(
+                not request.namespace or compile_wildcards(grant.namespace)(request.namespace)
+                for grant in grants
+            ),
+            can_copy=bool(grants),
         )
         return self._render(request, "configs.html", view)
 
@@ -207,15 +259,29 @@ class ConfigPages:
         if record is None and not gray:
             raise Problem("not_found", f"configuration {key} not found")
         config = catalog.find_version(VersionKey(key))
+        history = catalog.history(VersionKey(key))
+        variant = check_gray_name(request.get_text("variant") or FORMAL, "variant")
+        requested = catalog.find_version(VersionKey(key, variant))
+        shown = requested or config or next(iter(gray), None)
+        listing = Listing(b"", None, "")
+        if shown is not None:
+            config_type = guess_format(key, catalog.find_type(shown))
+            async with self._listings.take_turn():
+                listing = await run_in_worker(
+                    make_listing, shown.content, config_type, reveal=reveals_secrets(request)
+                )
         clients = await self._api.call_api(
             request.http, make_config_call("config_clients", key), request.viewer
         )
-        history = catalog.history(VersionKey(key))
         pages = paginate(len(history), page=request.get_page_number(), size=ROWS_PER_PAGE)
         view = ConfigView(
             key=key,
             config=config,
-            notes=describe_hidden_characters(config.content) if config is not None else [],
+            shown=shown,
+            listing=listing,
+            ended=variant if requested is None and variant != FORMAL else "",
+            query={name: request.get_text(name) for name in ("variant", "reveal")},
+            notes=describe_hidden_characters(shown.content) if shown is not None else [],
             record=record,
             history=history[pages.slice()],
             history_pages=pages,
@@ -228,14 +294,15 @@ class ConfigPages:
             view,
             viewer=request.viewer,
             path=request.http.path,
-            content=config.content if config is not None else b"",
+            content=listing.content,
         )
 
     async def send_text(self, request: PageRequest) -> web.Response:
         """Send the exact bytes of a configuration as a download."""
         key = get_config_key(request)
         await self._authorize_reader(request, key)
-        config = self._center.catalog.find_version(VersionKey(key))
+        variant = check_gray_name(request.get_text("variant") or FORMAL, "variant")
+        config = self._center.catalog.find_version(VersionKey(key, variant))
         if config is None:
             raise Problem("not_found", f"configuration {key} not found")
         return web.Response(body=config.content, headers=_make_download_headers(key.data_id, "text/plain"))
@@ -244,14 +311,17 @@ class ConfigPages:
         key = get_config_key(request)
         names = ("from", "to", "from_namespace", "from_group", "from_data_id")
         query = {name: text for name in names if (text := request.get_text(name))}
-        call = make_config_call("config_diff", key, query=query)
+        other = key._replace(
+            namespace=check_namespace(query.get("from_namespace", key.namespace), "from_namespace"),
+            group=check_config_group(query.get("from_group", key.group), "from_group"),
+            data_id=check_data_id(query.get("from_data_id", key.data_id), "from_data_id"),
+        )
         await self._authorize_reader(request, key)
+        await self._center.authorize_reader(request.viewer, other)
         async with self._diffs.take_turn():
-            diff = ((await self._api.call_api(request.http, call, request.viewer)).value or "").encode()
-            lines = await run_in_worker(split_diff, diff)
-        other = "/".join(filter(None, map(query.get, names[2:])))
-        old = _name_side(query.get("from", ""), other) if query else "the previous version"
-        view = DiffView(key, old, _name_side(query.get("to", ""), ""), lines, query)
+            old, new = await self._versions.find_sides(other, query.get("from", ""), key, query.get("to", ""))
+            lines = await compare_versions(self._center, request, old, new)
+        view = DiffView(key, _name_side(old, other != key), _name_side(new, other != key), lines, query)
         return self._render(request, "config_diff.html", view)
 
     async def compare_namespaces(self, request: PageRequest) -> web.Response:
@@ -289,6 +359,7 @@ class ConfigPages:
             different=await run_paced(sort_in_steps(different)),
             equal=len(after) - len(only_new) - len(different),
             pages=paginate(total, page=request.get_page_number(), size=ROWS_PER_PAGE),
+            can_write=partial(_can_change, self._center, request),
         )
         return self._render(request, "config_compare.html", view)
 
@@ -326,6 +397,34 @@ def find_write_refusal(center: ConfigCenter, request: PageRequest, key: ConfigKe
     return None
 
 
+def _can_change(center: ConfigCenter, request: PageRequest, key: ConfigKey) -> bool:
+    is_managed = any(record.source for _, record in center.catalog.list_records(key))
+    return not is_managed and center.access.can_access(request.viewer, key, WRITE)
+
+
+def reveals_secrets(request: PageRequest) -> bool:
+    return request.get_text("reveal") == "1"
+
+
+async def compare_versions(
+    center: ConfigCenter, request: PageRequest, old: StoredConfig | None, new: StoredConfig | None
+) -> list[DiffLine]:
+    """Return the diff between two versions. A missing version counts as empty."""
+    before, after = (config.content if config is not None else b"" for config in (old, new))
+    old_type, new_type = (
+        guess_format(
+            config.key.config,
+            config.record.type if config.key.gray == FORMAL else center.catalog.find_type(config),
+        )
+        if config is not None
+        else "text"
+        for config in (old, new)
+    )
+    return await run_in_worker(
+        compare_texts, before, after, new_type, old_type=old_type, reveal=reveals_secrets(request)
+    )
+
+
 def _make_download_headers(name: str, content_type: str) -> dict[str, str]:
     # Data IDs and namespaces cannot contain quotes, but non-ASCII letters need the encoding of RFC 6266.
     file_name = f'filename="{name}"' if name.isascii() else f"filename*=UTF-8''{quote(name)}"
@@ -333,8 +432,7 @@ def _make_download_headers(name: str, content_type: str) -> dict[str, str]:
     return {**SECURITY_HEADERS, **headers, "Content-Type": content_type}
 
 
-def _name_side(version: str, other: str) -> str:
-    name = f"version {version}" if version.isdigit() else version
-    if name in {"", FORMAL}:
-        name = "the current version"
-    return f"{name} of {other}" if other else name
+def _name_side(config: StoredConfig, with_key: bool) -> str:  # noqa: FBT001
+    key, gray = config.key
+    name = f"regular version {config.record.version}" if gray == FORMAL else f"gray release {gray}"
+    return f"{name} of {key}" if with_key else name

@@ -61,7 +61,8 @@ class ConfigSelection:
             title=f"Delete {len(names)} configurations" if len(names) > 1 else f"Delete {names[0]}",
             effect=(
                 "The following will be deleted atomically, along with any gray releases: "
-                f"{', '.join(names[:MAX_NAMES])}{more}. Clients will be notified. You can restore a deleted "
+                f"{', '.join(str(config.key.config) for config in configs[:MAX_NAMES])}{more}. "
+                "Clients will be notified. You can restore a deleted "
                 "configuration from its history for 30 days."
             ),
             button="Delete configurations" if len(names) > 1 else "Delete configuration",

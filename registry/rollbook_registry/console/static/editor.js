@@ -1,7 +1,9 @@
-// Enhances the configuration editor with line numbers, a marker for syntax errors, and Tab key indentation.
+// Enhances the configuration editor with line numbers, highlighting, a marker for syntax errors, and Tab key
+// indentation.
 
 const MAX_LINES = 20000; // beyond this, rendering line numbers would make typing lag
 const INDENT = "  ";
+const HIGHLIGHT_MS = 300;
 
 const text = document.getElementById("text");
 const numbers = document.createElement("pre");
@@ -31,6 +33,70 @@ function showNumbers() {
 
 const scrollNumbers = () => (numbers.scrollTop = text.scrollTop);
 
+// --- highlighting --------------------------------------------------------------------------------------
+// The registry highlights the draft, and the result is shown behind the text area, whose own text becomes
+// transparent. The text area remains the only source of the submitted content.
+
+const backdrop = document.createElement("pre");
+backdrop.className = "backdrop syntax";
+backdrop.setAttribute("aria-hidden", "true");
+text.before(backdrop);
+
+let painted = [];
+let timer = 0;
+
+const splitLines = () => text.value.split(/(?<=\n)/);
+const scrollBackdrop = () => backdrop.scrollTo(text.scrollLeft, text.scrollTop);
+
+function makeLine(properties) {
+  return Object.assign(document.createElement("span"), properties);
+}
+
+function paint(html) {
+  painted = html.length ? splitLines() : [];
+  backdrop.replaceChildren();
+  for (const innerHTML of html) backdrop.append(makeLine({ innerHTML }));
+  if (text.value === text.defaultValue) backdrop.children[errorLine - 1]?.classList.add("error");
+  text.classList.toggle("highlighted", html.length > 0);
+  scrollBackdrop();
+}
+
+/** Shows the edited lines as plain text until the registry has highlighted them. */
+function paintEdit() {
+  const lines = splitLines();
+  if (!painted.length || lines.length > MAX_LINES) return paint([]);
+  const common = Math.min(lines.length, painted.length);
+  let [head, tail] = [0, 0];
+  while (head < common && lines[head] === painted[head]) head++;
+  while (head + tail < common && lines.at(-1 - tail) === painted.at(-1 - tail)) tail++;
+  for (const line of [...backdrop.children].slice(head, painted.length - tail)) line.remove();
+  const next = backdrop.children[head] ?? null;
+  for (const textContent of lines.slice(head, lines.length - tail)) backdrop.insertBefore(makeLine({ textContent }), next);
+  painted = lines;
+  scrollBackdrop();
+}
+
+async function highlight() {
+  const draft = text.value;
+  if (draft.length > text.dataset.maxHighlighted || splitLines().length > MAX_LINES) return paint([]);
+  const { form_token, type } = text.form.elements;
+  const body = new URLSearchParams({ step: "highlight", form_token: form_token.value, type: type.value, text: draft });
+  const html = await fetch(location.pathname, { method: "POST", body })
+    .then((response) => response.json())
+    .catch(() => []);
+  if (text.value === draft) paint(Array.isArray(html) ? html : []);
+}
+
+text.addEventListener("input", () => {
+  paintEdit();
+  clearTimeout(timer);
+  timer = setTimeout(highlight, HIGHLIGHT_MS);
+});
+text.addEventListener("scroll", scrollBackdrop);
+text.form.elements.type.addEventListener("change", highlight);
+
+// --- line numbers and keys -----------------------------------------------------------------------------
+
 text.addEventListener("input", showNumbers);
 text.addEventListener("scroll", scrollNumbers);
 
@@ -57,3 +123,4 @@ document.querySelector("[data-go-to-error]")?.addEventListener("click", (event) 
 
 showNumbers();
 scrollNumbers();
+highlight();

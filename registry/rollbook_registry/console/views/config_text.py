@@ -1,4 +1,4 @@
-"""Converts configuration content for display in diffs and for editing in forms.
+"""Converts configuration content for display in the viewer and in diffs, and for editing in forms.
 
 Browsers normalize the line endings in a text area. To keep an edit from changing every line, the original
 line endings and byte order mark are restored when the form is submitted.
@@ -11,8 +11,12 @@ import itertools
 from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from markupsafe import Markup, escape
+
 from rollbook._shared.configs.text_diff import make_unified_diff, match_lines
 from rollbook._shared.program.wording import format_count
+from rollbook_registry.console.configs.highlighting import highlight_lines
+from rollbook_registry.console.configs.masking import find_secrets, mask_secrets
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -21,6 +25,7 @@ MAX_DIFF_LINES: Final = 5000
 MAX_DIFF_CHARACTERS: Final = 300_000
 """Bounds the size of a page. In the worst case, an escaped character takes 20 bytes while it is rendered."""
 MAX_LINE_CHARACTERS: Final = 10_000
+MAX_NUMBERED_LINES: Final = 10_000
 
 _BOM: Final = "\ufeff".encode()
 _CRLF_MARK: Final = b"\xff"
@@ -32,35 +37,109 @@ _TONES: Final = {"+": "added", "-": "removed", "@": "range"}
 
 
 class DiffLine(NamedTuple):
-    """A line of a diff. ``tone`` is ``added``, ``removed``, ``range``, or empty for a context line."""
+    """A line of a diff. ``tone`` is ``added``, ``removed``, ``range``, or empty for a context line.
+
+    Attributes:
+        old: The line's number on the old side, or 0 if it is not on that side. ``new`` is its counterpart.
+        html: The highlighted form of ``text``, if there is one.
+        secret: ``masked`` or ``revealed`` if the line contains a secret.
+    """
 
     tone: str
     text: str
+    old: int = 0
+    new: int = 0
+    html: str = ""
+    secret: str = ""
 
     def __repr__(self) -> str:
         return f"DiffLine({self.tone!r})"  # the content may contain secrets
 
 
-def compare_texts(old: bytes, new: bytes) -> list[DiffLine]:
-    return split_diff(make_unified_diff(old, new, old_name="old", new_name="new"))
+class Listing(NamedTuple):
+    """Content as the viewer shows it. ``lines`` is ``None`` if there is too much to number the lines."""
+
+    content: bytes
+    lines: list[Markup] | None
+    secret: str
+
+    def __repr__(self) -> str:
+        return "Listing()"  # the content may contain secrets
 
 
-def split_diff(diff: bytes) -> list[DiffLine]:
-    """Split a unified diff into lines, making carriage returns and byte order marks visible.
+def make_listing(content: bytes, config_type: str, *, reveal: bool) -> Listing:
+    masked = mask_secrets(content, config_type)
+    shown, lines = content if reveal else masked, None
+    if len(shown) <= MAX_DIFF_CHARACTERS and shown.count(b"\n") <= MAX_NUMBERED_LINES:
+        lines = highlight_lines(shown, config_type) or [escape(line.decode()) for line in io.BytesIO(shown)]
+    return Listing(shown, lines, "" if masked == content else "revealed" if reveal else "masked")
 
-    Long lines and long diffs are shortened, with a note that says how much is missing.
+
+def compare_texts(
+    old: bytes, new: bytes, config_type: str = "text", *, old_type: str = "", reveal: bool = False
+) -> list[DiffLine]:
+    """Return the lines of a unified diff, making carriage returns and byte order marks visible.
+
+    The real content is compared, and secrets are masked afterward, so that a changed secret is still shown as
+    a change. Long lines and long diffs are shortened, with a note that says how much is missing.
     """
-    lines = itertools.islice(io.BytesIO(diff), _DIFF_HEADER_LINES, _DIFF_HEADER_LINES + MAX_DIFF_LINES)
+    diff = make_unified_diff(old, new, old_name="old", new_name="new")
+    lines = list(_number_diff_lines(diff))
+    old_type = old_type or config_type
+    known = {old[start:end] for start, end in find_secrets(old, old_type)}
+    before = _show_side(old, old_type, {line.old for line in lines}, None, reveal=reveal)
+    after = _show_side(new, config_type, {line.new for line in lines}, known or None, reveal=reveal)
+    for n, line in enumerate(lines):
+        # An unchanged line can be part of a secret on only one side.
+        if sides := [side for side in (before.get(line.old), after.get(line.new)) if side is not None]:
+            text, html, secret = max(sides, key=lambda side: side[2])
+            lines[n] = line._replace(
+                text=line.text[0] + text, html=html and line.text[0] + html, secret=secret
+            )
     shown, size = [], 0
-    for line in _shorten_lines([line[:-1].decode() for line in lines]):
-        text = line.replace("\r", "\N{SYMBOL FOR CARRIAGE RETURN}").replace("\ufeff", "[byte order mark]")
+    for line, short in zip(lines, _shorten_lines([line.text for line in lines]), strict=True):
+        text = _show_hidden_characters(short)
         size += len(text)
         if size > MAX_DIFF_CHARACTERS:
             break
-        shown.append(DiffLine(_TONES.get(line[:1], ""), text))
+        shown.append(line._replace(text=text, html=_show_hidden_characters(line.html)))
     if (hidden := diff.count(b"\n") - _DIFF_HEADER_LINES - len(shown)) > 0:
         shown.append(DiffLine("range", f"Diff truncated. Lines not shown: {hidden}"))
     return shown
+
+
+def _number_diff_lines(diff: bytes) -> Iterator[DiffLine]:
+    old = new = 0
+    for line in itertools.islice(io.BytesIO(diff), _DIFF_HEADER_LINES, _DIFF_HEADER_LINES + MAX_DIFF_LINES):
+        text = line[:-1].decode()
+        if text[0] == "@":
+            old, new = (abs(int(part.partition(",")[0])) for part in text.split()[1:3])
+        in_old, in_new = text[0] in " -", text[0] in " +"
+        yield DiffLine(_TONES.get(text[0], ""), text, old * in_old, new * in_new)
+        old, new = old + in_old, new + in_new
+
+
+def _show_side(
+    content: bytes, config_type: str, numbers: set[int], known: set[bytes] | None, *, reveal: bool
+) -> dict[int, tuple[str, str, str]]:
+    """Return the text, the HTML, and the state of any secret for each of the given lines."""
+    masked = mask_secrets(content, config_type, known=known)
+    html = highlight_lines(content if reveal else masked, config_type) or []
+    shown = {}
+    lines = itertools.zip_longest(io.BytesIO(content), io.BytesIO(masked), fillvalue=b"")
+    for n, (real, hidden) in enumerate(itertools.islice(lines, max(numbers, default=0)), 1):
+        if n in numbers:
+            shown[n] = (
+                (real if reveal else hidden).removesuffix(b"\n").decode(),
+                html[n - 1].removesuffix("\n") if n <= len(html) else "",
+                "" if real == hidden else "revealed" if reveal else "masked",
+            )
+    return shown
+
+
+def _show_hidden_characters(text: str) -> str:
+    """Replace invisible characters. The result is `Markup` if the text is."""
+    return text.replace("\r", "\N{SYMBOL FOR CARRIAGE RETURN}").replace("\ufeff", "[byte order mark]")
 
 
 def _shorten_lines(lines: list[str]) -> Iterator[str]:

@@ -37,6 +37,11 @@ async def publish(registry, text, data_id="app.yaml", **query):
     return body
 
 
+def strip_spans(page):
+    """Remove the elements that highlight and number lines."""
+    return re.sub(r"</?span[^>]*>", "", page)
+
+
 @pytest.mark.parametrize("original", ["a\r\nb\r\n", "\ufeffa\nb", "a\r\nb\nc\rd", " a \n\n", "\n\na"])
 def test_a_form_keeps_line_ends_and_blanks(original):
     typed = make_form_text(original.encode()).replace("\n", "\r\n")
@@ -67,12 +72,11 @@ async def test_a_page_shows_text_history_and_changes(registry, ann):
     await publish(registry, "a: <1>\r\n")
     await publish(registry, "a: <2>\r\n")
     page = await ann.open(APP)
-    assert "<code>a: &lt;2&gt;\r\n</code>" in page
+    assert "<code>a: &lt;2&gt;\r\n</code>" in strip_spans(page)
     assert "CRLF line endings" in page
     assert "No clients are watching this configuration" in page
-    page = html.unescape(await ann.open(f"{APP}/diff?from=1"))
-    assert '<span class="removed">-a: <1>␍\n</span>' in page
-    assert '<span class="added">+a: <2>␍\n</span>' in page
+    page = html.unescape(strip_spans(await ann.open(f"{APP}/diff?from=1")))
+    assert "-a: <1>␍\n+a: <2>␍\n" in strip_spans(page)
     assert await ann.open(f"{APP}/text") == "a: <2>\r\n"
     assert ann.headers["Content-Disposition"] == 'attachment; filename="app.yaml"'
 
@@ -87,8 +91,8 @@ async def test_two_namespaces_are_compared(registry, ann):
     figures = re.findall(r"<dt>(.+?)</dt><dd>(.+?)</dd>", page)
     assert figures == [("Identical", "1"), ("Different", "1"), ("Only in public", "0"), ("Only in test", "1")]
     page = await ann.open("/console/configs/test/DEFAULT_GROUP/app.yaml/diff?from_namespace=public")
-    assert "-a: 1" in page
-    assert "+a: 2" in page
+    assert "-a: 1" in strip_spans(page)
+    assert "+a: 2" in strip_spans(page)
 
 
 def read(registry, data_id="app.yaml", namespace="public"):
@@ -100,11 +104,11 @@ async def test_a_change_is_published_only_after_its_difference_was_seen(registry
     await publish(registry, "a: 1\r\nb: <2>\r\n")
     await ann.open(f"{APP}/edit")
     page = await ann.submit(text="a: 1\r\nb: <3>\r\n", step="publish")
-    assert "-b: &lt;2&gt;␍" in page
-    assert "+b: &lt;3&gt;␍" in page
+    assert "-b: &lt;2&gt;␍" in strip_spans(page)
+    assert "+b: &lt;3&gt;␍" in strip_spans(page)
     assert read(registry) == "a: 1\r\nb: <2>\r\n"
     page = await ann.submit(text="a: 1\r\nb: 4\r\n", step="publish")
-    assert "+b: 4" in page
+    assert "+b: 4" in strip_spans(page)
     assert read(registry) == "a: 1\r\nb: <2>\r\n"
     page = await ann.submit(step="publish")
     assert "Published app.yaml." in page
@@ -119,7 +123,7 @@ async def test_a_text_that_was_changed_in_between_is_not_overwritten(registry, a
     page = await ann.submit(step="publish")
     assert ann.status == 409
     assert "This configuration was changed by 127.0.0.1 (version 2) while you were editing it" in page
-    assert "-a: 3" in page
+    assert "-a: 3" in strip_spans(page)
     assert ann.form()["text"] == "a: 2\n"
     assert read(registry) == "a: 3\n"
     await ann.submit(step="publish")
@@ -159,7 +163,7 @@ async def test_a_gray_version_is_tried_changed_and_given_to_all(registry, ann):
     await ann.open(f"{APP}/gray/tag_blue/end")
     assert "Clients tagged blue" not in await ann.submit()
 
-    assert "+a: 2" in await ann.open(f"{APP}/gray/beta/promote")
+    assert "+a: 2" in strip_spans(await ann.open(f"{APP}/gray/beta/promote"))
     await ann.submit()
     assert read(registry) == "a: 2\n"
 
@@ -232,7 +236,7 @@ async def test_a_gray_version_that_was_changed_in_between_is_not_given_to_all(re
 async def test_an_old_version_and_a_deleted_configuration_come_back(registry, ann):
     await publish(registry, "a: 1\n")
     await publish(registry, "a: 2\n")
-    assert "+a: 1" in await ann.open(f"{APP}/history/1")
+    assert "+a: 1" in strip_spans(await ann.open(f"{APP}/history/1"))
     await ann.submit()
     assert read(registry) == "a: 1\n"
     await ann.open(f"{APP}/delete")
@@ -255,7 +259,7 @@ async def test_an_export_is_imported_after_its_changes_were_seen(registry, ann):
     form.add_field("file", archive, filename="configs.zip", content_type="application/zip")
     await ann._send("POST", "/console/import-configs", data=form)
     assert "other.yaml <small>DEFAULT_GROUP</small> new" in ann.text
-    assert "-a: 0" in ann.text
+    assert "-a: 0" in strip_spans(ann.text)
     assert read(registry, namespace="test") == "a: 0\n"
 
     form = aiohttp.FormData(ann.form("/console/import-configs"), default_to_multipart=True)
@@ -347,7 +351,7 @@ async def test_people_see_and_do_only_what_they_may(start):
             assert ["payroll" in await each.open(path) for each in (root, ann)] == [True, False], path
 
         page = await ann.open(APP)
-        assert "hunter2" in page
+        assert "Reveal secrets" in page
         assert f"{APP}/edit" not in page
         assert ">View diff</a></span>" in page
         assert "You cannot publish this configuration" in await ann.open(f"{APP}/edit")

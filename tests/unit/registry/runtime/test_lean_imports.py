@@ -18,6 +18,7 @@ ON_DEMAND = (
     "google.protobuf.message",
     "h2",
     "jinja2",
+    "pygments",
     "rollbook_registry.replication.distro",
     "tomllib",
     "zipfile",

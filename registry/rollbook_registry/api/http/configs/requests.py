@@ -38,7 +38,13 @@ from rollbook_registry.api.http.routes import TEXT, HttpReply, RequestBody, Resp
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.config_access import WRITE
 from rollbook_registry.configs.records import FORMAL
-from rollbook_registry.configs.write_request import MAX_NOTE_LENGTH, Author, ConfigDetails, check_note, make_blind_conflict
+from rollbook_registry.configs.write_request import (
+    MAX_NOTE_LENGTH,
+    Author,
+    ConfigDetails,
+    check_note,
+    make_blind_conflict,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -276,7 +282,9 @@ async def authorize_config_request(
     return identity
 
 
-async def authorize_author(center: ConfigCenter, request: web.Request, key: ConfigKey, note: str = "") -> Author:
+async def authorize_author(
+    center: ConfigCenter, request: web.Request, key: ConfigKey, note: str = ""
+) -> Author:
     """Check that the client can write the configuration, and return the author to record."""
     identity = await authorize_config_request(center, request, key, WRITE)
     kubernetes_namespace = request.headers.get(KUBERNETES_NAMESPACE_HEADER)

@@ -360,11 +360,7 @@ class ConfigVersionsApi:
         from rollbook._shared.configs.text_diff import make_unified_diff  # noqa: PLC0415  # difflib is rarely needed
 
         async with self._diffs.take_turn():
-            new = await self._find_side(key, values[TO] or FORMAL, "to")
-            if values[FROM] or other != key or new.key.gray != FORMAL:
-                old = await self._find_side(other, values[FROM] or FORMAL, "from")
-            else:
-                old = await self._restore_version(key, self._find_previous_number(key, new.record.version))
+            old, new = await self.find_sides(other, values[FROM], key, values[TO])
             difference = await run_in_worker(
                 make_unified_diff,
                 old.content,
@@ -391,6 +387,15 @@ class ConfigVersionsApi:
         )
         info = describe_republished(config, author)
         return make_json_response(info, headers={"ETag": f'"{info.md5}"'} if info.md5 else None)
+
+    async def find_sides(
+        self, old_key: ConfigKey, old_name: str, key: ConfigKey, name: str
+    ) -> tuple[StoredConfig, StoredConfig]:
+        """Return the old and new sides of a diff. The caller must have authorized reading both."""
+        new = await self._find_side(key, name or FORMAL, "to")
+        if old_name or old_key != key or new.key.gray != FORMAL:
+            return await self._find_side(old_key, old_name or FORMAL, "from"), new
+        return await self._restore_version(key, self._find_previous_number(key, new.record.version)), new
 
     async def _find_side(self, key: ConfigKey, text: str, field: str) -> StoredConfig:
         """Look up a version by its number, by the name of a gray release, or as ``formal``."""

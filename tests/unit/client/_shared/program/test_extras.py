@@ -88,7 +88,7 @@ def requirements(extra):
 @pytest.mark.parametrize("extra", REQUIRED_MODULES)
 def test_required_modules_and_versions_match_pyproject(extra):
     checked = {name.partition(".")[0] for name in (*REQUIRED_MODULES[extra], *SUPPORTED_VERSIONS[extra])}
-    optional = {"sidecar": {"uvloop"}, "registry": {"jinja2", "yaml"}}.get(extra, set())
+    optional = {"sidecar": {"uvloop"}, "registry": {"jinja2", "pygments", "yaml"}}.get(extra, set())
     bounds = {}
     for modules, bound in requirements(extra):
         (module,) = modules & (checked | optional)

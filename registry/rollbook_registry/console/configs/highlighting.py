@@ -1,0 +1,71 @@
+"""Syntax highlighting for the viewer, diffs, and the editor. Call it in the content thread.
+
+Lexers are regular expressions, and some take quadratic time on malformed content. The limits on size and line
+length keep each match short, because it holds the global interpreter lock, and the limit on CPU time bounds
+their sum. Content beyond a limit is shown as plain text.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from typing import TYPE_CHECKING, Final
+
+from markupsafe import Markup, escape
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+MAX_HIGHLIGHTED_BYTES: Final = 128 * 1024
+MAX_HIGHLIGHTED_LINE: Final = 2000
+MAX_CPU_SECONDS: Final = 1.0
+
+# The HTML lexer would pass scripts and style sheets to much more complex lexers.
+_LEXERS: Final = {name: name for name in ("json", "yaml", "properties", "toml", "xml")} | {"html": "xml"}
+_STYLES: Final = {
+    "Comment": "comment",
+    "Name": "name",
+    "Keyword": "constant",
+    "Literal.Number": "constant",
+    "Literal": "string",
+}
+_LINE_END: Final = re.compile(r"(\r?\n)")
+_LONG_SPACE: Final = re.compile(rf"(?<!\s)\s{{{MAX_HIGHLIGHTED_LINE}}}")
+
+
+def highlight_lines(content: bytes, config_type: str) -> list[Markup] | None:
+    """Return the HTML of each line with its line ending, or ``None`` if the content is not highlighted."""
+    if config_type not in _LEXERS or len(content) > MAX_HIGHLIGHTED_BYTES:
+        return None
+    text = content.decode()
+    if max(map(len, text.split("\n"))) > MAX_HIGHLIGHTED_LINE or _LONG_SPACE.search(text):
+        return None
+    parts, position = [], 0
+    for style, end in _find_tokens(text, config_type):
+        # Slice the original text, so that no lexer can alter it, and keep line endings out of the elements.
+        parts += [
+            f'<span class="{style}">{escape(piece)}</span>' if style and piece.strip() else escape(piece)
+            for piece in _LINE_END.split(text[position:end])
+        ]
+        position = end
+    *lines, last = "".join([*parts, escape(text[position:])]).split("\n")
+    return [Markup(line) for line in (*(f"{line}\n" for line in lines), last) if line]  # noqa: S704  # escaped above
+
+
+def _find_tokens(text: str, config_type: str) -> Iterator[tuple[str, int]]:
+    """Yield the CSS class and the end of each token, until the time is up."""
+    from pygments.lexers import get_lexer_by_name  # noqa: PLC0415  # most registries never need it
+
+    lexer = get_lexer_by_name(_LEXERS[config_type])
+    deadline = time.thread_time() + MAX_CPU_SECONDS
+    position = int(text.startswith("\ufeff"))
+    yield "", position
+    # Unlike get_tokens, this method does not normalize its input. Lexers expect lines that end with LF.
+    for _, kind, value in lexer.get_tokens_unprocessed(text[position:].replace("\r\n", "\n") + "\n"):
+        if time.thread_time() > deadline:
+            return
+        for piece in value.split("\n")[:-1]:
+            position += len(piece)
+            position += 2 if text.startswith("\r\n", position) else 1
+        position += len(value.rpartition("\n")[2])
+        yield _STYLES.get(".".join(kind[:2])) or _STYLES.get("".join(kind[:1]), ""), position
