@@ -162,7 +162,6 @@ class Registry:
             ],
             ServiceChanged: [
                 self.subscriptions.queue_service_change,
-                self.outages.record_change,
                 self.health_history.record_change,
             ],
             ServiceRemoved: [self.subscriptions.handle_service_removal, self.health_history.record_removal],
@@ -349,6 +348,8 @@ class Registry:
         for event in events:
             for listener in listeners[type(event)]:
                 listener(event)
+        if self.outages.is_watching:
+            self.outages.record_changes(events)
         if commit:
             for flush in self.commit_listeners:
                 flush()

@@ -19,14 +19,14 @@ import msgspec
 
 from rollbook._shared.model.identifiers import ServiceKey
 from rollbook._shared.model.outages import Outage, SubscribedService
-from rollbook_registry.naming.events import EventReason
+from rollbook_registry.naming.events import EventReason, ServiceChanged
 from rollbook_registry.naming.service_filter import any_service
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
     from rollbook_registry.naming.diagnostics import EventHistory
-    from rollbook_registry.naming.events import EntryEvent, ServiceChanged
+    from rollbook_registry.naming.events import EntryEvent, Event
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.services import Service, ServiceIndex
 
@@ -112,7 +112,12 @@ def _find_reason(service: Service | None) -> str:
 
 
 class OutageTracker:
-    """``listeners`` are called with a service's key whenever its outage starts, changes, or ends."""
+    """The outages that this replica knows of.
+
+    Attributes:
+        listeners: Called with a service's key whenever its outage starts, changes, or ends.
+        is_watching: Whether :meth:`record_changes` must be called. Skipping it keeps registrations fast.
+    """
 
     def __init__(
         self, services: ServiceIndex, history: EventHistory, *, retention: float, wall: Callable[[], float]
@@ -124,10 +129,11 @@ class OutageTracker:
         self._records: dict[ServiceKey, OutageRecord] = {}
         self._ended_at: dict[ServiceKey, float] = {}
         self._needed_at: dict[ServiceKey, float] = {}
-        self._suspected: dict[ServiceKey, tuple[int, str]] = {}
+        self._suspected: dict[ServiceKey, str] = {}
         self._own_subscribers: dict[ServiceKey, int] = {}
         self._peers: dict[int, _PeerCounts] = {}
         self._subscribers: Counter[ServiceKey] = Counter()
+        self.is_watching = False
         self.listeners: list[Callable[[ServiceKey], None]] = []
 
     def list_outages(self, can_read: ServiceFilter = any_service, namespace: str = "") -> list[Outage]:
@@ -178,20 +184,24 @@ class OutageTracker:
         if service is None or service.healthy:
             return
         if not service.instances:
-            # The entry may not have been listed. If it was, a change to this version follows the event.
-            self._suspected[event.service] = service.version, reason
+            # The entry may not have been listed. If it was, the same command also changes the service.
+            self._suspected[event.service] = reason
+            self.is_watching = True
         elif event.reason is EventReason.PROTECTED:
             # Self-preservation keeps the instance registered, but must not hide the outage.
             self._store_loss(event.service, reason, service.instances)
 
-    def record_change(self, change: ServiceChanged) -> None:
-        key = change.service
-        if self._suspected:
-            version, reason = self._suspected.pop(key, (0, ""))
-            if version == change.version and change.drop:
-                self._store_loss(key, reason, change.drop)
-        if key in self._records and any(i.healthy and i.enabled for i in change.put):
-            self._end(key)
+    def record_changes(self, events: Iterable[Event]) -> None:
+        """Confirm suspected losses and detect recoveries, given all the events of one command."""
+        for change in events:
+            if isinstance(change, ServiceChanged):
+                key = change.service
+                if change.drop and key in self._suspected:
+                    self._store_loss(key, self._suspected[key], change.drop)
+                elif key in self._records and any(i.healthy and i.enabled for i in change.put):
+                    self._end(key)
+        self._suspected.clear()
+        self.is_watching = bool(self._records)
 
     def update_subscribers(
         self, counts: dict[ServiceKey, int], *, replicas: Collection[int], settled: bool
@@ -201,7 +211,6 @@ class OutageTracker:
         No outage starts unless ``settled`` is true, because instances may still be reconnecting.
         """
         now = self._wall()
-        self._suspected.clear()
         self._own_subscribers = counts
         self._ended_at = {key: at for key, at in self._ended_at.items() if now - at < PEER_MEMORY}
         self._peers = {o: p for o, p in self._peers.items() if o in replicas and now - p.at < PEER_MEMORY}
@@ -264,6 +273,7 @@ class OutageTracker:
     def _store(self, record: OutageRecord) -> None:
         if self._records.get(record.service) != record:
             self._records[record.service] = record
+            self.is_watching = True
             self._notify(record.service)
 
     def _end(self, key: ServiceKey) -> None:
