@@ -44,10 +44,6 @@ class NamespaceSwitcher(NamedTuple):
     link: str
     is_new: bool
 
-    @property
-    def down_elsewhere(self) -> int:
-        return self.down.total() - self.down[self.current] if self.current else 0
-
     def remember_choice(self, response: web.StreamResponse) -> None:
         if self.is_new:
             response.set_cookie(NAMESPACE_COOKIE, quote(self.current), httponly=True, samesite="Lax")
@@ -71,10 +67,8 @@ async def build_switcher(
     is_refresh = REFRESH_HEADER in request.headers
     if chosen is not None:
         current = chosen.strip()
-    elif is_refresh:
-        current = unquote(request.headers[REFRESH_HEADER])
     else:
-        current = unquote(request.cookies.get(NAMESPACE_COOKIE, ""))
+        current = unquote(request.headers.get(REFRESH_HEADER, request.cookies.get(NAMESPACE_COOKIE, "")))
         current = current if current in choices else ""
     return NamespaceSwitcher(
         current=current,

@@ -32,7 +32,7 @@ class PageRequest:
         path: The URL-decoded path parameters.
         viewer: The identity of the person viewing the page.
         can_read: The filter for the services that the viewer can read.
-        namespace: The namespace selected in the switcher, or an empty string for all namespaces.
+        namespace: The namespace in the query, or else the one in the switcher. Empty for all namespaces.
     """
 
     http: web.Request

@@ -122,7 +122,7 @@ class Console:
             path=path,
             viewer=viewer,
             can_read=can_read or self._find_filter(page, viewer),
-            namespace=switcher.current if switcher else request.query.get("namespace", "").strip(),
+            namespace=request.query.get("namespace", switcher.current if switcher else "").strip(),
         )
         if "service" in path:
             self._access.check_access(viewer, get_service_key(asked), READ)

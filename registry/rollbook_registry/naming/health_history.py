@@ -10,7 +10,7 @@ from __future__ import annotations
 from array import array
 from collections import OrderedDict
 from itertools import accumulate
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -68,6 +68,9 @@ class HealthHistory:
             key, _ = removed_in.popitem(last=False)
             if self._services.get(key) is None:
                 self._records.pop(key, None)
+
+    def containers(self) -> list[dict[ServiceKey, Any]]:
+        return [self._records, self._removed_in]
 
     def list_services(self) -> list[ServiceKey]:
         return list(self._records)

@@ -7,7 +7,9 @@ import re
 import pytest
 
 from consolekit import HTML, fill_with_pods, register
+from loginkit import SECRET, start_with_users
 from rollbook import __version__
+from serverkit import until
 from shopsamples import lose_service
 
 PAYMENTS = "/console/services/public/DEFAULT_GROUP/payments"
@@ -53,13 +55,36 @@ async def test_a_down_service_stays_visible_after_it_has_left_the_catalog(regist
     assert "All instances are healthy." in await read(registry, "/")
 
 
+async def test_a_service_whose_heartbeats_stop_is_shown_as_down(start):
+    registry = await start(heartbeat_interval=0.1, unhealthy_after=0.2, remove_after=0.4)
+    await register(registry, "payments")
+    await until(registry.server.registry.outages.list_outages)
+    assert "Its last instance stopped sending heartbeats." in await read(registry, "/")
+
+
+async def test_viewers_see_only_the_outages_and_actions_that_their_roles_allow(start):
+    registry = await start_with_users(lambda **more: start(service_roles=True, **more))
+    logins = registry.server.logins
+    root, ann = [(await logins.log_in(n, SECRET, peer="127.0.0.1")).access_token for n in ("root", "ann")]
+    role = {"users": ["ann"], "service_grants": [{"access": "read", "namespace": "staging"}]}
+    assert (await registry.request("PUT", "/roles/team", json=role, token=root))[0] == 200
+    lose_service(registry, "preview", namespace="staging")
+    lose_service(registry, "payments", namespace="restricted")
+    for path in ("/console", "/console/services", "/console/search?q=10.0", "/console?namespace=staging"):
+        headers = HTML | {"Authorization": f"Bearer {ann}"}
+        text = (await registry.exchange("GET", path, headers=headers))[1].decode()
+        assert "preview" in text, path
+        assert not re.search("payments|restricted|Dismiss|Register instance|2 services", text), path
+    assert "/payments/dismiss" in await read(registry, "/console", {"Authorization": f"Bearer {root}"})
+
+
 async def test_an_outage_in_another_namespace_does_not_look_healthy(registry):
     await register(registry, "orders", namespace="staging")
     lose_service(registry, "payments")
     for path in ("/", "/console/services", "/console/search?q=payments"):
         text = await read(registry, path, STAGING)
-        assert "1 service is down outside staging." in text, path
-        assert "are healthy" not in text
+        assert re.search(r"down in other namespaces: <a [^>]+>public</a> \(1\)", text), path
+    assert "1 service is down outside staging." in await read(registry, "/", STAGING)
 
 
 async def test_the_selected_namespace_scopes_lists_search_and_activity(registry):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 
 import pytest
@@ -185,6 +186,7 @@ async def test_any_two_configurations_are_compared(registry):
     await registry.request("PUT", "/configs/b.yaml?group=G", data=b"a: 2\n")
     path = "/console/configs/public/DEFAULT_GROUP/a.yaml/diff?from_data_id=b.yaml&from_group=G"
     _, text, _ = await fetch(registry, path)
+    text = re.sub(r"</?span[^>]*>", "", text)  # syntax highlighting
     assert "-a: 2" in text
     assert "+a: 1" in text
 
