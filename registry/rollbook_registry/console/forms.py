@@ -79,9 +79,11 @@ class FormValues:
 
     def get_rows(self, field: FormField) -> list[tuple[str, ...]]:
         rows: list[tuple[str, ...]] = []
-        while f"{field.name}.{len(rows)}.{field.columns[0].name}" in self._values:
-            rows.append(tuple(self.get_text(f"{field.name}.{len(rows)}.{c.name}") for c in field.columns))
-        return rows
+        while True:
+            names = [f"{field.name}.{len(rows)}.{column.name}" for column in field.columns]
+            if not all(name in self._values for name in names):
+                return rows
+            rows.append(tuple(map(self.get_text, names)))
 
     def replace_rows(self, field: FormField, rows: Iterable[tuple[str, ...]]) -> FormValues:
         others = {name: text for name, text in self._values.items() if not name.startswith(f"{field.name}.")}
@@ -113,7 +115,9 @@ class FormValues:
 
     def get_flags(self, prefix: str) -> list[str]:
         """Return the names of the selected checkboxes that start with ``prefix``, minus the prefix."""
-        return [name.removeprefix(prefix) for name in self._values if name.startswith(prefix)]
+        return [
+            name.removeprefix(prefix) for name, on in self._values.items() if on and name.startswith(prefix)
+        ]
 
     def get_number(self, name: str) -> float | None:
         text = self.get_text(name)

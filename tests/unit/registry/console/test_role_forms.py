@@ -122,6 +122,7 @@ async def test_roles_are_assigned_on_the_users_page(registry, root, roles):
     await store(registry, users=("ann",))
     await root.open("/console/users/ann")
     assert root.form()["role.team"] == "yes"
+    assert "_roles" not in root.text  # the curl command for an untouched form changes no roles
     await store(registry, users=("ann", "root"), description="changed in the meantime")
     await root.submit(role__team=None, role__viewer="yes")
     assert roles["team"] == RoleRecord(users=("root",), description="changed in the meantime")
