@@ -90,12 +90,8 @@ def is_on_command_line(context: click.Context | None, name: str) -> bool:
 def is_same_address(first: str, second: str) -> bool:
     def normalize(address: str) -> tuple[object, ...]:
         parts = urlsplit(parse_at_option(address))
-        return (
-            parts.scheme,
-            parts.hostname,
-            parts.port or (443 if parts.scheme == "https" else 80),
-            parts.path,
-        )
+        port = parts.port or (443 if parts.scheme == "https" else 80)
+        return parts.scheme, parts.username, parts.hostname, port, parts.path
 
     return normalize(first) == normalize(second)
 

@@ -58,7 +58,7 @@ async def test_services_and_instances_are_listed(registry):
     ]
     assert await run_command(registry, "--namespace", "n", "show", "orders") == (
         1,
-        "Service orders has no instances\n",
+        "Service orders has no instances\nService orders exists in namespace public; try --namespace public\n",
     )
 
 
@@ -84,12 +84,12 @@ async def test_an_instance_is_taken_offline_and_brought_online(registry):
     await registry.request("POST", INSTANCES, json=BODY)
     output = await output_of(registry, "offline", "orders", "10.0.0.1:8080", "--reason", "disk swap")
     assert output == f"Instance {KEY} of service orders marked offline\n"
-    assert "disabled" in await output_of(registry, "show", "orders")
+    assert "offline" in await output_of(registry, "show", "orders")
     assert "override: offline (disk swap)" in await output_of(registry, "explain", "orders", KEY)
     assert await output_of(registry, "online", "orders", KEY) == (
         f"Instance {KEY} of service orders is no longer marked offline\n"
     )
-    assert "disabled" not in await output_of(registry, "show", "orders")
+    assert "offline" not in await output_of(registry, "show", "orders")
 
 
 async def test_a_mistyped_instance_is_neither_taken_offline_nor_brought_online(registry):
@@ -145,14 +145,14 @@ async def test_a_pods_name_is_enough_to_take_all_its_ports_offline(registry):
     assert (await output_of(registry, "offline", "orders", "orders-7c9d")).count(
         "orders marked offline\n"
     ) == 2
-    assert (await output_of(registry, "get", "orders")).count("disabled") == 2
+    assert (await output_of(registry, "get", "orders")).count("offline") == 2
     # A variable that is not set must not mean everybody.
     status, output = await run_command(registry, "offline", "orders", "")
     assert (status, "not an empty string" in output) == (2, True)
     assert (await output_of(registry, "online", "orders", "orders-7c9d")).count(
         "is no longer marked offline\n"
     ) == 2
-    assert "disabled" not in await output_of(registry, "get", "orders")
+    assert "offline" not in await output_of(registry, "get", "orders")
 
 
 async def test_an_explanation_shows_each_publishers_data_and_the_result(registry):

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import click
 
-HELP_OPTIONS: Final = ["-h", "--help"]
+HELP_OPTIONS: Final = ["--help", "-h"]
 
 
 class CommandGroup(click.Group):

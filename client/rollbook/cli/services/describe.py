@@ -94,6 +94,8 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
 def _format_description(found: dict[str, Any]) -> str:
     instances, outage = found["instances"], found["outage"]
     state = format_service_state(sum(i.healthy for i in instances), len(instances))
+    if offline := sum(not i.enabled for i in instances):
+        state = "offline" if offline == len(instances) else f"{state}, {offline} offline"
     lines = [f"{title + ':':<11} {found[title.lower()]}" for title in ("Service", "Namespace", "Group")]
     lines.append(f"State:      {describe_outage(outage) if outage else state}")
     if outage and outage.instances and not instances:

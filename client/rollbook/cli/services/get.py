@@ -154,6 +154,10 @@ async def list_instances(
         await _print_changes(_watch_named(api, names, query, output) if is_named else _repeat(fetch), output)
     listing = await fetch()
     listing.print(output)
+    if output == NAME:
+        for row in listing.rows.values():
+            if row.get("STATE") == "down":
+                click.echo(f"Warning: service {row['SERVICE']} is down", err=True)
     if not listing.is_found:
         if not query:
             await print_hints(api, *(name for name in names if WILDCARD not in name))

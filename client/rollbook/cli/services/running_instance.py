@@ -165,7 +165,7 @@ def _make_client(api: ApiClient, address: str) -> Client:
     return Client(
         address,
         # Pass a callable so that the file is read again, because Kubernetes rotates service account tokens.
-        token=partial(read_token_file, token_file) if token_file is not None else saved or None,
+        token=partial(read_token_file, token_file) if token_file is not None else lambda: saved or None,
         ssl=tls if isinstance(tls, ssl.SSLContext) else None,
     )
 

@@ -77,7 +77,8 @@ def _suggest(name: str, namespace: str, group: str, known: set[tuple[str, str, s
         return similar.index(key[2].lower()), key[2] != name, key[0] != namespace, key[1] != group, key
 
     similar = difflib.get_close_matches(name.lower(), {key[2].lower() for key in known}, MAX_SUGGESTIONS)
-    hints, nearby = [], []
+    hints: list[str] = []
+    nearby: list[str] = []
     for key in sorted((key for key in known if key[2].lower() in similar), key=rank)[:MAX_SUGGESTIONS]:
         other = [
             (k, v) for k, v, own in (("namespace", key[0], namespace), ("group", key[1], group)) if v != own

@@ -88,6 +88,27 @@ async def test_saved_credentials_reach_no_other_address(cli, secured):
     assert set(seen) == {None}
 
 
+async def test_redirects_carry_no_credentials_to_another_address(cli):
+    seen = []
+
+    async def record(request):
+        seen.append((request.headers.get("Authorization"), await request.read()))
+        return web.json_response({"users": []})
+
+    async def redirect(request):
+        if request.path in {"/services", "/permissions"}:
+            return web.json_response({"total": 0, "page": 1, "size": 1, "services": []})
+        return web.Response(status=307, headers={"Location": str(other.make_url(request.path))})
+
+    async with RawTestServer(record) as other, RawTestServer(redirect) as server:
+        url = f"http://127.0.0.1:{server.port}"
+        await log_in(cli, url, "-u", "root", status=1)
+        with edit_contexts() as contexts:
+            contexts.contexts["a"] = SavedContext(url=url, token="saved")
+        await cli("user", "get", "--context", "a")
+    assert seen == [(None, b"")]
+
+
 async def test_register_uses_the_saved_login(cli, secured):
     await log_in(cli, secured.url, "-u", "root")
     check = (sys.executable, "-m", "rollbook.cli", "get", "orders")

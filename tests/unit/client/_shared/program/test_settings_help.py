@@ -59,7 +59,7 @@ def show(program, *arguments, env=None):
 def sections(text):
     """Return the flags that are listed under each heading."""
     found = re.findall(r"^(\S.*):\n((?:  .*\n)+)", text, re.MULTILINE)
-    return {title: re.findall(r"^  (--[\w-]+)", body, re.MULTILINE) for title, body in found}
+    return {title: re.findall(r"^  (?:-h, )?(--[\w-]+)", body, re.MULTILINE) for title, body in found}
 
 
 def test_help_lists_the_common_and_required_options():

@@ -100,6 +100,7 @@ async def test_down_service_is_shown_until_it_is_dismissed(cli, start, monkeypat
     assert cells(await cli("get"))[1] == ["users", "0", "0", "down"]
     assert json.loads((await cli("get", "-o", "json")).stdout)[0]["outage"]["reason"] == "expired"
     assert cells(await cli("get", "--unhealthy", "-A"))[1][:4] == ["public", "users", "-", "down"]
+    assert "users is down" in (await cli("get", "--unhealthy", "-o", "name")).stderr
     await cli("get", "--healthy", "-A", status=1)
     await cli("get", "us*", status=1)
     assert "Service users is down since" in (await cli("get", "users", status=1)).stderr
