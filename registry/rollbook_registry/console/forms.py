@@ -72,7 +72,7 @@ class FormValues:
 
     @classmethod
     def from_fields(cls, fields: Iterable[FormField]) -> FormValues:
-        values = {}
+        values: dict[str, str] = {}
         for field in fields:
             values |= {field.name: field.value, **_name_cells(field, field.rows)}
         return cls(values)

@@ -60,7 +60,7 @@ _GRANTS: Final = FormField(
         FormField(name="group", label="Group", value=WILDCARD),
         FormField(name="name", label="Data ID or service", value=WILDCARD),
     ),
-    help="Use * as a wildcard, as in orders-*. Write access includes read access, but write-only access does "
+    help="Use * as a wildcard, as in shop-*. Write access includes read access, but write-only access does "
     'not. The namespace "." stands for the name of a pod\'s Kubernetes namespace.',
 )
 _MAX_FIELDS: Final = MAX_FIELDS + 2 * MAX_GRANTS * len(_GRANTS.columns)
@@ -238,7 +238,9 @@ def _read_grants(values: FormValues) -> dict[str, list[Any]]:
             for column, value in zip(_GRANTS.columns, row, strict=True):
                 if column.choices and value not in column.choices:
                     raise bad_value(column.name, value, f"one of: {', '.join(column.choices)}")
-            check_grant(msgspec.convert(grant, ServiceGrant if kind == _SERVICES else Grant))
+            check_grant(
+                msgspec.convert(grant, ServiceGrant) if kind == _SERVICES else msgspec.convert(grant, Grant)
+            )
         except Problem as problem:
             cell = "name" if problem.field == name_field else problem.field
             detail = f"permission {n + 1}: {problem.detail}"
