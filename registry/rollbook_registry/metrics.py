@@ -404,7 +404,7 @@ def add_catalog_metrics(metrics: RegistryMetrics, registry: Registry) -> None:
         "rollbook_services_down",
         "Number of services that lost their last instance unexpectedly, or that have subscribers but no "
         "healthy instance, by Rollbook namespace",
-        "rollbook_namespace",  # Prometheus reserves `namespace` for the registry's Kubernetes namespace
+        "service_namespace",  # Prometheus reserves `namespace` for the registry's Kubernetes namespace
         lambda: _count_outages(registry),
     )
     metrics.add_labelled_gauge(

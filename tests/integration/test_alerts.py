@@ -73,8 +73,8 @@ CASES = {
         {'rollbook_store_operations_total{%s,outcome="committed"}': "0+1x20"},
     ),
     "RollbookServiceDown": (
-        {'rollbook_services_down{%s,rollbook_namespace="shop"}': "1x20"},
-        {'rollbook_services_down{%s,rollbook_namespace="shop"}': "0x9 1 0x10"},
+        {'rollbook_services_down{%s,service_namespace="shop"}': "1x20"},
+        {'rollbook_services_down{%s,service_namespace="shop"}': "0x9 1 0x10"},
     ),
     "RollbookProtectionActive": (
         {"rollbook_protection_active{%s}": "1x20"},
@@ -275,7 +275,7 @@ async def test_real_registries_export_every_metric_and_alerts_fire_when_replicas
     async with replicas(tmp_path) as cluster:
         three = await cluster.ready()
         text = await three[0].text("/metrics")
-        names = {n for rule in OF_REGISTRIES.values() for n in re.findall(r"rollbook_\w+(?={)", rule["expr"])}
+        names = {n for rule in OF_REGISTRIES.values() for n in re.findall(r"rollbook_\w+", rule["expr"])}
         # Only registries with TLS have these.
         names.remove("rollbook_certificate_expiry_timestamp_seconds")
         assert len(names) >= len(OF_REGISTRIES) - 2

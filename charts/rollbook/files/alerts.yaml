@@ -89,13 +89,13 @@ groups:
           description: Store operations on {{ $labels.instance }} failed with the outcome {{ $labels.outcome }}. Look for the store_unavailable event in its logs.
       - alert: RollbookServiceDown
         # Every replica reports the same outages, so aggregate them into one alert per Rollbook namespace.
-        expr: max by (job, namespace, rollbook_namespace) (rollbook_services_down{job="rollbook"}) > 0
+        expr: max by (job, namespace, service_namespace) (rollbook_services_down{job="rollbook"}) > 0
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: A registered service is down
-          description: In the Rollbook namespace {{ $labels.rollbook_namespace }}, {{ $value }} services lost their last instance unexpectedly or have subscribers but no healthy instance. Run `rollbook top` to list them, and `rollbook dismiss` if an outage is expected.
+          description: In the Rollbook namespace {{ $labels.service_namespace }}, {{ $value }} services lost their last instance unexpectedly or have subscribers but no healthy instance. Run `rollbook top` to list them, and `rollbook dismiss` if an outage is expected.
       - alert: RollbookProtectionActive
         expr: rollbook_protection_active{job="rollbook"} == 1
         for: 1m

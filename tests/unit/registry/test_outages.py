@@ -96,7 +96,7 @@ async def test_a_service_whose_heartbeats_stop_is_down_even_after_it_leaves_the_
     (outage,) = (await registry.request("GET", "/outages"))[1]["outages"]
     assert (outage["service"], outage["instances"]) == ("payments", ["10.0.0.1:80:DEFAULT"])
     assert (await registry.request("GET", "/outages?namespace=other"))[1]["outages"] == []
-    assert 'rollbook_services_down{rollbook_namespace="public"} 1.0' in await registry.text("/metrics")
+    assert 'rollbook_services_down{service_namespace="public"} 1.0' in await registry.text("/metrics")
     assert [e["service"] for e in logs if e["event"] == "service_down"] == [str(key_of("payments"))]
     at, port = ("--at", registry.url), str(registry.server.session_port)
     for command in (["top"], ["doctor", "--session-port", port, "--grpc-port", port]):
@@ -111,7 +111,7 @@ async def test_a_service_whose_heartbeats_stop_is_down_even_after_it_leaves_the_
 
     await registry.request("POST", "/services/payments/instances", json={"ip": "10.0.0.2", "port": 80})
     assert list_down(registry) == {}
-    assert 'rollbook_services_down{rollbook_namespace="public"} 0.0' in await registry.text("/metrics")
+    assert 'rollbook_services_down{service_namespace="public"} 0.0' in await registry.text("/metrics")
 
 
 async def test_scaling_to_zero_is_an_outage_only_while_there_are_subscribers(registry):
