@@ -56,10 +56,9 @@ async def test_services_and_instances_are_listed(registry):
         "10.0.0.1:8080",
         "healthy",
     ]
-    assert await run_command(registry, "--namespace", "n", "show", "orders") == (
-        1,
-        "Service orders has no instances\nService orders exists in namespace public; try --namespace public\n",
-    )
+    hint = "Service orders exists in namespace public; try --namespace public"
+    found = await run_command(registry, "--namespace", "n", "show", "orders")
+    assert found == (1, f"Service orders has no instances\n{hint}\n")
 
 
 async def test_services_are_listed_however_many_there_are(registry):

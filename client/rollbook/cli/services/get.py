@@ -77,6 +77,9 @@ class Listing(NamedTuple):
 
     def print(self, output: str) -> None:
         print_result(output, self.result, self.format, names=lambda: self.names)
+        for row in self.rows.values() if output == NAME else ():
+            if row.get("STATE") == "down":
+                click.echo(f"Warning: service {row['SERVICE']} is down", err=True)
 
 
 @api_command("get")
@@ -154,10 +157,6 @@ async def list_instances(
         await _print_changes(_watch_named(api, names, query, output) if is_named else _repeat(fetch), output)
     listing = await fetch()
     listing.print(output)
-    if output == NAME:
-        for row in listing.rows.values():
-            if row.get("STATE") == "down":
-                click.echo(f"Warning: service {row['SERVICE']} is down", err=True)
     if not listing.is_found:
         if not query:
             await print_hints(api, *(name for name in names if WILDCARD not in name))
@@ -349,15 +348,15 @@ async def _print_changes(listings: AsyncIterator[Listing], output: str) -> None:
     columns: list[str] = []
     async for listing in listings:
         before = shown.rows if shown is not None else {}
+        rows = {key: row for key, row in listing.rows.items() if row != before.get(key)}
         if output in {JSON, YAML}:
             if shown is None or listing.result != shown.result:
                 click.echo("---\n" if output == YAML else "", nl=False)
                 listing.print(output)
         elif output == NAME:
             known = set(shown.names if shown is not None else ())
-            listing._replace(names=[name for name in listing.names if name not in known]).print(output)
+            listing._replace(rows=rows, names=[n for n in listing.names if n not in known]).print(output)
         else:
-            rows = {key: row for key, row in listing.rows.items() if row != before.get(key)}
             for key in [key for key in before if key not in listing.rows]:
                 is_outage = before[key].get("ADDRESS") == "-"
                 rows[key] = before[key] | {"STATE": "no longer down" if is_outage else "removed"}
