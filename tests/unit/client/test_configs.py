@@ -165,7 +165,10 @@ async def test_publish_and_delete(registry):
     with pytest.raises(Problem) as refused:
         await client.publish_config("app.yaml", "a: 2", expected_md5="")
     assert refused.value.code == "precondition_failed"
-    second = await client.publish_config("app.yaml", b"a: 2", expected_md5=first.md5, format="text")
+    second = await client.publish_config(
+        "app.yaml", b"a: 2", expected_md5=first.md5, format="text", note="Raise a"
+    )
+    assert registry.server.configs.catalog.find_config(KEY).record.note == "Raise a"
     assert (second.version, second.format) == (2, "text")
     with pytest.raises(Problem) as refused:
         await client.delete_config("app.yaml", expected_md5=first.md5)

@@ -54,7 +54,8 @@ def highlight_lines(content: bytes, config_type: str) -> list[Markup] | None:
 
 def _find_tokens(text: str, config_type: str) -> Iterator[tuple[str, int]]:
     """Yield the CSS class and the end of each token, until the time is up."""
-    from pygments.lexers import get_lexer_by_name  # noqa: PLC0415  # most registries never need it
+    # Imported on demand, because a registry whose console is not used should not pay for it.
+    from pygments.lexers import get_lexer_by_name  # type: ignore[import-untyped]  # noqa: PLC0415
 
     lexer = get_lexer_by_name(_LEXERS[config_type])
     deadline = time.thread_time() + MAX_CPU_SECONDS

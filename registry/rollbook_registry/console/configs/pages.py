@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote
@@ -21,6 +22,7 @@ from rollbook_registry.api.nacos.http.configs.exports import (
     describe_omissions,
 )
 from rollbook_registry.auth.config_access import READ, WRITE
+from rollbook_registry.auth.identity import ANONYMOUS_ROLES
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
 from rollbook_registry.configs.gray_releases import search_gray_releases
 from rollbook_registry.configs.records import FORMAL, VersionKey, check_gray_name
@@ -91,6 +93,7 @@ class ConfigListing(NamedTuple):
     writable: set[ConfigKey]
     can_create: bool
     can_copy: bool
+    has_access: bool
 
 
 class ConfigView(NamedTuple):
@@ -200,8 +203,6 @@ class ConfigPages:
                 only := [g for g in grays if not (r := find(VersionKey(g.key.config))) or r.is_deleted]
             ):
                 found = await run_paced(sort_in_steps(found + only, lambda config: config.key))
-        if not found:
-            self._center.access.check_reads_any(request.viewer)
         if sort_key := _SORT_KEYS[request.get_choice("sort", SORT_CHOICES)]:
             found.sort(key=sort_key)
         return query, found
@@ -224,6 +225,8 @@ class ConfigPages:
             )
         else:
             query, found = await self._find_configs(request)
+            if not found:
+                self._center.access.check_reads_any(request.viewer)
             namespace = query["namespace"]
             warnings = await describe_omissions(self._center, _make_filter(query), request.viewer)
         if not namespace:
@@ -232,6 +235,8 @@ class ConfigPages:
 
     async def show_configs(self, request: PageRequest) -> web.Response:
         query, found = await self._find_configs(request, with_gray=True)
+        if not found and request.viewer.role in ANONYMOUS_ROLES:
+            self._center.access.check_reads_any(request.viewer)  # leads to the login page
         pages = paginate(len(found), page=request.get_page_number(), size=CONFIGS_PER_PAGE)
         center, keys = self._center, [config.key.config for config in found[pages.slice()]]
         grants = [grant for grant, _ in center.access.list_grants(request.viewer) if grant.allows(WRITE)]
@@ -248,6 +253,7 @@ class ConfigPages:
                 for grant in grants
             ),
             can_copy=bool(grants),
+            has_access=bool(center.access.list_grants(request.viewer)),
         )
         return self._render(request, "configs.html", view)
 
@@ -289,7 +295,9 @@ class ConfigPages:
             clients=clients.value,
             refusal=find_write_refusal(self._center, request, key),
         )
-        return self._renderer.render_page(
+        # Compiling this template and rendering thousands of lines would block the event loop.
+        return await asyncio.to_thread(
+            self._renderer.render_page,
             "config.html",
             view,
             viewer=request.viewer,

@@ -6,10 +6,11 @@ import heapq
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
+from rollbook.patterns import compile_wildcards
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
 from rollbook_registry.configs.gray_releases import search_gray_releases
 from rollbook_registry.configs.records import FORMAL, VersionKey
-from rollbook_registry.configs.search import ConfigFilter
+from rollbook_registry.configs.search import ConfigFilter, make_name_pattern
 from rollbook_registry.console.configs.masking import guess_format, mask_secrets
 from rollbook_registry.console.rendering import make_config_url, make_query_url
 from rollbook_registry.pacing import paced
@@ -17,6 +18,7 @@ from rollbook_registry.pacing import paced
 if TYPE_CHECKING:
     from rollbook._shared.configs.models import ConfigKey
     from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.configs.records import ConfigRecord
 
@@ -73,9 +75,11 @@ class ConfigSearch:
             configs = await center.search_configs(wanted, viewer)
             async for first in paced(await search_gray_releases(center, wanted, viewer)):
                 configs += center.catalog.gray_versions(first.key.config)
-            named, others = [], []
+            named: list[StoredConfig] = []
+            others: list[StoredConfig] = []
+            matches_name = compile_wildcards(make_name_pattern(text.lower()))
             async for config in paced(configs):
-                if needle in config.key.config.data_id.encode().lower():
+                if matches_name(config.key.config.data_id.lower()):
                     named.append(config)
                 elif len(others) < 2 * limit and needle in config.content.lower():
                     others.append(config)

@@ -98,9 +98,9 @@ def test_secrets_are_masked_and_lines_keep_their_numbers(kind, text):
 
 def test_ordinary_values_are_not_masked():
     text = (
-        b"token-ttl: 30\nmax_tokens: 5\nkey-serializer: a\nprimary-key: id\nauthor: ann\nbypass: a\nmonkey: a\n"
-        b"url: http://host:80/a?to=b@c\npassword: ${DB_PASSWORD}\nsecret: ''\nauth: true\n# Keep the key safe\n"
-        b"dsn: <user>:<password>@host\nauth:\n  mode: basic\n"
+        b"token-ttl: 30\nmax_tokens: 5\nkey-serializer: a\nprimary-key: id\nauthor: ann\nbypass: a\n"
+        b"url: http://host:80/a?to=b@c\npassword: ${DB_PASSWORD}\nsecret: ''\nauth: true\n"
+        b"monkey: a\n# Keep the key safe\ndsn: <user>:<password>@host\nauth:\n  mode: basic\n"
     )
     assert mask_secrets(text, "yaml") == text
 

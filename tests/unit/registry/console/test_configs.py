@@ -350,6 +350,11 @@ async def test_people_see_and_do_only_what_they_may(start):
         for path in ("/console/namespaces", "/console/configs", "/console/search?q=app"):
             assert ["payroll" in await each.open(path) for each in (root, ann)] == [True, False], path
 
+        for path in ("/console", "/console/search?q=password"):
+            assert ["secret.yaml" in await each.open(path) for each in (root, ann)] == [True, False], path
+        for action in ("new-config", "import-configs", "copy-configs", "delete-configs"):
+            assert [action in await each.open("/console/configs") for each in (root, ann)] == [True, False]
+
         page = await ann.open(APP)
         assert "Reveal secrets" in page
         assert f"{APP}/edit" not in page
@@ -431,7 +436,7 @@ async def test_several_are_copied_exported_and_deleted_at_once(registry, ann):
     assert "Delete 2 configurations" in page
     assert "Deleted 2 configurations." in await ann.submit()
     assert (read(registry, "b.yaml"), read(registry, "c.yaml")) == (None, "name: c.yaml")
-    page = await ann.open("/console/configs?state=deleted")
+    page = await ann.open("/console/configs?state=deleted&namespace=public")
     assert "public/DEFAULT_GROUP/b.yaml" in page
     assert "c.yaml" not in page
     assert "deleted" in await ann.open("/console/search?q=b.yaml")

@@ -129,6 +129,24 @@ async def test_showing_and_comparing_expensive_content(meter, name):
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("name", "line", "count"),
+    [
+        ("a.json", '["😀",1,"",1],\n', 7000),
+        ("a.xml", "<!--" * 400 + "\n", 80),
+        ("a.yaml", "pwd: 1\n", 140_000),
+    ],
+    ids=["tokens", "backtracking", "secrets"],
+)
+async def test_highlighting_and_masking_expensive_content(meter, name, line, count):
+    for text in (line, line.replace("1", "2").replace("-", "?")):
+        await meter.send("PUT", f"/configs/{name}", (text * count).encode())
+    await meter.send("GET", "/console/configs")
+    for path in (f"{CONFIGS}/{name}", f"{CONFIGS}/{name}/diff", "/console/search?q=pwd"):
+        await meter.check_page(path)
+
+
+@pytest.mark.thorough
 async def test_reviewing_a_copy_that_needs_the_batch_endpoint(meter):
     text = fill("'", "😀")
     config = {"namespace": "test", "data_id": "a.txt", "text": text, "use": "copied along"}

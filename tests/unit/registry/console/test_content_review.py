@@ -108,7 +108,7 @@ async def test_a_rejected_form_names_the_limit(registry, body, status, message):
 
 
 async def test_large_content_survives_decoding_and_escaping_in_pieces(registry, ann):
-    text = "<配 &😀\"+%41'a<!-- content -->\n" * 5000
+    text = "<配 &😀\"+%41'a<!-- content -->\n" * 10_001
     assert len(quote_plus(text)) > 200_000
     await ann.open(f"{CONFIGS}/large.txt/edit")
     await ann.submit(text=text)
