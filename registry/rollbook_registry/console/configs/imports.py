@@ -127,6 +127,7 @@ class ImportPreview(NamedTuple):
         skipped_count: The total number of those items.
         digest: A digest of the changes.
         needs_file: Whether the file is too large to embed, so that the user has to choose it again.
+        submitted: The submitted field names, if the preview is shown again and must keep its selection.
     """
 
     configs: list[ImportedConfig]
@@ -137,6 +138,7 @@ class ImportPreview(NamedTuple):
     notes: list[str]
     digest: str
     needs_file: bool
+    submitted: Sequence[str] = ()
 
     def __repr__(self) -> str:
         return "ImportPreview()"  # the content may contain secrets
@@ -245,7 +247,7 @@ class ConfigImport:
         preview = await asyncio.to_thread(_make_preview, archive, configs, notes, needs_file=needs_file)
         reveal = "reveal" in texts or reveals_secrets(request)
         compared = await run_in_worker(_add_differences, archive, preview.configs, reveal=reveal)
-        preview = preview._replace(configs=compared)
+        preview = preview._replace(configs=compared, submitted=list(texts) if "reveal" in texts else ())
         del archive, configs
         response = await self._render(
             request,

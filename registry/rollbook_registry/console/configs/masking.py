@@ -82,6 +82,7 @@ _JSON_TOKEN: Final = re.compile(_STRING + rb"""?|'([^']*)'?|([^\s"',:=\[\]{}]+)|
 _AFTER_KEY: Final = re.compile(rb"[ \t]{0,256}[:=]")
 _REST_OF_LINE: Final = re.compile(rb"(?:[^\r\n\\]++|\\(?:\r\n|.)?)*+", re.DOTALL)
 _PARAMETER: Final = {b"?": rb'[^&"\r\n]*', b"&": rb'[^&"\r\n]*', b";": rb'[^;"\r\n]*'}
+_ARGUMENT: Final = re.compile(rb"""["',]{0,2} {1,8}("[^"\n]*"|'[^'\n]*'|[^\s-]\S*)""")
 _LINE: Final = re.compile(rb"\s*+([^\r\n]+)")
 _BLOCK_HEADER: Final = re.compile(rb"(?:[&!]\S*+[ \t]*)*+(?:([|>][+\d-]{0,2})[ \t]*)?(?:(?<=\s)#.*)?")
 _ENTRY: Final = re.compile(rb"""(?:- +)?(?:["']?([\w.-]{1,128})["']?(?::(?: +|$)| *= +|=(?=["'])))?""")
@@ -162,6 +163,8 @@ def _find_named_values(content: bytes, start: int, end: int, config_type: str) -
         )
     elif before == b"[" and content.startswith((b"]\n", b"]\r"), end) and not words.endswith(b"auth"):
         yield from _find_block(content, end + 1, indent=None, has_keys=True)
+    elif content.startswith(b"--", start):
+        yield from _get_group(_ARGUMENT.match(content, end))
     elif config_type in {"properties", "text"} and content.startswith((b" ", b"\t"), end):
         is_first_word = not content[max(0, start - 256) : start].rpartition(b"\n")[2].strip()
         if is_first_word:

@@ -1,9 +1,9 @@
 """Data IDs and groups in any script work through every API, the SDK, the sidecar and the store."""
 
 from __future__ import annotations
-import re
 
 import base64
+import re
 import unicodedata
 from urllib.parse import quote, unquote
 
@@ -112,7 +112,7 @@ async def test_the_console(registry):
     async with visitor(registry) as ann:
         assert page in await ann.open("/console/configs")
         for path in (page, f"{page}/edit"):
-        assert "a: 1" in re.sub("<[^>]*>", "", await ann.open(path))
+            assert "a: 1" in re.sub("<[^>]*>", "", await ann.open(path))
     _, headers, text = await send(f"{registry.url}{page}/text")
     assert (text, headers["Content-Disposition"]) == (
         "a: 1",

@@ -108,6 +108,7 @@ async def test_an_import_preview_is_revealed_without_publishing(registry, ann):
     )
     await ann._send("POST", "/console/import-configs", data=form)
     assert "hunter1" in ann.text
+    assert "take.DEFAULT_GROUP/app.yaml" in ann.form("/console/import-configs")
     assert len(registry.server.configs.catalog) == 1
 
 

@@ -81,6 +81,7 @@ SECRETS = {
     "text": [
         "export AWS_SECRET_ACCESS_KEY=S3\nvisible",
         "PGPASSWORD=S3\nvisible",
+        "run --password S3 --token 'S3 S3' --visible",
         "requirepass S3\nvisible",
         "Authorization: Basic S3\nvisible",
         "visible\n-----BEGIN RSA PRIVATE KEY-----\nS3\nS3",
