@@ -148,7 +148,7 @@ async def test_reading_needs_no_javascript(registry, browser):
     page = await context.new_page()
     await page.goto(registry.url)
     await page.get_by_role("link", name="Services").click()
-    await page.locator("[name=health]").select_option("Some unhealthy")
+    await page.locator("[name=health]").select_option("Unhealthy or down")
     await page.get_by_role("button", name="Apply").click()
     await page.get_by_role("link", name="mail").click()
     await expect(page.locator("#instances")).to_contain_text("its health check is failing")

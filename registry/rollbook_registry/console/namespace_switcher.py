@@ -60,8 +60,10 @@ async def build_switcher(
     if request.path in _TOP_LEVEL_PATHS:
         path, query = request.path, dict(request.query)
     else:
-        section = "configs" if "config" in request.path.split("/")[2] else request.path.split("/")[2]
-        path, query = f"/console/{section}" if section in _SECTIONS else "/console", {}
+        # Any other page shows a single item, so switching leads to the closest list that anyone can open.
+        section = request.path.split("/")[2]
+        path = next((f"/console/{kind}s" for kind in ("config", "service") if kind in section), "/console")
+        query = {}
     chosen = query.pop("namespace", None)
     query.pop("page", None)
     is_refresh = REFRESH_HEADER in request.headers

@@ -96,7 +96,7 @@ class Console:
         ]
 
     def compile_shared_templates(self) -> None:
-        self._renderer.compile_templates("base.html", "macros.html", "overview.html")
+        self._renderer.compile_templates("base.html", "macros.html", "health_chart.html", "overview.html")
 
     async def handle_request(self, request: web.Request) -> web.StreamResponse:
         sessions = self._sessions

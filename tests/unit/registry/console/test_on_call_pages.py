@@ -111,6 +111,14 @@ async def test_every_page_has_a_working_switcher_and_the_version(registry, path)
     assert headers["Set-Cookie"].startswith("rollbook-namespace=staging;")
 
 
+async def test_the_switcher_stays_small_with_many_namespaces(registry):
+    for n in range(201):
+        lose_service(registry, "orders", namespace=f"team-{n}", ip=f"10.0.9.{n}")
+    header = (await registry.exchange("GET", "/", headers=HTML))[1].decode().partition("</header>")[0]
+    assert header.count("namespace=team-") == 200
+    assert "More namespaces" in header
+
+
 async def test_namespaces_are_not_shown_before_a_required_login(start):
     registry = await start(auth="users")
     lose_service(registry, "payments", namespace="staging")
