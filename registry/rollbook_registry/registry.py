@@ -288,6 +288,7 @@ class Registry:
             yield
             self._read_clock()
         self._log_self_preservation(before=was_active)
+        self.health_history.record_pending()
         if now - self._cleaned_up_at >= CLEANUP_INTERVAL:
             self._cleaned_up_at = now
             self.catalog.clean_up(now)

@@ -12,12 +12,14 @@ from collections import OrderedDict
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final
 
+from rollbook_registry.naming.events import InstanceRegistered
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from rollbook._shared.model.identifiers import ServiceKey
     from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
-    from rollbook_registry.naming.services import ServiceIndex
+    from rollbook_registry.naming.services import Service, ServiceIndex
     from rollbook_registry.steps import Steps
 
 MINUTES: Final = 60
@@ -35,20 +37,33 @@ class HealthHistory:
         self._clock = clock
         self._started = clock()
         self._records: dict[ServiceKey, array[int]] = {}
+        self._pending: dict[ServiceKey, int] = {}
         self._removed_in: OrderedDict[ServiceKey, int] = OrderedDict()
 
     def record_change(self, event: ServiceChanged) -> None:
         service = self._services.get(event.service)
         if service is None:
             return
+        if type(event) is InstanceRegistered:
+            # These arrive in bursts and cannot cause a dip, so they are recorded in batches.
+            self._pending[service.key] = service.healthy
+        else:
+            self._record_counts(service, self._pending.pop(service.key, 0))
+
+    def record_pending(self) -> None:
+        """Record the latest registrations. Call this often, so that they count toward the right minute."""
+        while self._pending:
+            if service := self._services.get(self._pending.popitem()[0]):
+                self._record_counts(service, 0)
+
+    def _record_counts(self, service: Service, pending_healthy: int) -> None:
         healthy = service.healthy
         unhealthy = len(service.instances) - healthy
         records = self._records.get(service.key)
         if records is None:
-            self._records[service.key] = array("I", (self._read_minute(), _NO_DIP, 0, healthy, unhealthy))
-            return
-        before = records[-2]
-        if healthy == before and unhealthy == records[-1]:
+            records = self._records[service.key] = array("I", (self._read_minute(), _NO_DIP, 0, 0, 0))
+        before = max(records[-2], pending_healthy)
+        if healthy == before == records[-2] and unhealthy == records[-1]:
             return
         minute = self._read_minute()
         if records[-_RECORD] != minute:
@@ -73,6 +88,7 @@ class HealthHistory:
         return [self._records, self._removed_in]
 
     def list_services(self) -> list[ServiceKey]:
+        self.record_pending()
         return list(self._records)
 
     def sum_counts(
@@ -82,6 +98,7 @@ class HealthHistory:
 
         The list is shorter than `MINUTES` during the first hour after the registry starts.
         """
+        self.record_pending()
         last = self._read_minute()
         first = max(0, last - MINUTES + 1)
         # Add up the differences between minutes, so that the cost depends only on the number of records.

@@ -15,8 +15,16 @@ from rollbook_registry.steps import finish_steps
 class World:
     def __init__(self):
         self.now = 1000.0
-        self.registry = Registry(RegistrySettings(), clock=lambda: self.now, wall=lambda: self.now)
+        self.registry = Registry(
+            RegistrySettings(unhealthy_after=3000.0, remove_after=6000.0),
+            clock=lambda: self.now,
+            wall=lambda: self.now,
+        )
         self.history = self.registry.health_history
+
+    def wait(self, seconds):
+        finish_steps(self.registry.maintenance_steps())
+        self.now += seconds
 
     def register(self, **fields):
         entry = an_entry(**fields)
@@ -40,10 +48,10 @@ def world():
 
 def test_the_history_starts_with_the_registry_and_covers_one_hour(world):
     assert world.counts() == [(0, 0)]
-    world.now += 60
+    world.wait(60)
     world.register(port=1)
     world.register(port=2)
-    world.now += 60
+    world.wait(60)
     assert world.counts() == [(0, 0), (2, 0), (2, 0)]
     world.now += 86400
     assert world.counts() == [(2, 0)] * 60
@@ -52,14 +60,14 @@ def test_the_history_starts_with_the_registry_and_covers_one_hour(world):
 def test_a_dip_remains_visible_however_short_it_is(world):
     world.register(port=1)
     world.register(port=2)
-    world.now += 60
+    world.wait(60)
     world.register(port=2, alive=False)
     world.register(port=2)
-    world.now += 60
+    world.wait(60)
     world.deregister(port=1)
     world.deregister(port=2)
     world.register(port=3)
-    world.now += 60
+    world.wait(60)
     assert world.counts() == [(2, 0), (1, 1), (0, 0), (1, 0)]
 
 
@@ -72,7 +80,7 @@ def test_totals_include_only_the_requested_services(world):
 
 def test_a_flapping_service_keeps_one_record_per_minute_for_an_hour(world):
     for second in range(0, 3 * 3600, 10):
-        world.now += 10
+        world.wait(10)
         world.register(alive=second % 20 != 0)
     assert world.counts()[:-1] == [(0, 1)] * 59
     assert len(world.history._records[ORDERS]) == 61 * 5
@@ -88,6 +96,7 @@ def test_the_histories_of_removed_services_are_limited_in_number_and_age(world, 
 
     come_and_go("orders")
     world.register()
+    world.wait(1)
     for service in "abc":
         come_and_go(service)
     assert world.history.list_services() == [ORDERS, key_of("b"), key_of("c")]
