@@ -188,8 +188,12 @@ class Registry:
         return self._latest_now
 
     def remembered_past(self) -> list[dict[Any, Any] | deque[Any]]:
-        """Return the containers of events and ended leases, which outlive their instances."""
-        return [*self.history.containers(), *self.catalog.ended_containers()]
+        """Return the containers of events, health counts, and ended leases, which outlive their instances."""
+        return [
+            *self.history.containers(),
+            *self.health_history.containers(),
+            *self.catalog.ended_containers(),
+        ]
 
     def apply(self, command: Callable[[Catalog, float], T]) -> T:
         try:
