@@ -39,6 +39,11 @@ class Abilities:
     def change_settings(self, viewer: ClientIdentity, service: ServiceKey) -> bool:
         return not find_refusal(lambda: self.check_change_settings(viewer, service))
 
+    def dismiss(self, viewer: ClientIdentity, service: ServiceKey) -> bool:
+        return not find_refusal(
+            lambda: self._access.check_can_write_record(viewer, service, "dismiss an outage")
+        )
+
     def override(self, viewer: ClientIdentity, service: ServiceKey, instance_key: str) -> bool:
         ref = make_ref(service, instance_key)
         return not find_refusal(lambda: self.check_override(viewer, ref, "override an instance"))
