@@ -22,7 +22,7 @@ SERVICES_PER_SECOND: Final = 2000
 """The scan rate. A registry with more subscribed services waits longer between rounds."""
 
 WARM_UP_ROUNDS: Final = 3
-"""A new replica first waits for its peers' records, which include the start time and any dismissal."""
+"""Rounds to wait before starting outages, so that peers can first report start times and dismissals."""
 
 
 class OutageMonitor:

@@ -1,4 +1,4 @@
-"""Explains why a request failed, in place of the HTTP library's description of its own state."""
+"""Translates aiohttp's connection errors into a cause and a next step that users can act on."""
 
 from __future__ import annotations
 

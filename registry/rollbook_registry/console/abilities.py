@@ -1,7 +1,7 @@
 """Determines which changes to services a viewer can make, so that pages offer only those.
 
-Forms use the ``check_`` methods to explain a denial, and templates use the others through the global ``can``.
-Neither enforces anything: the API authorizes every change again.
+Forms call the ``check_`` methods, which raise an error that explains the denial. Templates call the boolean
+methods through the global ``can``. These checks only affect what is shown; the API authorizes every change.
 """
 
 from __future__ import annotations

@@ -34,8 +34,8 @@ class NamespaceSwitcher(NamedTuple):
     Attributes:
         current: The selected namespace, or an empty string for all namespaces.
         down: The number of services that are down in each namespace.
-        link: The URL that switches to the namespace that is appended to it.
-        is_new: Whether this request made the choice.
+        link: A URL prefix. Appending a namespace produces the link that selects it.
+        is_new: Whether this request selected the namespace, so that the cookie must be updated.
     """
 
     current: str
@@ -60,7 +60,7 @@ async def build_switcher(
     if request.path in _TOP_LEVEL_PATHS:
         path, query = request.path, dict(request.query)
     else:
-        # Any other page shows a single item, so switching leads to the closest list that anyone can open.
+        # Other pages show a single item, so switching leads to a related list that any viewer can open.
         section = request.path.split("/")[2]
         path = next((f"/console/{kind}s" for kind in ("config", "service") if kind in section), "/console")
         query = {}

@@ -1,8 +1,9 @@
 """Records how many instances of each service were healthy and unhealthy during the last hour.
 
 Nothing is sampled. A service gets one record for each minute in which its counts changed, so heartbeats and
-idle services cost no CPU time, and a stable service needs a single record. Besides the counts at the end of
-the minute, a record keeps those of the deepest dip, so that a failure of a few seconds remains visible.
+idle services cost no CPU time, and a stable service needs a single record. A record holds the counts at the
+end of its minute and at the "dip", the lowest point to which the healthy count fell during that minute. This
+keeps even a brief failure visible.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ MAX_REMOVED_SERVICES: Final = 5000
 """Limits the histories that outlive their service, because service names are client-controlled."""
 
 _RECORD: Final = 5
-"""A record consists of the minute, the healthy and unhealthy counts of the dip, and the final two counts."""
+"""Integers per record: the minute, then the healthy and unhealthy counts at the dip and at the end."""
 _NO_DIP: Final = 2**32 - 1
 
 
@@ -45,7 +46,7 @@ class HealthHistory:
         if service is None:
             return
         if type(event) is InstanceRegistered:
-            # These arrive in bursts and cannot cause a dip, so they are recorded in batches.
+            # Registrations arrive in bursts and cannot cause a dip, so they are recorded in batches.
             self._pending[service.key] = service.healthy
         else:
             self._record_counts(service, self._pending.pop(service.key, 0))
@@ -94,9 +95,10 @@ class HealthHistory:
     def sum_counts(
         self, keys: Iterable[ServiceKey], include: Callable[[ServiceKey], bool]
     ) -> Steps[list[tuple[int, int]]]:
-        """Return the healthy and unhealthy instances per minute, oldest first, at each service's worst.
+        """Return the total healthy and unhealthy counts for each minute, oldest first.
 
-        The list is shorter than `MINUTES` during the first hour after the registry starts.
+        Each service contributes the counts from its own worst moment in that minute. The list is shorter than
+        `MINUTES` during the first hour after the registry starts.
         """
         self.record_pending()
         last = self._read_minute()

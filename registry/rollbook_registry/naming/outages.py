@@ -4,9 +4,9 @@ A service is down if it lost its last instance unexpectedly, or if it has subscr
 receive traffic. Losses and recoveries are detected from catalog events, which every replica sees. Subscribers
 are counted periodically, which keeps that work off the registration and subscription paths.
 
-Replicas exchange their records and subscriber counts. Records merge in any order to the same result, so a
-restarted replica learns about current outages and their dismissals from any peer. Nothing is stored on disk.
-This module performs no I/O.
+Replicas exchange their outage records and subscriber counts. Merging records gives the same result in any
+order, so a restarted replica can learn about current outages and their dismissals from any peer. Nothing is
+stored on disk, and this module performs no I/O.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ MAX_OUTAGES: Final = 1000
 MAX_UNREGISTERED: Final = 100
 MAX_INSTANCE_KEYS: Final = 5
 PEER_MEMORY: Final = 60.0
-"""Seconds for which a peer's subscriber counts stay valid, and its reports of an ended outage are ignored."""
+"""Seconds to keep a peer's subscriber counts, and to ignore delayed reports of an outage that has ended."""
 
 RECONNECTION_GRACE: Final = 60.0
 """Seconds to keep a record after its last subscriber left, because clients may be moving between replicas."""
@@ -87,7 +87,7 @@ class OutageRecord(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class OutageState(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One replica's records, and its own subscribers to services that cannot receive traffic."""
+    """One replica's outage records, and its local subscriber counts for unavailable services."""
 
     records: list[OutageRecord] = []
     subscribers: list[tuple[ServiceKey, int]] = []
@@ -116,7 +116,8 @@ class OutageTracker:
 
     Attributes:
         listeners: Called with a service's key whenever its outage starts, changes, or ends.
-        is_watching: Whether :meth:`record_changes` must be called. Skipping it keeps registrations fast.
+        is_watching: Whether :meth:`record_changes` must be called. It is false while there are no records
+            or suspected losses, which keeps registrations fast.
     """
 
     def __init__(
@@ -160,7 +161,7 @@ class OutageTracker:
     def list_unregistered(
         self, can_read: ServiceFilter = any_service, namespace: str = ""
     ) -> list[SubscribedService]:
-        """Return the names that have subscribers, but that are not known to have ever been registered."""
+        """Return the service names that have subscribers but no known registration, past or present."""
         return [
             SubscribedService(namespace=key.namespace, group=key.group, service=key.name, subscribers=count)
             for key, count in sorted(self._subscribers.items())
@@ -184,7 +185,8 @@ class OutageTracker:
         if service is None or service.healthy:
             return
         if not service.instances:
-            # The entry may not have been listed. If it was, the same command also changes the service.
+            # This is a loss only if the entry was a visible instance. In that case, the same command also
+            # emits a ServiceChanged event, which record_changes uses as confirmation.
             self._suspected[event.service] = reason
             self.is_watching = True
         elif event.reason is EventReason.PROTECTED:
@@ -206,7 +208,7 @@ class OutageTracker:
     def update_subscribers(
         self, counts: dict[ServiceKey, int], *, replicas: Collection[int], settled: bool
     ) -> None:
-        """Start and end outages, given this replica's subscribers to the services that are unavailable.
+        """Start and end outages, given this replica's subscriber counts for unavailable services.
 
         No outage starts unless ``settled`` is true, because instances may still be reconnecting.
         """

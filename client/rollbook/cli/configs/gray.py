@@ -1,4 +1,4 @@
-"""Implements ``rollbook config gray``, which tries new content on selected clients first."""
+"""Implements ``rollbook config gray``, which releases new content to selected clients first."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Implements ``rollbook describe``, which combines the other commands' views, and ``rollbook dismiss``."""
+"""Implements ``rollbook describe``, which summarizes a service, and ``rollbook dismiss``."""
 
 from __future__ import annotations
 
@@ -125,7 +125,8 @@ async def dismiss_outage(api: ApiClient, service: str) -> None:
     and then fails again. Exits with code 1 if the service is not down.
     """
     namespace = api.scope["namespace"]
-    # Unlike the listing commands, report a sidecar or an older registry instead of claiming that all is well.
+    # Avoid fetch_outages, which tolerates errors. If the server is a sidecar or an older registry, the
+    # command must say so instead of claiming that the service is not down.
     report = await api.get("/outages", OutageReport, {"namespace": namespace})
     if (namespace, api.scope["group"], service) not in map(get_service_key, report.outages):
         raise click.ClickException(await add_hints(api, service, f"service {service} is not down."))

@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from rollbook.cli.services.listing import Outages
 
 WATCH_INTERVAL: Final = 2.0
-"""Seconds between refreshes for ``--watch``. Only a single service can be long-polled instead."""
+"""Seconds between refreshes for ``--watch``. A single named service is long-polled for this long instead."""
 
 SERVICE_ORDERS: Final[dict[str, Callable[[ServiceCount], int]]] = {
     "name": lambda _: 0,
@@ -138,7 +138,8 @@ async def list_instances(
         if not query and not watch:
             await nouns.run_list_command(noun, names, output, all_namespaces=all_namespaces)
             return
-        # Only services can be filtered or watched, and this service may be about to register.
+        # Only services can be filtered or watched, so assume that the noun names a service that has not
+        # registered yet.
         noun, names = nouns.SERVICES, service
         click.echo(
             f"Warning: treating {service[0]} as a service name because of --watch or a filter", err=True
@@ -328,7 +329,7 @@ async def _watch_named(
     lists: list[ServiceList] = []
 
     async def fetch() -> Listing:
-        # A service can go down without a change to its instances, so even a long poll must end regularly.
+        # A service can go down without a change to its instances, so keep the long polls short.
         can_poll = len(lists) == 1 and lists[0].revision and not api.is_stale
         poll = {"wait": f"{WATCH_INTERVAL:g}s", "revision": lists[0].revision} if can_poll else {}
         if lists and not poll:

@@ -37,7 +37,10 @@ _NOUNS: Final = _SINGULAR_NOUNS | {f"{noun}s": meaning for noun, meaning in _SIN
 async def split_noun(
     api: ApiClient, words: Sequence[str], *, all_namespaces: bool = False
 ) -> tuple[str, Sequence[str]]:
-    """Return ``SERVICES``, ``INSTANCES`` or the command that lists another kind of object, and the names."""
+    """Split the arguments into a noun and the names that follow it.
+
+    The noun is returned as ``SERVICES``, ``INSTANCES``, or the command that lists another kind of object.
+    """
     noun = SERVICES
     if words and words[0] in _NOUNS and not await _is_service(api, words[0], all_namespaces=all_namespaces):
         noun, words = _NOUNS[words[0]], words[1:]
@@ -51,7 +54,7 @@ async def _is_service(api: ApiClient, name: str, *, all_namespaces: bool) -> boo
     with contextlib.suppress(RefusedError):
         if not all_namespaces and await is_known_service(api, name):
             return True
-        # This also finds a service that is down or in another group, which must not pass for a noun.
+        # A service that is down or in another group also takes precedence over the noun.
         if any(name == key[2] for key in await fetch_selected_outages(api, all_namespaces=all_namespaces)):
             return True
         if all_namespaces or not api.is_sidecar:
@@ -69,7 +72,7 @@ async def run_list_command(path: str, names: Sequence[str], output: str, *, all_
     for word in path.split():
         assert isinstance(command, click.Group)  # noqa: S101  # only groups have subcommands
         command = command.resolve_command(context, [word])[1] or command
-    # Users, roles, namespaces and contexts belong to no namespace, and overrides are always listed for all.
+    # Users, roles, namespaces and contexts belong to no namespace, and overrides always span all of them.
     is_scoped = path.startswith(("config", "setting", "event"))
     arguments = ["--output", output, *(["-A"] if all_namespaces and is_scoped else []), "--", *names]
     # The command runs an event loop of its own.

@@ -42,7 +42,7 @@ async def add_hints(api: ApiClient, service: str, message: str) -> str:
 
 
 async def _find_hints(api: ApiClient, *services: str) -> list[str]:
-    """Return the hints for those services that are down or unknown. A failed request only omits hints."""
+    """Return hints for the services that are down or unknown, omitting any that cannot be fetched."""
     hints: list[str] = []
     if not services:
         return hints

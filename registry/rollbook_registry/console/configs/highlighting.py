@@ -1,8 +1,8 @@
-"""Syntax highlighting for the viewer, diffs, and the editor. Call it in the content thread.
+"""Syntax highlighting for the viewer, diffs, and the editor. Run it in the worker thread (``run_in_worker``).
 
-Lexers are regular expressions, and some take quadratic time on malformed content. The limits on size and line
-length keep each match short, because it holds the global interpreter lock, and the limit on CPU time bounds
-their sum. Content beyond a limit is shown as plain text.
+Lexers use regular expressions, some of which take quadratic time on malformed content. Matching holds the
+global interpreter lock, so the limits on size and line length keep each match short, and the limit on CPU
+time bounds the total. Content that exceeds a limit is shown as plain text.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ def highlight_lines(content: bytes, config_type: str) -> list[Markup] | None:
         return None
     parts, position = [], 0
     for style, end in _find_tokens(text, config_type):
-        # Slice the original text, so that no lexer can alter it, and keep line endings out of the elements.
+        # Slice the original text, so that no lexer can alter it. Line endings stay outside the <span>
+        # elements, so that the HTML can be split into lines.
         parts += [
             f'<span class="{style}">{escape(piece)}</span>' if style and piece.strip() else escape(piece)
             for piece in _LINE_END.split(text[position:end])
@@ -53,7 +54,7 @@ def highlight_lines(content: bytes, config_type: str) -> list[Markup] | None:
 
 
 def _find_tokens(text: str, config_type: str) -> Iterator[tuple[str, int]]:
-    """Yield the CSS class and the end of each token, until the time is up."""
+    """Yield each token's CSS class and end offset, stopping when the CPU time limit is reached."""
     # Imported on demand, because a registry whose console is not used should not pay for it.
     from pygments.lexers import get_lexer_by_name  # type: ignore[import-untyped]  # noqa: PLC0415
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 MASK: Final = "\N{BULLET}".encode() * 6
 NEW_VALUE: Final = b" (new value)"
 MAX_STEPS: Final = 50_000
-"""Limit on the clues and masked values in one configuration. Everything after them is masked as a whole."""
+"""Maximum number of clues and values to examine in one configuration. Any remaining content is masked."""
 
 _WINDOW: Final = 32 * 1024
 """Bytes to search at a time, because a regular expression holds the global interpreter lock."""
@@ -58,7 +58,7 @@ _HARMLESS_NAME: Final = re.compile(
 )
 _HARMLESS_VALUE: Final = re.compile(rb"true|false|null|\$\{[\w.-]+\}")
 
-# The second form covers names that are themselves values, as in <property name="password" value="...">.
+# The second alternative matches name/value pairs, as in <property name="password" value="...">.
 _SEPARATOR: Final = re.compile(
     rb"""(?:\[\d{1,9}\])?\\?["']?\]?(?:(?<=")\s{0,256}|[ \t]{0,256})(?:=>|:=|[:=]|\xef\xbc\x9a)[ \t]*"""
     rb"""|["']?[,\s]{1,256}["']?value["']?[ \t]{0,256}[:=][ \t]*"""
@@ -90,7 +90,7 @@ _SPACE: Final = re.compile(rb"\s*")
 
 
 def guess_format(key: ConfigKey, config_type: str) -> str:
-    """Return the format to mask and highlight. Nacos clients often publish without declaring a type."""
+    """Return the format for masking and highlighting, guessing it if the publisher declared no type."""
     return guess_config_type(key.data_id) if config_type in {"text", "unset"} else config_type
 
 
@@ -227,7 +227,7 @@ def _find_assigned_values(
 
 
 def _find_block(content: bytes, position: int, *, indent: int | None, has_keys: bool) -> Iterator[Span]:
-    """Yield the values in a YAML block that is indented by more than ``indent``, or else in a TOML table."""
+    """Yield the values in a YAML block indented beyond ``indent``, or in a TOML table if it is ``None``."""
     scalar_indent = None
     while line := _LINE.match(content, position):
         text, start = line[1], line.start(1)
@@ -270,7 +270,7 @@ def _get_group(found: re.Match[bytes] | None) -> Iterator[Span]:
 
 
 def _match(pattern: re.Pattern[bytes], content: bytes, position: int) -> re.Match[bytes]:
-    """Apply a pattern that also matches the empty string."""
+    """Match a pattern that cannot fail, because it also matches the empty string."""
     found = pattern.match(content, position)
     assert found is not None  # noqa: S101
     return found

@@ -1,4 +1,4 @@
-"""What other pages show about configurations: search results and recent changes."""
+"""Finds the configurations to show in the global search and in the overview's activity feed."""
 
 from __future__ import annotations
 
@@ -62,7 +62,8 @@ class ConfigSearch:
     ) -> list[ConfigMatch]:
         """Search the names and content that the viewer can read, ignoring the case of ASCII letters.
 
-        Masked values never match, and name matches come first. Raises 429 or 503 like the list does.
+        Masked values never match, and name matches come first. Like the configuration list, the search fails
+        with 429 if its queue is full, or with 503 if configurations are unavailable.
         """
         center, wanted, needle = (
             self._center,
