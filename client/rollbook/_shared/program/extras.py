@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 _UVLOOP: Final = () if sys.platform == "win32" else ("uvloop",)
 
 REQUIRED_MODULES: Final = {
-    "registry": ("cryptography", "google.protobuf", "h2", "jwt", "prometheus_client", *_UVLOOP),
+    "registry": ("cryptography", "google.protobuf", "h2", "jwt", "prometheus_client", "pygments", *_UVLOOP),
     "sidecar": ("h2", "prometheus_client"),
     "operator": ("cryptography", "kopf", "kubernetes", "prometheus_client", "yaml", *_UVLOOP),
     "bridge": ("google.protobuf", "h2", "prometheus_client", *_UVLOOP),
