@@ -51,7 +51,7 @@ def log_in(context: click.Context, address: str | None, username: str, password_
     if "@" in urlsplit(url).netloc:
         raise click.UsageError("ADDRESS must not contain credentials; use --username instead")
     if password_file is not None and not username and options["token_file"]:
-        raise click.UsageError("--password-file requires --username")
+        raise click.UsageError("--password-file requires --username when --token-file is also set")
     previous = contexts.contexts.get(name)
     if previous is None or not is_same_address(previous.url, url):
         name = options["context_name"] or urlsplit(url).netloc
@@ -76,8 +76,11 @@ def log_in(context: click.Context, address: str | None, username: str, password_
     asyncio.run(_authenticate(saved, password_file))
     with edit_contexts() as contexts:
         contexts.contexts[name], contexts.current = saved, name
-    user = f" as {saved.user}" if saved.user else "" if token_file else " without credentials"
-    click.echo(f"Logged in to {url}{user}. The current context is now {name}.")
+    if saved.user or token_file:
+        result = f"Logged in to {url}" + (f" as {saved.user}" if saved.user else "")
+    else:
+        result = f"Connected to {url} without credentials"
+    click.echo(f"{result}. The current context is now {name}.")
 
 
 async def _authenticate(saved: SavedContext, password_file: Path | None) -> None:

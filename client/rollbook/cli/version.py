@@ -9,6 +9,7 @@ import click
 import msgspec
 
 from rollbook import __version__
+from rollbook.cli.api_client import RefusedError
 from rollbook.cli.command import LocalCommand, run_with_api_client
 from rollbook.cli.output.formats import JSON, TABLE, YAML, make_visible, print_result
 from rollbook.cli.server_choice import load_client_settings
@@ -57,7 +58,9 @@ def show_version(context: click.Context, output: str, *, client: bool) -> None:
             context.obj = load_client_settings(context) | {"timeout": TIMEOUT}
             asyncio.run(run_with_api_client(fetch_version))
     except click.ClickException as error:
-        if context.obj is None or context.obj["address"] is not None:
+        # A registry reports its version only to clients that have logged in.
+        is_selected = context.obj is None or context.obj["address"] is not None
+        if is_selected and not isinstance(error, RefusedError):
             raise
         click.echo(f"Server version: unknown; {error.message}", err=True)
     finally:

@@ -26,8 +26,8 @@ def make_outage_pages(outages: OutageTracker, access: ServiceAccess, actions: Ac
             title=f"Dismiss the outage of {key.name}",
             effect=(
                 f"{key.name} is down because {outage.because}. Dismissing the outage removes it from the "
-                "console, the CLI, metrics, and alerts for everyone, until the service recovers and fails "
-                "again. It does not restore the service."
+                "console, the CLI, metrics, and alerts for everyone, until a new outage begins. "
+                "It does not restore the service."
             ),
             button="Dismiss",
             make_call=lambda _: make_service_call("dismiss_outage", key),

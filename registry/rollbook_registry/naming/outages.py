@@ -172,7 +172,7 @@ class OutageTracker:
         return key in self._records or self._services.get(key) is not None or key in self._history
 
     def dismiss_outage(self, key: ServiceKey) -> bool:
-        """Hide an outage until the service recovers and fails again. Return whether it was down."""
+        """Hide an outage until a new one begins. Return whether it was down."""
         if self.find_outage(key) is None:
             return False
         record = self._records[key]

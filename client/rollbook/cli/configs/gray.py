@@ -54,8 +54,10 @@ def _gray_url_path(data_id: str, name: str) -> str:
 async def _choose_release(api: ApiClient, data_id: str, name: str | None, tag: str | None) -> str:
     if name is not None and tag is not None:
         raise click.UsageError("NAME cannot be combined with --tag")
-    if name == "":
-        raise click.UsageError(f"invalid NAME '': must be {_BETA} or {_TAG_PREFIX}TAG")
+    if name not in {None, _BETA} and not str(name).startswith(_TAG_PREFIX):
+        raise click.UsageError(
+            f"invalid NAME {name!r}: must be {_BETA} or {_TAG_PREFIX}TAG (or use --tag TAG)"
+        )
     if name or tag is not None:
         return name or f"{_TAG_PREFIX}{tag}"
     names = [release.gray for release in await _fetch_releases(api, data_id)]

@@ -401,7 +401,7 @@ class _Server:
         for outage in report.outages[:MAX_LISTED_SERVICES]:
             service = shlex.join([outage.service, "--namespace", outage.namespace, "--group", outage.group])
             advice = (
-                f"Run `rollbook events {service}` for details, or `rollbook dismiss` if this is expected."
+                f"Run `rollbook describe {service}` for details, or `rollbook dismiss` if this is expected."
             )
             yield Finding("warning", f"service {outage.key}", f"down: {outage.because}", advice)
         if (more := len(report.outages) - MAX_LISTED_SERVICES) > 0:

@@ -46,4 +46,6 @@ async def delete_manifests(
     click.echo(f"{format_count(len(deletions), 'record')} {result} ({len(records)} in the manifests)")
     missing = sorted(records.keys() - {change.identity for change in deletions})
     if missing and not ignore_not_found:
-        raise click.ClickException(f"not found, or not visible to you: {', '.join(missing)}")
+        raise click.ClickException(
+            f"these records were not found, or you cannot read them: {', '.join(missing)}"
+        )

@@ -121,8 +121,8 @@ def _format_description(found: dict[str, Any]) -> str:
 async def dismiss_outage(api: ApiClient, service: str) -> None:
     """Stop reporting a service as down.
 
-    Use this command for a service that is not coming back. The service is reported again only if it recovers
-    and then fails again. Exits with code 1 if the service is not down.
+    Use this command for a service that is not coming back. The service is reported again if a new outage
+    begins. Exits with code 1 if the service is not down.
     """
     namespace = api.scope["namespace"]
     # Avoid fetch_outages, which tolerates errors. If the server is a sidecar or an older registry, the

@@ -55,7 +55,7 @@ async def _find_hints(api: ApiClient, *services: str) -> list[str]:
             known |= outages.keys()
             for name in services:
                 if outage := outages.get((namespace, group, name)):
-                    hints.append(f"Service {name} is {describe_outage(outage)}")
+                    hints.append(f"Service {name} has been {describe_outage(outage)}")
                 elif not await is_known_service(api, name):
                     unknown.append(name)
             namespaces = [namespace] if unknown else []

@@ -64,7 +64,7 @@ class OutagesApi:
     async def dismiss_outage(self, request: web.Request, values: ParameterValues) -> web.Response:
         """Dismiss a service's outage on all replicas.
 
-        The service is reported as down again only if it recovers and then fails again.
+        The service is reported as down again if a new outage begins.
         """
         identity, key = await authenticate_request(request), parameters.build_service_key(values)
         self._access.check_can_write_record(identity, key, "dismiss outages")

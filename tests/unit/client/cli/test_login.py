@@ -53,6 +53,7 @@ async def test_login_saves_a_private_token_until_logout(cli, secured):
     assert (await cli("get", "users", "-o", "name")).stdout == "root\n"
     assert read_contexts().contexts["prod"].token not in (await cli("context", "list", "-o", "json")).stdout
     await cli("logout")
+    assert "Server version: unknown" in (await cli("version")).stderr
     assert "rollbook login" in (await cli("user", "get", status=1)).stderr
     await log_in(cli)
     await cli("user", "set", "root", "--password-file", "-", input="another password")

@@ -63,6 +63,7 @@ async def test_invalid_gray_releases_are_rejected(run):
     assert "either --ip or --tag" in await run("gray start a --tag a --ip 10.0.0.7", "a", status=2)
     assert "'a b'" in await run("gray start a --ip 'a b'", "a", status=1)
     assert "a/b" in await run("gray start a --tag a/b", "a", status=1)
+    assert "use --tag" in await run("gray promote a canary", status=2)
     assert "no gray release beta" in await run("gray stop a beta", status=1)
     assert await run("list -o name") == ""
 

@@ -103,7 +103,7 @@ async def test_down_service_is_shown_until_it_is_dismissed(cli, start, monkeypat
     assert "users is down" in (await cli("get", "--unhealthy", "-o", "name")).stderr
     await cli("get", "--healthy", "-A", status=1)
     await cli("get", "us*", status=1)
-    assert "Service users is down since" in (await cli("get", "users", status=1)).stderr
+    assert "Service users has been down since" in (await cli("get", "users", status=1)).stderr
     assert "Last known: 10.0.0.1:1" in (await cli("describe", "users")).stdout
     await cli("dismiss", "users")
     await cli("get", "--unhealthy", "-A", status=1)
