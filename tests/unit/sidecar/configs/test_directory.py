@@ -259,7 +259,10 @@ def test_reader_of_one_directory_sees_all_old_or_all_new_files(tmp_path):
 
     def read():
         while not stop.is_set():
-            data = os.open(tmp_path / "..data", os.O_RDONLY)
+            try:
+                data = os.open(tmp_path / "..data", os.O_RDONLY)
+            except FileNotFoundError:
+                continue  # the generation was deleted while the kernel was following the link
             try:
                 texts = []
                 for name in ("a.yaml", "conf/b.yaml"):

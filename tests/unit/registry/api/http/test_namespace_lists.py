@@ -36,7 +36,8 @@ async def test_a_namespace_with_any_kind_of_record_is_listed_everywhere(registry
     assert (
         re.findall(r'href="/console/namespaces/(\w+)"', await registry.text("/console/namespaces")) == NAMES
     )
-    assert set(NAMES) <= set(re.findall(r"<option>(\w+)<", await registry.text("/console/services")))
+    switcher_choices = re.findall(r'\?namespace=(\w+)"', await registry.text("/console/services"))
+    assert set(NAMES) <= set(switcher_choices)
     assert "<dt>Namespaces</dt><dd>5</dd>" in await registry.text("/console")
 
 
