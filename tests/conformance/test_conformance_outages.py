@@ -1,4 +1,8 @@
-"""The registry tells a Nacos gRPC client's crash from its clean shutdown."""
+"""The registry distinguishes a Nacos gRPC client's crash from its clean shutdown.
+
+The process must outlive the shutdown. The Java SDK only queues the frames that end its stream, so a JVM that
+exits immediately may never send them, which is indistinguishable from a crash.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from sdks import GRPC, entry
 
 @pytest.mark.parametrize("grpc_kind", GRPC)
 @pytest.mark.parametrize(
-    ("ending", "reasons"), [("kill", ["disconnected"]), ("close", [])], ids=["crash", "shutdown"]
+    ("ending", "reasons"), [("kill", ["disconnected"]), ("shut_down", [])], ids=["crash", "shutdown"]
 )
 async def test_only_a_crash_is_an_outage(registry, own_clients, service, grpc_kind, ending, reasons):
     client = await own_clients.fresh(grpc_kind)

@@ -285,9 +285,14 @@ class Sdk:
     async def status(self) -> str:
         return await self.do("status")
 
-    async def close(self) -> None:
-        """Call the SDK's own shutdown, as a program does that ends normally."""
+    async def shut_down(self) -> None:
+        """Call the SDK's shutdown method. The process of a gRPC client keeps running afterward."""
         await self.do("close")
+
+    async def close(self) -> None:
+        """Shut down the SDK and let the process exit, as a program does when it ends normally."""
+        await self.shut_down()
+        self._process.stdin.close()
         async with asyncio.timeout(PATIENCE):
             await self._process.wait()
 

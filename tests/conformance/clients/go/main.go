@@ -238,18 +238,13 @@ func main() {
 	for lines.Scan() {
 		var c command
 		must(json.Unmarshal(lines.Bytes(), &c))
-		work := func() {
+		go func() {
 			if value, err := d.do(c); err != nil {
 				emit(message{"id": c.ID, "error": err.Error()})
 			} else {
 				emit(message{"id": c.ID, "value": value})
 			}
-		}
-		if c.Do == "close" {
-			work()
-			return
-		}
-		go work()
+		}()
 	}
 }
 

@@ -246,9 +246,6 @@ async def main():
         task = asyncio.create_task(driver.do(command))
         tasks.add(task)
         task.add_done_callback(tasks.discard)
-        if command["do"] == "close":
-            await task
-            return
 
 
 asyncio.run(main())

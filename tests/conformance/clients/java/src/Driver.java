@@ -383,10 +383,6 @@ public final class Driver {
         BufferedReader lines = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
         for (String line = lines.readLine(); line != null; line = lines.readLine()) {
             JsonNode command = JSON.readTree(line);
-            if (command.get("do").asText().equals("close")) {
-                driver.answer(command);
-                break;
-            }
             workers.execute(() -> driver.answer(command));
         }
         System.exit(0);
