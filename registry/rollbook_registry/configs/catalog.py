@@ -15,10 +15,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook._shared.configs.models import compute_md5
+from rollbook._shared.configs.models import BETA, compute_md5
 from rollbook.errors import Problem
 from rollbook_registry.configs.records import (
-    BETA,
     FORMAL,
     ConfigChange,
     ConfigHistoryChange,

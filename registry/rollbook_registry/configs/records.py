@@ -20,7 +20,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from rollbook._shared.configs.models import MAX_CONFIG_BYTES, ConfigKey, compute_md5, make_config_key
+from rollbook._shared.configs.models import (
+    BETA,
+    MAX_CONFIG_BYTES,
+    TAG_PREFIX,
+    ConfigKey,
+    compute_md5,
+    make_config_key,
+)
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.records.record_kind import RecordKind
 
@@ -28,8 +35,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 FORMAL: Final = "formal"
-BETA: Final = "beta"
-TAG_PREFIX: Final = "tag_"
 
 MAX_GRAY_VERSIONS: Final = 10
 """Maximum number of gray releases per configuration. Nacos has the same limit."""

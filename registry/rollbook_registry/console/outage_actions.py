@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from rollbook.errors import Problem
 from rollbook_registry.console.action_pages import Action
 from rollbook_registry.console.api_calls import make_service_call
-from rollbook_registry.console.service_pages import SERVICE_PATH, get_service_key
+from rollbook_registry.console.service_pages import SERVICE_PATH, parse_service_path
 
 if TYPE_CHECKING:
     from rollbook_registry.auth.service_roles import ServiceAccess
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 def make_outage_pages(outages: OutageTracker, access: ServiceAccess, actions: ActionPages) -> list[Page]:
     async def open_dismissal(request: PageRequest) -> Action:
-        key = get_service_key(request)
+        key = parse_service_path(request)
         outage = outages.find_outage(key)
         if outage is None:
             raise Problem("not_found", f"{key.name} is not down, or its outage has already been dismissed")

@@ -41,7 +41,7 @@ from rollbook_registry.console.rendering import (
     Renderer,
 )
 from rollbook_registry.console.role_pages import RolePages
-from rollbook_registry.console.service_pages import ServicePages, get_service_key
+from rollbook_registry.console.service_pages import ServicePages, parse_service_path
 from rollbook_registry.console.service_settings import SettingsActions
 from rollbook_registry.console.sessions import COOKIE_PATH, BrowserSessions, get_scheme
 from rollbook_registry.console.user_pages import UserPages
@@ -125,7 +125,7 @@ class Console:
             namespace=request.query.get("namespace", switcher.current if switcher else "").strip(),
         )
         if "service" in path:
-            self._access.check_access(viewer, get_service_key(asked), READ)
+            self._access.check_access(viewer, parse_service_path(asked), READ)
         response = await page.handler(asked)
         if not response.prepared:
             sessions.remember_form_secret(request, response)

@@ -170,7 +170,7 @@ class ServicePages:
         )
 
     async def show_service(self, request: PageRequest) -> web.Response:
-        key = get_service_key(request)
+        key = parse_service_path(request)
         view = build_service_view(
             self._registry,
             key,
@@ -195,7 +195,7 @@ class ServicePages:
         )
 
     async def show_instance(self, request: PageRequest) -> web.Response:
-        key, instance = get_service_key(request), parse_instance_key(request.path["key"])
+        key, instance = parse_service_path(request), parse_instance_key(request.path["key"])
         ref = EntryRef(
             service=key.name,
             namespace=key.namespace,
@@ -266,7 +266,7 @@ def _read_instance_search(request: PageRequest) -> InstanceSearch:
     return InstanceSearch(query["q"], health, parse_selector(query["selector"]), query)
 
 
-def get_service_key(request: PageRequest) -> ServiceKey:
+def parse_service_path(request: PageRequest) -> ServiceKey:
     """Return the service named in the request path. Raises ``bad_value`` if the name is invalid."""
     path = request.path
     return ServiceKey(

@@ -26,6 +26,11 @@ ACCEPTED_CONFIG_TAG: Final = f"1 to {MAX_TAG_LENGTH} letters, digits, '-', '_', 
 TAG_REGEX: Final = r"[0-9A-Za-z_.:-]+"
 _TAG: Final = re.compile(TAG_REGEX)
 
+BETA: Final = "beta"
+"""The name of the gray release that selects clients by IP address."""
+TAG_PREFIX: Final = "tag_"
+"""Precedes the tag in the name of a gray release that selects clients by tag."""
+
 TYPE_HEADER: Final = "Config-Type"
 """Response header that carries the configuration type. The registry, the sidecar and Nacos all use it."""
 VERSION_HEADER: Final = "Config-Version"

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 import click
 import msgspec
 
+from rollbook._shared.configs.models import BETA, TAG_PREFIX
 from rollbook._shared.configs.responses import ConfigInfo
 from rollbook._shared.net.http_client import config_url_path
 from rollbook.cli.command import GroupWithGlobalOptions, api_command
@@ -23,9 +24,6 @@ from rollbook.cli.output.formats import format_table, format_time, output_option
 
 if TYPE_CHECKING:
     from rollbook.cli.api_client import ApiClient
-
-_BETA: Final = "beta"
-_TAG_PREFIX: Final = "tag_"
 
 
 class GrayRelease(msgspec.Struct):
@@ -54,12 +52,10 @@ def _gray_url_path(data_id: str, name: str) -> str:
 async def _choose_release(api: ApiClient, data_id: str, name: str | None, tag: str | None) -> str:
     if name is not None and tag is not None:
         raise click.UsageError("NAME cannot be combined with --tag")
-    if name not in {None, _BETA} and not str(name).startswith(_TAG_PREFIX):
-        raise click.UsageError(
-            f"invalid NAME {name!r}: must be {_BETA} or {_TAG_PREFIX}TAG (or use --tag TAG)"
-        )
+    if name not in {None, BETA} and not str(name).startswith(TAG_PREFIX):
+        raise click.UsageError(f"invalid NAME {name!r}: must be {BETA} or {TAG_PREFIX}TAG (or use --tag TAG)")
     if name or tag is not None:
-        return name or f"{_TAG_PREFIX}{tag}"
+        return name or f"{TAG_PREFIX}{tag}"
     names = [release.gray for release in await _fetch_releases(api, data_id)]
     if not names:
         raise click.ClickException(f"{data_id} has no gray releases")
@@ -126,7 +122,7 @@ async def start_gray_release(
     if bool(ips) == bool(tag):
         raise click.UsageError("specify either --ip or --tag")
     text = read_text_argument(file)
-    path = _gray_url_path(data_id, _BETA if ips else f"{_TAG_PREFIX}{tag}")
+    path = _gray_url_path(data_id, BETA if ips else f"{TAG_PREFIX}{tag}")
     rule = {"ips": ",".join(ips)} if ips else {}
     with note_query(note) as query:
         release = await api.send_json("PUT", path, GrayRelease, text, query=rule | query)

@@ -15,7 +15,7 @@ from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from rollbook._shared.configs.models import guess_config_type
+from rollbook._shared.configs.models import BETA, TAG_PREFIX, guess_config_type
 from rollbook._shared.model.identifiers import (
     DEFAULT_CLUSTER,
     DEFAULT_GROUP,
@@ -241,7 +241,7 @@ class GrayRelease(_Spec, frozen=True, kw_only=True):
 
     @property
     def gray_name(self) -> str:
-        return f"tag_{self.tag}" if self.tag else "beta"
+        return f"{TAG_PREFIX}{self.tag}" if self.tag else BETA
 
     @property
     def identity(self) -> str:

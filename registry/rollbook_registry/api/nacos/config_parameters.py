@@ -8,8 +8,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from rollbook._shared.configs.models import (
+    BETA,
     CONFIG_TYPES,
     DEFAULT_CONFIG_TYPE,
+    TAG_PREFIX,
     check_config_tag,
     make_config_key,
 )
@@ -17,7 +19,7 @@ from rollbook._shared.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE,
 from rollbook.errors import Problem, bad_size
 from rollbook_registry.auth.identity import ANONYMOUS_ROLES
 from rollbook_registry.configs.catalog import ConfigClient
-from rollbook_registry.configs.records import BETA, FORMAL, TAG_PREFIX, GrayRule
+from rollbook_registry.configs.records import FORMAL, GrayRule
 from rollbook_registry.configs.write_request import Author, ConfigDetails
 
 if TYPE_CHECKING:

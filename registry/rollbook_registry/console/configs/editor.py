@@ -18,7 +18,9 @@ import msgspec
 from aiohttp import web
 
 from rollbook._shared.configs.models import (
+    BETA,
     CONFIG_TYPES,
+    TAG_PREFIX,
     check_config_content,
     guess_config_type,
     make_config_key,
@@ -30,14 +32,7 @@ from rollbook_registry.api.http.configs.requests import split_names
 from rollbook_registry.auth.config_access import READ, WRITE
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
 from rollbook_registry.configs.history_reader import HistoryReader
-from rollbook_registry.configs.records import (
-    BETA,
-    FORMAL,
-    TAG_PREFIX,
-    HistoryKey,
-    VersionKey,
-    check_gray_name,
-)
+from rollbook_registry.configs.records import FORMAL, HistoryKey, VersionKey, check_gray_name
 from rollbook_registry.configs.write_request import MAX_NOTE_LENGTH, check_note
 from rollbook_registry.console.api_calls import ApiCall, make_config_call
 from rollbook_registry.console.configs.highlighting import MAX_HIGHLIGHTED_BYTES, highlight_lines

@@ -13,7 +13,9 @@ import msgspec
 from aiohttp import web
 
 from rollbook._shared.configs.models import (
+    BETA,
     ENCRYPTED_DATA_KEY_HEADER,
+    TAG_PREFIX,
     ConfigKey,
     check_config_group,
     check_data_id,
@@ -44,15 +46,7 @@ from rollbook_registry.api.http.requests import authenticate_request, make_json_
 from rollbook_registry.api.http.routes import TEXT, ResponseSpec, Route, RouteParameter
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
 from rollbook_registry.configs.history_reader import HistoryReader
-from rollbook_registry.configs.records import (
-    BETA,
-    FORMAL,
-    TAG_PREFIX,
-    GrayRule,
-    HistoryKey,
-    VersionKey,
-    check_gray_name,
-)
+from rollbook_registry.configs.records import FORMAL, GrayRule, HistoryKey, VersionKey, check_gray_name
 from rollbook_registry.configs.write_request import ConfigDetails, require_md5
 
 if TYPE_CHECKING:

@@ -8,12 +8,12 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Final
 
+from rollbook._shared.configs.models import BETA
 from rollbook._shared.nacos import messages
 from rollbook.errors import Problem
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.grpc.config_watches import ConfigWatcher, ConfigWatches
 from rollbook_registry.auth.config_access import READ, WRITE
-from rollbook_registry.configs.records import BETA
 from rollbook_registry.pacing import paced
 
 if TYPE_CHECKING:

@@ -6,13 +6,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from rollbook._shared.configs.models import BETA
 from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.errors import Problem
 from rollbook_registry.api.nacos.config_parameters import parse_config_details
 from rollbook_registry.api.nacos.http.configs.content import get_tenant, read_config_key
 from rollbook_registry.api.nacos.http.configs.transfer import NOTHING_SELECTED, CloneItem
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.configs.records import BETA, VersionKey
+from rollbook_registry.configs.records import VersionKey
 from rollbook_registry.configs.write_request import ConfigDetails
 
 if TYPE_CHECKING:

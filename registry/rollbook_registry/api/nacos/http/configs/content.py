@@ -11,12 +11,18 @@ from email.utils import formatdate
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
-from rollbook._shared.configs.models import ENCRYPTED_DATA_KEY_HEADER, MAX_CONFIG_BYTES, TYPE_HEADER
+from rollbook._shared.configs.models import (
+    BETA,
+    ENCRYPTED_DATA_KEY_HEADER,
+    MAX_CONFIG_BYTES,
+    TAG_PREFIX,
+    TYPE_HEADER,
+)
 from rollbook_registry.api.http.routes import HttpReply
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.http.codecs import JSON_UTF8, TEXT, V1_CONFIGS, encode_json
 from rollbook_registry.auth.config_access import READ, WRITE
-from rollbook_registry.configs.records import BETA, FORMAL, TAG_PREFIX, VersionKey
+from rollbook_registry.configs.records import FORMAL, VersionKey
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Mapping

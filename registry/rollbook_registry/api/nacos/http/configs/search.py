@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook._shared.configs.models import MAX_DATA_ID_LENGTH
+from rollbook._shared.configs.models import BETA, MAX_DATA_ID_LENGTH
 from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE, MAX_NAMESPACE_LENGTH
 from rollbook.errors import Problem, bad_size
 from rollbook.patterns import WILDCARD, check_name_pattern, compile_wildcards
@@ -19,7 +19,7 @@ from rollbook_registry.api.nacos.http.configs.history import format_gray_rule
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
 from rollbook_registry.api.nacos.http.configs.pages import EMPTY_REPLY, make_page, read_page
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, illegal_parameter
-from rollbook_registry.configs.records import BETA, VersionKey
+from rollbook_registry.configs.records import VersionKey
 from rollbook_registry.configs.search import ConfigFilter
 from rollbook_registry.pacing import select_paced
 
