@@ -63,6 +63,7 @@ from rollbook_registry.registry import Registry
 from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.hybrid_clock import HybridClock
 from rollbook_registry.snapshots.files import lock_directory
+from rollbook_registry.snapshots.outage_file import OutageFile
 from rollbook_registry.snapshots.reserved_time import ReservedTimeRange
 from rollbook_registry.snapshots.snapshot_format import MAX_SLICE_RECORDS
 from rollbook_registry.snapshots.snapshots import SnapshotManager
@@ -145,6 +146,9 @@ class RegistryServer:
         self.availability = Availability()
         self.time = HybridClock(time.time)
         self.replication: Replication | None = None
+        self._outage_file = OutageFile(
+            settings.data_dir, self.registry.outages, timeout=settings.store_timeout
+        )
         self._kube_api = kube_api
         self._stack = contextlib.AsyncExitStack()
         self._ports = HttpPorts(settings, self.connection_monitor, self.certificates, self._stack)
@@ -218,9 +222,9 @@ class RegistryServer:
         await self._restore_snapshot()
         await self._load_durable_records()
         self._create_health_checkers()
+        await self._track_outages()
         self._start_task(self.snapshots.save_snapshots_periodically(), "snapshots")
         self._start_task(self.registry.run_background_tasks(), "expiry")
-        self._start_task(OutageMonitor(self.registry).run_outage_checks(), "outages")
         self._start_task(self._checker.run_checks(), "checks")
         self._start_task(self._unverified_checks.run_unverified_checks(), "unverified")
         self._start_task(self.connection_monitor.run_timeouts(), "connection timeouts")
@@ -297,7 +301,7 @@ class RegistryServer:
                 *ConfigVersionsApi(self.configs).routes(),
                 *ConfigClientsApi(self.configs, self.replication).routes(),
                 *DiagnosticsApi(self.registry, self.replication, self._record_store).routes(),
-                *OutagesApi(self.registry, self.configs.access.services).routes(),
+                *OutagesApi(self.registry, self.configs.access.services, self._outage_file).routes(),
                 *PrometheusDiscoveryApi(self.registry).routes(),
                 *NamespaceInstancesApi(self.registry).routes(),
                 *self.sessions.routes(),
@@ -350,6 +354,17 @@ class RegistryServer:
                 lambda: warn_of_unowned_records(self.registry.catalog.durable_records),
                 "records without a creator",
             )
+
+    async def _track_outages(self) -> None:
+        monitor = OutageMonitor(self.registry)  # created first, so that it logs the restored outages
+        saved = await self._outage_file.load_outages()
+        # A replica learns about outages from its peers, because its own records may be outdated. It still
+        # keeps the file current, in case it is later restarted as a standalone registry.
+        if self.replication is None:
+            self.registry.outages.restore_records(saved)
+        self._stack.push_async_callback(self._outage_file.close)
+        self._start_task(self._outage_file.keep_outages_saved(), "outage file")
+        self._start_task(monitor.run_outage_checks(), "outages")
 
     def _create_health_checkers(self) -> None:
         settings, registry = self.settings, self.registry

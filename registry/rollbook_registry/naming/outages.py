@@ -5,8 +5,8 @@ receive traffic. Losses and recoveries are detected from catalog events, which e
 are counted periodically, which keeps that work off the registration and subscription paths.
 
 Replicas exchange their outage records and subscriber counts. Merging records gives the same result in any
-order, so a restarted replica can learn about current outages and their dismissals from any peer. Nothing is
-stored on disk, and this module performs no I/O.
+order, so a restarted replica can learn about current outages and their dismissals from any peer. A standalone
+registry restores them from its data directory instead. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ _EXPLANATIONS: Final = {
 
 
 class OutageRecord(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """An outage as replicas exchange it. All times are Unix timestamps.
+    """An outage as it is saved and replicated. All times are Unix timestamps.
 
     ``loss`` is empty unless the service lost its last instance unexpectedly. A dismissal applies only if it
     is not older than ``since``, so that a delayed message cannot hide a later outage.
@@ -230,6 +230,13 @@ class OutageTracker:
                     instances = service.instances if service and service.instances else past
                     self._needed_at[key] = now
                     self._store(OutageRecord(key, now, tuple(islice(instances, MAX_INSTANCE_KEYS))))
+
+    def restore_records(self, records: Iterable[OutageRecord]) -> None:
+        """Resume saved outages once the catalog is loaded, giving their subscribers time to reconnect."""
+        for record in records:
+            if not is_available(self._services.get(record.service)):
+                self._needed_at[record.service] = self._wall()
+                self._store(record)
 
     def export_state(self) -> OutageState:
         return OutageState(list(self._records.values()), list(self._own_subscribers.items()))

@@ -17,14 +17,16 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.routes import ParameterValues
     from rollbook_registry.auth.service_roles import ServiceAccess
     from rollbook_registry.registry import Registry
+    from rollbook_registry.snapshots.outage_file import OutageFile
 
 log = structlog.get_logger("rollbook.registry")
 
 
 class OutagesApi:
-    def __init__(self, registry: Registry, access: ServiceAccess) -> None:
+    def __init__(self, registry: Registry, access: ServiceAccess, file: OutageFile) -> None:
         self._registry = registry
         self._access = access
+        self._file = file
 
     def routes(self) -> list[Route]:
         return [
@@ -73,4 +75,5 @@ class OutagesApi:
             log.info("outage_dismissed", service=str(key), by=identity.name)
             if registry.other_replicas is not None:
                 registry.other_replicas.share_outages(registry.outages.export_state())
+            await self._file.save_outages()
         return web.Response(status=204)
