@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from rollbook._shared.configs.models import guess_config_type
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterator
+    from collections.abc import Container, Iterable, Iterator
 
     from rollbook._shared.configs.models import ConfigKey
 
@@ -94,10 +94,14 @@ def guess_format(key: ConfigKey, config_type: str) -> str:
     return guess_config_type(key.data_id) if config_type in {"text", "unset"} else config_type
 
 
-def mask_secrets(content: bytes, config_type: str, *, known: Container[bytes] | None = None) -> bytes:
-    """Replace each secret with `MASK`. If ``known`` is given, label the values that it does not contain."""
+def mask_secrets(content: bytes, config_type: str) -> bytes:
+    return mask_spans(content, find_secrets(content, config_type))
+
+
+def mask_spans(content: bytes, spans: Iterable[Span], *, known: Container[bytes] | None = None) -> bytes:
+    """Replace each span with `MASK`. If ``known`` is given, label the values that it does not contain."""
     masked, position = bytearray(), 0
-    for start, end in find_secrets(content, config_type):
+    for start, end in spans:
         is_new = known is not None and content[start:end] not in known
         masked += (
             content[position:start] + MASK + NEW_VALUE * is_new + b"\n" * content.count(b"\n", start, end)

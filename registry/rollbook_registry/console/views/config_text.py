@@ -16,7 +16,7 @@ from markupsafe import Markup, escape
 from rollbook._shared.configs.text_diff import make_unified_diff, match_lines
 from rollbook._shared.program.wording import format_count
 from rollbook_registry.console.configs.highlighting import highlight_lines
-from rollbook_registry.console.configs.masking import find_secrets, mask_secrets
+from rollbook_registry.console.configs.masking import find_secrets, mask_secrets, mask_spans
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -86,9 +86,12 @@ def compare_texts(
     diff = make_unified_diff(old, new, old_name="old", new_name="new")
     lines = list(_number_diff_lines(diff))
     old_type = old_type or config_type
-    known = {old[start:end] for start, end in find_secrets(old, old_type)}
-    before = _show_side(old, old_type, {line.old for line in lines}, None, reveal=reveal)
-    after = _show_side(new, config_type, {line.new for line in lines}, known or None, reveal=reveal)
+    old_secrets = list(find_secrets(old, old_type))
+    known = {old[start:end] for start, end in old_secrets} or None
+    masked = mask_spans(old, old_secrets)
+    before = _show_side(old, masked, old_type, {line.old for line in lines}, reveal=reveal)
+    masked = mask_spans(new, find_secrets(new, config_type), known=known)
+    after = _show_side(new, masked, config_type, {line.new for line in lines}, reveal=reveal)
     for n, line in enumerate(lines):
         # An unchanged line can be part of a secret on only one side.
         if sides := [side for side in (before.get(line.old), after.get(line.new)) if side is not None]:
@@ -120,10 +123,9 @@ def _number_diff_lines(diff: bytes) -> Iterator[DiffLine]:
 
 
 def _show_side(
-    content: bytes, config_type: str, numbers: set[int], known: set[bytes] | None, *, reveal: bool
+    content: bytes, masked: bytes, config_type: str, numbers: set[int], *, reveal: bool
 ) -> dict[int, tuple[str, str, str]]:
     """Return the text, the HTML, and the state of any secret for each of the given lines."""
-    masked = mask_secrets(content, config_type, known=known)
     html = highlight_lines(content if reveal else masked, config_type) or []
     shown = {}
     lines = itertools.zip_longest(io.BytesIO(content), io.BytesIO(masked), fillvalue=b"")

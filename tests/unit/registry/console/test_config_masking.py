@@ -5,12 +5,14 @@ from __future__ import annotations
 import html
 import re
 import time
+from unittest.mock import Mock
 
 import pytest
 
 from rollbook_registry.console.configs import highlighting, masking
 from rollbook_registry.console.configs.highlighting import MAX_HIGHLIGHTED_BYTES, highlight_lines
 from rollbook_registry.console.configs.masking import MASK, mask_secrets
+from rollbook_registry.console.views import config_text
 from rollbook_registry.console.views.config_text import compare_texts
 
 # Each secret contains "S3". The word "visible" must survive.
@@ -126,6 +128,14 @@ def test_a_diff_shows_which_masked_value_changed():
     assert removed.text == f'-{{"password": "{mask}", "token": "{mask}", "a": 1}}'
     assert added.text == f'+{{"password": "{mask} (new value)", "token": "{mask}", "a": 1}}'
     assert "S3" not in removed.html + added.html
+
+
+def test_a_diff_scans_each_side_for_secrets_once(monkeypatch):
+    scan = Mock(wraps=masking.find_secrets)
+    for module in (masking, config_text):
+        monkeypatch.setattr(module, "find_secrets", scan)
+    compare_texts(b"password: a", b"password: b", "yaml")
+    assert [call.args[0] for call in scan.call_args_list] == [b"password: a", b"password: b"]
 
 
 def test_a_diff_masks_a_block_whose_key_is_outside_the_hunk():
