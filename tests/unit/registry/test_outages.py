@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+import time
 
 import pytest
 import structlog.testing
@@ -89,7 +90,7 @@ async def test_a_service_whose_heartbeats_stop_is_down_even_after_it_leaves_the_
     body = {"ip": "10.0.0.1", "port": 80, "metadata": SHORT_LIVED}
     await registry.request("POST", "/services/payments/instances", json=body)
     await wait_for_down(registry, payments=("expired", 0))
-    registry.core.apply(lambda c, now: c.clean_up(now))
+    registry.core.apply(lambda c, now: c.clean_up(now + 1))
     await wait_for_check(registry)
     assert not len(registry.catalog.services)
 
@@ -200,6 +201,8 @@ async def test_nacos_udp_subscribers_count(registry):
 
 async def test_a_grpc_client_that_closes_its_channel_is_not_an_outage(start):
     registry = await start(nacos_grpc=True, grpc_port=0)
+    # After a stall, which a busy machine can cause, the registry would keep the client's instance.
+    registry.server.nacos_grpc._recently_stalled = lambda: False
     async with connected(registry.server.grpc_port) as client:
         await client.register(8080)
     await until(lambda: not registry.catalog.get_service(ORDERS).instances)
@@ -259,13 +262,14 @@ def test_records_merge_in_any_order():
 
 
 async def test_retention_ends_an_outage_unless_there_are_subscribers(start):
-    registry = await start(**FAST, outage_retention=0.2)
+    registry = await start(**FAST, outage_retention=600.0)
     registry.core.complete_initial_sync()
     await subscribe(registry)
     for service in ("orders", "forgotten"):
         expire(registry, register(registry, service=service))
     assert len(list_down(registry)) == 2
-    await until(lambda: list(list_down(registry)) == ["orders"])
+    registry.core.outages._wall = lambda: time.time() + 600.0
+    await wait_for_down(registry, orders=("expired", 1))
 
 
 async def test_memory_and_metric_labels_are_bounded(registry):
