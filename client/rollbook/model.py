@@ -205,7 +205,7 @@ def is_protected(instances: Iterable[Instance], threshold: float | None) -> bool
     return bool(healthy) and sum(healthy) <= threshold * len(healthy)
 
 
-class ServiceCount(msgspec.Struct, kw_only=True):
+class ServiceCount(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A service and its instance counts, as listed by ``GET /services``."""
 
     namespace: str
@@ -213,6 +213,8 @@ class ServiceCount(msgspec.Struct, kw_only=True):
     service: str
     instances: int
     healthy: int
+    offline: int = 0
+    """The number of healthy instances that are disabled. They are included in ``healthy``."""
 
 
 class ServicePage(msgspec.Struct, kw_only=True):

@@ -18,7 +18,7 @@ import msgspec
 from rollbook._session.registry_address import DEFAULT_HTTP_PORT, make_authorization_header
 from rollbook._shared.model.identifiers import format_url_host
 from rollbook._shared.net.http_client import HttpClient, HttpRequest, HttpResponse
-from rollbook.cli.connection_errors import CHECK_PORT, explain_connection_error
+from rollbook.cli.connection_errors import CHECK_PORT, LOG_IN, explain_connection_error
 
 if TYPE_CHECKING:
     import ssl
@@ -223,7 +223,7 @@ class ApiClient(HttpClient):
         if details.code in {"unauthenticated", "token_expired"} and self._is_stored:
             text += ". The saved login is no longer valid; renew it with `rollbook login`"
         elif details.code == "unauthenticated":
-            text += ". Provide credentials with --token-file, or run `rollbook login`"
+            text += f". {LOG_IN}"
         if details.code == "tls_required":
             text += f". Connect to {self._base.replace('http://', 'https://', 1)}"
         if status in _UNAVAILABLE_STATUSES:

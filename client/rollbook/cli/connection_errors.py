@@ -1,13 +1,21 @@
-"""Translates aiohttp's connection errors into a cause and a next step that users can act on."""
+"""Translates the connection errors of aiohttp and the SDK into a cause and a next step."""
 
 from __future__ import annotations
 
+import contextlib
 import errno
+import logging
 import os
 import socket
 import ssl
-from typing import Final
+import sys
+from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+LOG_IN: Final = "Provide credentials with --token-file, or run `rollbook login`"
 
 CHECK_PORT: Final = (
     "Check that the address is the HTTP port of a registry (8848 by default) or a sidecar (8849), and not "
@@ -25,6 +33,8 @@ _CERTIFICATE_ADVICE: Final = {
 def explain_connection_error(url: str, error: Exception) -> tuple[str, str]:  # noqa: PLR0911  # one per cause
     """Return the cause of a failed request and the next step, each without a final period."""
     import aiohttp  # noqa: PLC0415  # aiohttp is slow to import
+
+    from rollbook._session.websocket import WebSocketError  # noqa: PLC0415  # keeps --help fast
 
     parts = urlsplit(url)
     cause = getattr(error, "certificate_error", None) or getattr(error, "os_error", error)
@@ -52,7 +62,32 @@ def explain_connection_error(url: str, error: Exception) -> tuple[str, str]:  # 
     use_tls = f". If the server requires TLS, connect to {secure}" if parts.scheme == "http" else ""
     if isinstance(error, aiohttp.ClientResponseError):
         return "the server did not send a valid HTTP response", CHECK_PORT + use_tls
+    if isinstance(error, WebSocketError):
+        refusals = {"answered 401": LOG_IN, "answered 503": "Check that the registry is ready"}
+        advice = next((v for k, v in refusals.items() if str(error).startswith(k)), CHECK_PORT + use_tls)
+        return str(error).replace("answered ", "the server responded with ", 1), advice
     if number and not is_reset:
         return os.strerror(number).lower(), _CHECK_NETWORK
     advice = f"Try again in case the server is restarting. {CHECK_PORT}{use_tls}"
     return "the server closed the connection without a complete response", advice
+
+
+@contextlib.contextmanager
+def explain_session_errors(url: str, report: Callable[[str, str], None]) -> Iterator[None]:
+    """Replace the SDK's warning about a failed connection with a call to ``report(cause, advice)``."""
+
+    def intercept(record: logging.LogRecord) -> bool:
+        # The SDK logs this warning once per outage, while it is handling the exception. It raises a plain
+        # ConnectionError only for an unusable token, and that message already names the cause.
+        error = sys.exception()
+        if not isinstance(error, OSError) or type(error) is ConnectionError or "connect to" not in record.msg:
+            return True
+        report(*explain_connection_error(url, error))
+        return False
+
+    log = logging.getLogger("rollbook.client")
+    log.addFilter(intercept)
+    try:
+        yield
+    finally:
+        log.removeFilter(intercept)

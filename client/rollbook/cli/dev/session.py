@@ -127,6 +127,7 @@ class DevSession:
                 scheme = "rollbooks://" if parts.scheme == "https" else ""
                 # The session port is unknown, but the HTTP port also accepts sessions.
                 self._sidecar_registry = f"{scheme}{parts.netloc}"
+                background.append(tasks.create_task(self._warn_if_unreachable()))
             else:
                 self._registry = await self._start_registry()
                 background.append(tasks.create_task(self._registry.raise_failure()))
@@ -161,6 +162,13 @@ class DevSession:
     def kill(self) -> None:
         for each in [*self._instance_processes, *filter(None, [self._registry])]:
             each.kill()
+
+    async def _warn_if_unreachable(self) -> None:
+        async with open_http(self._options.at["tls"]) as http:
+            try:
+                await ApiClient(self._registry_url, http).fetch_text("/healthz")
+            except click.ClickException as error:
+                click.echo(f"Warning: {error.message}", err=True)
 
     async def _start_registry(self) -> RollbookProcess:
         ports = _choose_registry_ports(self._options)

@@ -35,6 +35,7 @@ from rollbook._shared.program.wording import format_count
 from rollbook.cli import exit_codes
 from rollbook.cli.api_client import ApiClient, RefusedError, UnreachableError, open_http, parse_at_option
 from rollbook.cli.command import CommandWithGlobalOptions
+from rollbook.cli.connection_errors import explain_session_errors
 from rollbook.cli.diagnose.diff import open_kubernetes_client
 from rollbook.cli.diagnose.doctor_bridge import check_bridge
 from rollbook.cli.diagnose.doctor_cluster import check_cluster
@@ -431,12 +432,13 @@ class _Server:
         )
         if self._is_stored and not await _is_listening(self._host, self._session_port):
             return Finding("error", subject, "the port does not accept connections", advice)
-        async with self._make_client() as client:
+        causes = ["the connection timed out"]
+        with explain_session_errors(self._url, lambda cause, _: causes.append(cause)):
             try:
-                async with asyncio.timeout(CONNECT_TIMEOUT):
+                async with self._make_client() as client, asyncio.timeout(CONNECT_TIMEOUT):
                     await client.wait_connected()
             except TimeoutError:
-                return Finding("error", subject, client.last_error or "the connection timed out", advice)
+                return Finding("error", subject, causes[-1], advice)
         return Finding("ok", subject, "connected successfully")
 
     async def _check_udp(self) -> Finding:

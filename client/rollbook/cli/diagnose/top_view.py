@@ -14,6 +14,7 @@ import click
 
 from rollbook._shared.program.wording import format_count
 from rollbook.cli.output.formats import format_table
+from rollbook.cli.services.listing import format_service_state
 from rollbook.patterns import WILDCARD, matches_wildcards
 
 if TYPE_CHECKING:
@@ -55,6 +56,7 @@ class ServiceRow(NamedTuple):
     instances: int
     changed_at: float
     """Time of the last change, or 0 if the service has not changed since the command started."""
+    offline: int = 0
     down_because: str = ""
 
     @property
@@ -148,10 +150,10 @@ class TopState:
         for each in services:
             key = each.namespace, each.group, each.service
             previous = known.get(key)
-            counts = each.healthy, each.instances
-            has_changed = previous is None or counts != (previous.healthy, previous.instances)
+            row = ServiceRow(key, each.healthy, each.instances, 0.0, each.offline)
+            has_changed = previous is None or row != previous._replace(changed_at=0.0)
             changed_at = now if has_changed else previous.changed_at if previous is not None else 0.0
-            self._rows[key] = ServiceRow(key, *counts, changed_at if self._totals is not None else 0.0)
+            self._rows[key] = row if self._totals is None else row._replace(changed_at=changed_at)
 
     def handle_key(self, key: str) -> bool:
         """Handle a key press. Return ``False`` if the user wants to quit."""
@@ -218,13 +220,15 @@ class TopState:
             "Self-preservation is active: removal of overdue instances is delayed" if totals.protects else ""
         )
         lines.append(self.problem or protection or self._describe_selection(len(rows), len(shown)))
-        status = ("STATUS",) if self.outages else ()
-        table = [("NAMESPACE", "SERVICE", "HEALTHY", "INSTANCES", "CHANGED", *status)]
+        state = ("STATE",) if self.outages or any(row.offline for row in rows) else ()
+        table = [("NAMESPACE", "SERVICE", "HEALTHY", "INSTANCES", "CHANGED", *state)]
         for row in shown:
             namespace, _, service = row.id
             changed = f"{now - row.changed_at:.0f} s ago" if row.changed_at else ""
-            down = [row.down_because and f"down: {row.down_because}"] if status else []
-            table.append((namespace, service, str(row.healthy), str(row.instances), changed, *down))
+            cells = (namespace, service, str(row.healthy - row.offline), str(row.instances), changed)
+            summary = format_service_state(row.healthy, row.instances, row.offline)
+            summary = f"down: {row.down_because}" if row.down_because else summary
+            table.append((*cells, summary) if state else cells)
         if not has_summary:
             return click.unstyle(format_table(table)).splitlines()
         lines += (

@@ -48,7 +48,7 @@ async def describe_services(api: ApiClient, service: tuple[str, ...], output: st
     """Show a service's state, instances, settings and recent events.
 
     The output explains why the service is down and why instances receive no traffic. The command accepts the
-    same nouns as `rollbook get`, as in `rollbook describe service orders`.
+    same types as `rollbook get`, as in `rollbook describe service orders`.
 
     Exits with code 1 if the registry knows nothing about a service.
     """
@@ -93,9 +93,8 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
 
 def _format_description(found: dict[str, Any]) -> str:
     instances, outage = found["instances"], found["outage"]
-    state = format_service_state(sum(i.healthy for i in instances), len(instances))
-    if offline := sum(not i.enabled for i in instances):
-        state = "offline" if offline == len(instances) else f"{state}, {offline} offline"
+    healthy = [i for i in instances if i.healthy]
+    state = format_service_state(len(healthy), len(instances), sum(not i.enabled for i in healthy))
     lines = [f"{title + ':':<11} {found[title.lower()]}" for title in ("Service", "Namespace", "Group")]
     lines.append(f"State:      {describe_outage(outage) if outage else state}")
     if outage and outage.instances and not instances:

@@ -26,6 +26,7 @@ from rollbook.cli.output.formats import (
     WIDE,
     YAML,
     format_table,
+    measure_text,
     no_headers_option,
     output_option,
     print_result,
@@ -56,6 +57,8 @@ if TYPE_CHECKING:
 WATCH_INTERVAL: Final = 2.0
 """Seconds between refreshes for ``--watch``. A single named service is long-polled for this long instead."""
 
+_RECOVERED: Final = "no longer down"
+
 SERVICE_ORDERS: Final[dict[str, Callable[[ServiceCount], int]]] = {
     "name": lambda _: 0,
     "unhealthy": lambda service: service.healthy - service.instances,
@@ -83,7 +86,7 @@ class Listing(NamedTuple):
 
 
 @api_command("get")
-@click.argument("service", type=SERVICE_NAME, nargs=-1)
+@click.argument("service", type=SERVICE_NAME, nargs=-1, metavar="[TYPE] [SERVICE]...")
 @click.option(
     "--all-namespaces", "-A", is_flag=True, help="Include services from all Rollbook namespaces and groups."
 )
@@ -124,9 +127,9 @@ async def list_instances(
     SERVICE, the command lists the matching instances of all services. A service that is down is listed even
     if it has no instances left.
 
-    As in kubectl, the first argument can be a noun: services, instances, configs, namespaces, users, roles,
-    overrides, settings, events or contexts. A service with that name takes precedence. To always
-    select the service, write service/NAME.
+    As in kubectl, the first argument can be a TYPE: services, instances, configs, namespaces, users, roles,
+    overrides, settings, events or contexts. A service with that name takes precedence. To always select the
+    service, write service/NAME.
 
     Exits with code 1 if a named service has no instances, or if a pattern or filter matches nothing.
     """
@@ -210,20 +213,20 @@ def _tabulate_services(
 ) -> Listing:
     rows: dict[object, dict[str, str]] = {}
     places = _make_place_cells(services, output, shows_namespace=all_namespaces)
+    shows_state = shows_state or bool(outages) or any(each.offline for each in services)
     for each, place in zip(services, places, strict=True):
         key = get_service_key(each)
-        rows[key] = place | {"HEALTHY": str(each.healthy), "INSTANCES": str(each.instances)}
-        if outages or shows_state:
-            rows[key]["STATE"] = (
-                "down" if key in outages else format_service_state(each.healthy, each.instances)
-            )
+        rows[key] = place | {"HEALTHY": str(each.healthy - each.offline), "INSTANCES": str(each.instances)}
+        if shows_state:
+            state = format_service_state(each.healthy, each.instances, each.offline)
+            rows[key]["STATE"] = "down" if key in outages else state
     return Listing(_add_outages(services, outages), rows, [s.service for s in services], "No services found")
 
 
 def _add_outages(services: Sequence[ServiceCount | ServiceList], outages: Outages) -> list[Any]:
     """Return the JSON and YAML output, in which only the services that are down have an ``outage`` field."""
     return [
-        msgspec.structs.asdict(each) | {"outage": outage}
+        msgspec.to_builtins(each) | {"outage": outage}
         if (outage := outages.get(get_service_key(each)))
         else each
         for each in services
@@ -308,7 +311,8 @@ async def _print_instances(
         if not shows_headers():
             return "\n".join(format_instances(each, output) for each in lists if each.instances)
         heads = [f"{each.service}:\n" if len(lists) > 1 and each.instances else "" for each in lists]
-        return "\n\n".join(h + format_instances(each, output) for h, each in zip(heads, lists, strict=True))
+        tables = [format_instances(each, output, is_filtered=bool(query)) for each in lists]
+        return "\n\n".join(head + table for head, table in zip(heads, tables, strict=True))
 
     names = [str(instance.key) for each in lists for instance in each.instances]
     print_result(output, _add_outages(lists, outages), format_text, names=lambda: names)
@@ -346,7 +350,9 @@ async def _watch_named(
 async def _print_changes(listings: AsyncIterator[Listing], output: str) -> None:
     """Print the first listing, and then only the changes. JSON and YAML repeat the whole list."""
     shown: Listing | None = None
-    columns: list[str] = []
+    header = ""
+    # The widest cell of each column so far. Columns never shrink, and the header is repeated if one grows.
+    widest = {"STATE": _RECOVERED}
     async for listing in listings:
         before = shown.rows if shown is not None else {}
         rows = {key: row for key, row in listing.rows.items() if row != before.get(key)}
@@ -360,17 +366,16 @@ async def _print_changes(listings: AsyncIterator[Listing], output: str) -> None:
         else:
             for key in [key for key in before if key not in listing.rows]:
                 is_outage = before[key].get("ADDRESS") == "-"
-                rows[key] = before[key] | {"STATE": "no longer down" if is_outage else "removed"}
+                rows[key] = before[key] | {"STATE": _RECOVERED if is_outage else "removed"}
             if rows:
-                # Format the unchanged rows too, so that the columns keep their widths.
-                table = [*rows.values(), *listing.rows.values(), *before.values()]
-                lines = _format_rows(table).splitlines()
-                start = len(lines) - len(table)
-                is_same_header = lines[0].split() == columns
-                columns = lines[0].split()
-                click.echo(
-                    "\n".join(lines[start if is_same_header else 0 : start + len(rows)]), color=use_colors()
-                )
+                widest = {
+                    column: max((row.get(column, "") for row in (widest, *rows.values())), key=measure_text)
+                    for column in max(rows.values(), key=len)
+                }
+                *lines, _ = _format_rows([*rows.values(), widest]).splitlines()
+                start = int(shows_headers() and lines[0] == header)
+                header = lines[0]
+                click.echo("\n".join(lines[start:]), color=use_colors())
             elif shown is None:
                 click.echo(listing.nothing, err=True)
         shown = listing

@@ -148,9 +148,9 @@ async def fetch_lists(
     return await asyncio.gather(*map(fetch, services))
 
 
-def format_instances(service_list: ServiceList, output: str = TABLE) -> str:
+def format_instances(service_list: ServiceList, output: str = TABLE, *, is_filtered: bool = False) -> str:
     if not service_list.instances:
-        return f"Service {service_list.service} has no instances"
+        return f"Service {service_list.service} has no {'matching ' if is_filtered else ''}instances"
     return format_table(make_instance_rows(service_list.instances, output))
 
 
@@ -179,7 +179,11 @@ def format_instance_state(instance: Instance) -> str:
     return "healthy (unconfirmed)" if instance.unconfirmed else "healthy"
 
 
-def format_service_state(healthy: int, instances: int) -> str:
+def format_service_state(healthy: int, instances: int, offline: int) -> str:
+    """Summarize the states of a service's instances. ``healthy`` includes the ``offline`` instances."""
+    if offline:
+        online = f"{healthy - offline} of {instances} healthy"
+        return "offline" if offline == instances else f"{online}, {offline} offline"
     if 0 < healthy < instances:
         return f"{healthy} of {instances} healthy"
     return "healthy" if healthy else "unhealthy" if instances else "no instances"

@@ -42,6 +42,9 @@ async def split_noun(
     The noun is returned as ``SERVICES``, ``INSTANCES``, or the command that lists another kind of object.
     """
     noun = SERVICES
+    kind, _, name = words[0].partition("/") if len(words) == 1 else ("", "", "")
+    if name and kind in _NOUNS:
+        return _NOUNS[kind], [name]
     if words and words[0] in _NOUNS and not await _is_service(api, words[0], all_namespaces=all_namespaces):
         noun, words = _NOUNS[words[0]], words[1:]
     parts = [word.partition("/") for word in words]
@@ -75,5 +78,10 @@ async def run_list_command(path: str, names: Sequence[str], output: str, *, all_
     # Users, roles, namespaces and contexts belong to no namespace, and overrides always span all of them.
     is_scoped = path.startswith(("config", "setting", "event"))
     arguments = ["--output", output, *(["-A"] if all_namespaces and is_scoped else []), "--", *names]
-    # The command runs an event loop of its own.
-    await asyncio.to_thread(command.invoke, command.make_context(path, arguments, context))
+    try:
+        # The command runs an event loop of its own.
+        await asyncio.to_thread(command.invoke, command.make_context(path, arguments, context))
+    except click.UsageError as error:
+        # Show the usage of `rollbook events`, for example, instead of nesting it in that of `rollbook get`.
+        error.ctx = click.Context(command, context.find_root(), path)
+        raise

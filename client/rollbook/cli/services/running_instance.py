@@ -23,6 +23,7 @@ from rollbook._shared.net.application_health import HealthState, check_http_heal
 from rollbook._shared.net.local_address import find_address_facing_registry
 from rollbook._shared.program.text_files import read_token_file
 from rollbook.cli import exit_codes
+from rollbook.cli.connection_errors import LOG_IN, explain_session_errors
 from rollbook.cli.dev.processes import ChildProcess, ProcessGuard, StopSignals, start_application
 from rollbook.cli.server_choice import find_session_address, make_session_address
 from rollbook.client import Client
@@ -76,10 +77,7 @@ class RunningInstance:
                 [registering, answered], timeout=REGISTRATION_TIMEOUT, return_when=asyncio.FIRST_COMPLETED
             )
             if not answered.done() and self._client.last_error.startswith(_NEEDS_LOGIN):
-                raise Problem(
-                    "unauthenticated",
-                    f"the registry {self._client.last_error}. Provide credentials with --token-file",
-                )
+                raise Problem("unauthenticated", f"the registry {self._client.last_error}. {LOG_IN}")
             if registering.done() or not self._command:
                 await registering
             self._application = await start_application(
@@ -145,12 +143,23 @@ async def run_instance(api: ApiClient, entry: Entry, check: Check, command: Sequ
     """
     signals = StopSignals()
     address = await find_session_address(api)
+    url = address.replace("rollbook", "http", 1)
+
+    def warn(cause: str, advice: str) -> None:
+        click.echo(f"cannot reach {url}: {cause}. {advice}; retrying", err=True)
+
     try:
         ip = entry.ip or await find_address_facing_registry([address])
-        instance_id = f"{entry.service}:{entry.port}:{socket.gethostname()}"
-        entry = msgspec.structs.replace(entry, ip=ip, instance_id=instance_id)
-        async with ProcessGuard() as guard, _make_client(api, address) as client:
-            running, received = await signals.run(RunningInstance(client, entry, check, guard, command))
+    except OSError as error:
+        # This error has lost its cause. A request fails in the same way and reports the cause.
+        await api.for_registry(url).fetch_text("/healthz")
+        raise click.ClickException(f"{error}. Specify this machine's address with --ip") from None
+    instance_id = f"{entry.service}:{entry.port}:{socket.gethostname()}"
+    entry = msgspec.structs.replace(entry, ip=ip, instance_id=instance_id)
+    try:
+        with explain_session_errors(url, warn):
+            async with ProcessGuard() as guard, _make_client(api, address) as client:
+                running, received = await signals.run(RunningInstance(client, entry, check, guard, command))
         return running.result() if received is None else exit_codes.for_signal(received)
     except (Problem, OSError) as error:
         detail = error.detail if isinstance(error, Problem) else str(error)

@@ -118,6 +118,26 @@ async def test_sidecar_without_registry_lists_its_own_services(registry, beside,
     )
 
 
+async def test_offline_instances_are_not_shown_as_healthy(registry, beside, monkeypatch):
+    monkeypatch.setattr(listing, "guess_http_urls", lambda _: [f"http://127.0.0.1:{free_port()}"])
+    client = await registry.client()
+    entries = an_entry(), an_entry(port=1, enabled=False), an_entry(port=2, enabled=False, alive=False)
+    async with client.register(*entries, an_entry(service="stock", enabled=False)):
+        at = await beside(address(registry))
+        assert "1 of 3 healthy, 1 offline" in (await rollbook("describe", "orders", "stock", "--at", at))[1]
+        for server in (at,):
+            assert (await rollbook("get", "--at", server))[1].splitlines() == [
+                "SERVICE  HEALTHY  INSTANCES  STATE",
+                "orders   1        3          1 of 3 healthy, 1 offline",
+                "stock    0        1          offline",
+            ]
+            status, output, _ = await rollbook("get", "-o", "json", "--at", server)
+            assert (status, [(s["healthy"], s["offline"]) for s in json.loads(output)]) == (
+                0,
+                [(2, 1), (1, 1)],
+            )
+
+
 async def test_stale_list_is_shown_with_its_age(start, beside):
     registry = await start()
     client = await registry.client()
@@ -280,6 +300,11 @@ async def test_services_can_be_sorted_by_health_and_size(filled, registry):
     assert await names("name") == ["orders", "orders-db", "stock"]
     assert await names("unhealthy") == ["stock", "orders", "orders-db"]
     assert await names("instances") == ["stock", "orders", "orders-db"]
+
+
+async def test_empty_result_of_a_filter_is_not_mistaken_for_an_empty_service(filled):
+    result = await rollbook("get", "orders-db", "--unhealthy", "--at", filled)
+    assert result == (1, "Service orders-db has no matching instances\n", "")
 
 
 async def test_service_of_another_group_is_pointed_out(filled):

@@ -12,7 +12,9 @@ import pytest
 
 from ports import free_port
 from rollbook import __version__
+from rollbook._shared.net import dns
 from rollbook.cli import version
+from rollbook.cli.services import running_instance
 from tlskit import Authority
 
 
@@ -34,6 +36,11 @@ async def test_unknown_host(cli, monkeypatch):
 
     monkeypatch.setattr(aiohttp.resolver.DefaultResolver, "resolve", resolve)
     assert "the host name registry.invalid cannot be resolved. Check" in await fail(cli, "registry.invalid")
+    monkeypatch.setattr(dns, "lookup_host", resolve)
+    # Signal handlers cannot be installed in the thread that runs the command.
+    monkeypatch.setattr(running_instance, "StopSignals", object)
+    result = await cli("register", "orders", "--port", "1", "--at", "registry.invalid", status=1)
+    assert "the host name registry.invalid cannot be resolved. Check" in result.stderr
 
 
 async def test_tls_mistakes_and_wrong_ports(cli, start, tmp_path):

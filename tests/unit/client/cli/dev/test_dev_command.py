@@ -59,6 +59,13 @@ async def fetch(url):
         return await response.text()
 
 
+async def wait_for_instances(url, count):
+    """A sidecar can report that its application is healthy before the registry has registered it."""
+    while len(instances := json.loads(await fetch(url))["instances"]) < count:
+        await asyncio.sleep(0.05)
+    return instances
+
+
 async def test_instances_are_registered_and_all_ends_even_after_sigkill(tmp_path):
     http_port, port = free_port(), free_port()
     configs = tmp_path / "configs"
@@ -70,7 +77,7 @@ async def test_instances_are_registered_and_all_ends_even_after_sigkill(tmp_path
     ) as process:  # fmt: skip
         shown = await read_until(process, "orders-1 is healthy", "orders-2 is healthy")
         assert shown["registry"] == f"http://127.0.0.1:{http_port}/"
-        listed = json.loads(await fetch(f"{shown['registry']}services/orders"))["instances"]
+        listed = await wait_for_instances(f"{shown['registry']}services/orders", 2)
         assert {each["instance_id"] for each in listed} == {"orders-1", "orders-2"}
         (configs / "app.yaml").write_text("a: 22")
         await read_until(process, "app.yaml published")
@@ -120,9 +127,17 @@ async def test_ctrl_c_ends_an_application_that_has_joined_a_registry(tmp_path, r
         "{port}",
     ) as process:
         await read_until(process, "app is healthy")
-        assert '"app"' in await fetch(f"{registry.url}/services/app")
+        await wait_for_instances(f"{registry.url}/services/app", 1)
         process.send_signal(signal.SIGINT)
         assert await process.wait() == 130
+
+
+async def test_unreachable_registry_is_reported(tmp_path):
+    url = f"http://127.0.0.1:{free_port()}"
+    async with rollbook_dev(tmp_path, "--at", url) as process:
+        advice = "Check that the server is running and listens on this address and port"
+        await read_until(process, f"Warning: cannot reach {url}: connection refused. {advice}")
+        process.terminate()
 
 
 def test_bad_options_are_refused_before_anything_starts(monkeypatch):

@@ -68,12 +68,13 @@ async def test_working_registry_has_no_findings(start):
     } == found.keys()
 
 
-async def test_closed_ports_are_found_with_an_advice(registry):
+async def test_closed_ports_are_found_with_an_advice(registry, caplog):
+    caplog.set_level("WARNING", "rollbook.client")
     status, found = await doctor(
         "--at", registry.url, "--session-port", str(free_port()), "--grpc-port", str(free_port())
     )
     assert status == 1
-    assert found["sessions"]["level"] == "error"
+    assert (found["sessions"]["level"], found["sessions"]["detail"]) == ("error", "connection refused")
     assert found["Nacos gRPC"]["level"] == "warning"
     status, found = await doctor("--at", f"127.0.0.1:{free_port()}")
     assert status == 1

@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from registrykit import an_entry
+from rollbook.cli.services.get import Listing, _print_changes
 from rollbook_registry.api.http.outages import OutagesApi
 
 
@@ -45,6 +46,14 @@ async def test_nouns_list_other_kinds_of_objects(run, registry):
     assert "app.txt" in (await run("get", "configs", "-A")).stdout
     assert (await run("get", "config", "app.txt", "-n", "shop")).stdout == "hello"
     assert cells(await run("get", "ns", "--no-headers"))[0][0] == "public"
+    assert (await run("get", "cm/app.txt", "-n", "shop")).stdout == "hello"
+
+
+async def test_usage_error_names_the_command_that_a_noun_stands_for(run):
+    for command in ("get", "describe"):
+        usage, hint, *_ = (await run(command, "events", status=2, prog_name="rollbook")).stderr.splitlines()
+        assert usage == "Usage: rollbook events [OPTIONS] SERVICE"
+        assert "'rollbook events --help'" in hint
 
 
 async def test_service_named_like_a_noun_takes_precedence(run, registry):
@@ -146,3 +155,22 @@ async def test_watch_prints_only_the_rows_that_change(run, registry):
             assert (await instances())[1:3] == ["10.0.0.1:2", "healthy"]
             assert await services() == ["orders", "2", "2", "healthy"]
         assert (await instances())[1:3] == ["10.0.0.1:2", "removed"]
+
+
+async def test_watch_aligns_every_row_with_the_latest_header(capsys):
+    async def listings():
+        for states in ({"a": "healthy"}, {"a": "unhealthy"}, {"long-name": "healthy"}, {}, {"b": "healthy"}):
+            rows = {name: {"SERVICE": name, "STATE": state, "WEIGHT": "1"} for name, state in states.items()}
+            yield Listing([], rows, [], "")
+
+    await _print_changes(listings(), "table")
+    assert capsys.readouterr().out.splitlines() == [
+        "SERVICE  STATE           WEIGHT",
+        "a        healthy         1",
+        "a        unhealthy       1",
+        "SERVICE    STATE           WEIGHT",
+        "long-name  healthy         1",
+        "a          removed         1",
+        "long-name  removed         1",
+        "b          healthy         1",
+    ]

@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from ports import free_port
+from tlskit import Authority
 
 APPLICATION = """
 import json, signal, sys, threading, urllib.request
@@ -97,4 +98,20 @@ async def test_without_a_login_no_command_is_started(start, start_command):
         "register", "orders", "--port", "1", "--at", registry.url, "--", "echo", "a"
     )
     status, output, errors = await finish(process)
-    assert (status, output, "--token-file" in errors) == (1, "", True)
+    assert (status, output) == (1, "")
+    assert errors.endswith("--token-file, or run `rollbook login`\n")
+
+
+async def test_connection_errors_name_the_cause_and_the_next_step(start, start_command, tmp_path):
+    plain = await start()
+    secure = await start(data_dir=tmp_path / "second", **Authority(tmp_path).settings())
+    for url, expected in (
+        (f"http://127.0.0.1:{free_port()}", "connection refused. Check that the server is running"),
+        (f"https://127.0.0.1:{plain.server.http_port}", f"does not use TLS, connect to {plain.url};"),
+        (f"https://127.0.0.1:{secure.server.http_port}", "--registry-ca FILE"),
+    ):
+        process = await start_command("register", "orders", "--port", "1", "--at", url)
+        async with asyncio.timeout(60):
+            line = (await process.stderr.readline()).decode()
+        assert line.startswith(f"cannot reach {url}: ")
+        assert expected in line
