@@ -143,6 +143,7 @@ def install(cluster, kubectl, helm, release, remote, authority):
 
 def start_applications(stage, remote, *, replicas=1):
     """Start the service `orders` and a caller of `legacy`, and wait until each has crossed the bridge."""
+    stage.wait_for_webhook()
     stage.orders("orders", replicas=replicas, script="shop.py")
     stage.caller("caller", "legacy")
     stage.rolled_out("orders")

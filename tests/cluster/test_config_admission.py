@@ -31,7 +31,9 @@ def release(cluster, images, kubectl, helm):
 
 @pytest.fixture
 def stage(release, kubectl, namespace):
-    return Stage(kubectl, namespace)
+    stage = Stage(kubectl, namespace)
+    stage.wait_for_webhook()
+    return stage
 
 
 @contextlib.contextmanager

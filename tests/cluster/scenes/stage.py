@@ -178,6 +178,20 @@ class Stage:
         spec = {"backoffLimit": 0, "template": template}
         self.apply({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name}, "spec": spec})
 
+    def wait_for_webhook(self) -> None:
+        """Wait until new pods receive a sidecar.
+
+        When Helm reports a ready webhook, the API server may not have its CA or a route to it yet.
+        """
+        metadata = {"name": "probe", "annotations": {"rollbook.io/inject": "true"}}
+        pod = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": self._pod_spec("", "")}
+        command = ("-n", self.namespace, "create", "--dry-run=server", "-o", "json", "-f", "-")
+        wait_until(
+            lambda: '"rollbook-sidecar"' in self.kubectl(*command, input=json.dumps(pod)),
+            what="the webhook injects a sidecar",
+            seconds=120,
+        )
+
     def rolled_out(self, service: str, seconds: int = 180) -> None:
         """Wait for a Deployment's rollout."""
         self.kubectl(
