@@ -196,16 +196,20 @@ async def test_every_client_ends_with_the_last_of_back_to_back_publishes(start_r
         lists = [(await registry.ask("GET", f"/configs/{data_id}/clients"))[1] for data_id in data_ids]
         return [client for listed in lists for client in listed["clients"] if not client["current"]]
 
+    async def count_further_requests():
+        before = await count_config_requests(registry)
+        await asyncio.sleep(8)
+        return await count_config_requests(registry) - before
+
     await asyncio.gather(*(run_rounds(data_id) for data_id in data_ids))
     await until(find_stale_clients, lambda stale: not stale)
 
+    # Some clients confirm the last change with one more request, and then all of them must fall silent.
     # A needless push would make the Python client send a listen request every 5 seconds from then on.
-    await asyncio.sleep(2)
-    before = await count_config_requests(registry)
-    await asyncio.sleep(6)
-    after = await count_config_requests(registry)
-    for request in ("ConfigQueryRequest", "ConfigBatchListenRequest"):
-        assert after[request] == before[request]
+    await until(
+        count_further_requests,
+        lambda new: not new.keys() & {"ConfigQueryRequest", "ConfigBatchListenRequest"},
+    )
 
 
 async def test_copies_survive_a_killed_registry_and_changes_made_meanwhile_arrive(start_registry):

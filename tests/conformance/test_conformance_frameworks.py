@@ -8,6 +8,7 @@ import os
 import pytest
 
 from clusters.tools import run
+from sdks import until
 from sdks.frameworks import (
     CREATE_USER,
     INTERFACE_LEVEL,
@@ -30,9 +31,10 @@ async def test_a_dubbo_consumer_follows_a_provider_replacement_without_failed_ca
         await wait_for_providers(consumer, "greeter", "successor")
         await consumer.do("keep_calling")
         await provider.close()
-        calls = await consumer.do("report")
+        calls = await until(
+            lambda: consumer.do("report"), lambda seen: seen["failures"] or "successor" in seen["responses"]
+        )
         assert calls["failures"] == {}
-        assert calls["responses"]["successor"] > 0
         await wait_for_providers(consumer, "successor")
 
 

@@ -28,6 +28,16 @@ INTERFACE_SERVICE = f"providers:{INTERFACE}::"
 APPLICATION_LEVEL = {"dubbo.application.service-discovery.migration": "FORCE_APPLICATION"}
 INTERFACE_LEVEL = {"dubbo.application.service-discovery.migration": "FORCE_INTERFACE"}
 
+# These default to 3 seconds, which a starting JVM can exceed on a busy machine. Each timeout logs an error.
+NACOS_TIMEOUTS = (
+    "nacos.remote.client.grpc.timeout",
+    "nacos.remote.client.grpc.health.timeout",
+    "nacos.remote.client.grpc.server.check.timeout",
+    "namingRequestTimeout",
+    "configRequestTimeout",
+    "spring.cloud.nacos.config.timeout",
+)
+
 
 def logged_errors(application: Sdk) -> list[str]:
     return re.findall(r".* ERROR .*", application.log.read_text())
@@ -75,6 +85,7 @@ class Applications(contextlib.AsyncExitStack):
         if kind == "spring":
             login = {f"spring.cloud.nacos.{key}": options.get(key, "") for key in ("username", "password")}
             options["properties"] = login | options.get("properties", {})
+        options["environment"] = {"JAVA_TOOL_OPTIONS": " ".join(f"-D{key}=30000" for key in NACOS_TIMEOUTS)}
         directory = self._directory / f"{name}-{secrets.token_hex(3)}"
         return await self.enter_async_context(Sdk(kind, self._server, directory, name=name, **options))
 
@@ -114,7 +125,8 @@ async def check_dubbo(applications: Applications, properties: dict[str, str] | N
     (instance,) = await admin.select(INTERFACE_SERVICE)
     assert instance["metadata"]["weight"] == "70"
     assert await admin.get_config(INTERFACE, group="mapping") == "greeter"
-    definition = await admin.get_config(f"{INTERFACE}:::provider:greeter", group="dubbo")
+    # A provider publishes its service definition in the background.
+    definition = await until(lambda: admin.get_config(f"{INTERFACE}:::provider:greeter", group="dubbo"), bool)
     assert [method["name"] for method in json.loads(definition)["methods"]] == ["who"]
     assert logged_errors(consumer) == []
 

@@ -48,6 +48,9 @@ public final class Driver {
         System.setOut(System.err);
         // The client repeats every rejected request, which would only slow the tests down.
         System.setProperty("MAINTAINER.CLIENT.MAX.RETRY.TIMES", "0");
+        // Without retries, the default timeouts of 2 and 5 seconds are too short for a busy machine.
+        System.setProperty("MAINTAINER.CLIENT.CONNECT.TIMEOUT", "30000");
+        System.setProperty("MAINTAINER.CLIENT.READ.TIMEOUT", "30000");
         JsonNode options = JSON.readTree(arguments[0]);
         Properties properties = new Properties();
         properties.put("serverAddr", options.get("server").asText());
