@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import random
 
 from playwright.async_api import expect
@@ -56,7 +57,10 @@ async def test_other_sites_cannot_use_a_login(registry, page):
 
 
 async def test_a_read_only_user_sees_only_the_services_of_their_role(start, page):
-    registry = await start_with_users(lambda **settings: start(service_roles=True, **settings))
+    # The instances send no heartbeats, and must not expire during the test.
+    registry = await start_with_users(
+        functools.partial(start, service_roles=True, unhealthy_after=300.0, remove_after=600.0)
+    )
     for namespace, service in (("dev", "orders"), ("prod", "payments")):
         entry = Entry(namespace=namespace, service=service, ip="10.0.0.7", port=80)
         registry.core.register_http_instance(http_lease_id(entry), entry)
@@ -68,16 +72,18 @@ async def test_a_read_only_user_sees_only_the_services_of_their_role(start, page
         )
 
     await allow_reading("dev")
+    # Without the periodic refresh, only a notification from the registry can update the page.
+    await page.add_init_script("window.setInterval = () => 0")
     await page.goto(f"{registry.url}/console/services")
     await page.get_by_label("Username").fill("ann")
     await page.get_by_label("Password").fill(PASSWORD)
     await page.keyboard.press("Enter")
-    await expect(page.get_by_role("link", name="orders")).to_be_visible()
+    await page.get_by_role("link", name="orders").wait_for()
     await expect(page.get_by_role("link", name="payments")).to_have_count(0)
 
-    await until(lambda: registry.server.long_polls.count)
+    await until(lambda: registry.server.long_polls.count, timeout=30)
     await allow_reading("prod")
-    await expect(page.get_by_role("link", name="payments")).to_be_visible()
+    await page.get_by_role("link", name="payments").wait_for()
     await expect(page.get_by_role("link", name="orders")).to_have_count(0)
 
     await page.goto(
