@@ -10,6 +10,8 @@ import asyncio
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
+import structlog
+
 from rollbook._shared.kubernetes.kubernetes_api import WATCH_TIMEOUT, KubeError
 from rollbook_operator import retry
 
@@ -17,6 +19,9 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable, Mapping
 
     from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+    from rollbook_operator.metrics import OperatorMetrics
+
+log = structlog.get_logger("rollbook.operator")
 
 WATCH_PAUSE: Final = 0.1
 """Seconds between watch requests. Avoids a busy loop if the API server closes every watch immediately."""
@@ -43,7 +48,9 @@ class ObjectWatch:
         self,
         kube: KubeApi,
         path: str,
+        metrics: OperatorMetrics | None = None,
         *,
+        kind: str = "",
         metadata_only: bool = False,
         relist: bool = False,
         timeout: int = WATCH_TIMEOUT,
@@ -51,6 +58,8 @@ class ObjectWatch:
     ) -> None:
         self._kube = kube
         self._path = path
+        self._metrics = metrics
+        self._log_fields = {"kind": kind} if kind else {}
         self._metadata_only = metadata_only
         self._relist = relist
         self._timeout = timeout
@@ -73,7 +82,13 @@ class ObjectWatch:
 
     async def handle_error(self, error: Exception, failures: int) -> None:
         """Report an error and back off before the next request."""
-        raise NotImplementedError
+        if isinstance(error, KubeError) and error.status == HTTPStatus.GONE:
+            log.debug("watch_expired", **self._log_fields)
+        else:
+            log.warning("watch_failed", **self._log_fields, attempt=failures, error=str(error) or repr(error))
+            if self._metrics:
+                self._metrics.retries.labels("watch").inc()
+        await retry.wait_before_retry(failures)
 
     async def follow_changes(self) -> None:
         version, failures = "", 0

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 import msgspec
-import structlog
 
-from rollbook._shared.kubernetes.kubernetes_api import KubeError
-from rollbook_operator import retry
 from rollbook_operator.configs.config_maps import PUBLISH_LABEL, parse_config_map
 from rollbook_operator.object_watch import ObjectWatch
 from rollbook_operator.resources.kinds import resource_name
@@ -23,8 +19,6 @@ if TYPE_CHECKING:
     from rollbook_operator.configs.publisher import ConfigPublisher
     from rollbook_operator.metrics import OperatorMetrics
     from rollbook_operator.resources.kinds import ResourceName
-
-log = structlog.get_logger("rollbook.operator")
 
 CONFIG_MAPS_PATH: Final = "/api/v1/configmaps"
 
@@ -88,9 +82,8 @@ class ConfigMapWatch(ObjectWatch):
         *,
         namespace_rules: NamespaceRules,
     ) -> None:
-        super().__init__(kube, CONFIG_MAPS_PATH, labelSelector=PUBLISH_LABEL)
+        super().__init__(kube, CONFIG_MAPS_PATH, metrics, kind="ConfigMap", labelSelector=PUBLISH_LABEL)
         self._publisher = publisher
-        self._metrics = metrics
         self._namespace_rules = namespace_rules
         self._listed: dict[ResourceName, MapSummary] = {}
 
@@ -114,7 +107,4 @@ class ConfigMapWatch(ObjectWatch):
 
     async def handle_error(self, error: Exception, failures: int) -> None:
         self._listed = {}
-        if not (isinstance(error, KubeError) and error.status == HTTPStatus.GONE):
-            log.warning("watch_failed", kind="ConfigMap", attempt=failures, error=str(error) or repr(error))
-            self._metrics.retries.labels("watch").inc()
-        await retry.wait_before_retry(failures)
+        await super().handle_error(error, failures)

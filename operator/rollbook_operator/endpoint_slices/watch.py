@@ -3,13 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
-import structlog
-
-from rollbook._shared.kubernetes.kubernetes_api import KubeError
-from rollbook_operator import retry
 from rollbook_operator.object_watch import ObjectWatch
 from rollbook_operator.resources.kinds import ResourceName, resource_name
 
@@ -18,8 +13,6 @@ if TYPE_CHECKING:
 
     from rollbook._shared.kubernetes.kubernetes_api import KubeApi
     from rollbook_operator.metrics import OperatorMetrics
-
-log = structlog.get_logger("rollbook.operator")
 
 
 class StateWatch(ObjectWatch):
@@ -41,9 +34,7 @@ class StateWatch(ObjectWatch):
         observe: Callable[[ResourceName, dict[str, Any] | None], None],
         selector: str = "",
     ) -> None:
-        super().__init__(kube, path, labelSelector=selector)
-        self._metrics = metrics
-        self._kind = kind
+        super().__init__(kube, path, metrics, kind=kind, labelSelector=selector)
         self._known = known
         self._observe = observe
         self._unlisted: set[ResourceName] = set()
@@ -62,9 +53,3 @@ class StateWatch(ObjectWatch):
         item["metadata"].pop("managedFields", None)
         self._unlisted.discard(resource_name(item))
         self._observe(resource_name(item), None if change == "DELETED" else item)
-
-    async def handle_error(self, error: Exception, failures: int) -> None:
-        if not (isinstance(error, KubeError) and error.status == HTTPStatus.GONE):
-            log.warning("watch_failed", kind=self._kind, attempt=failures, error=str(error) or repr(error))
-            self._metrics.retries.labels("watch").inc()
-        await retry.wait_before_retry(failures)

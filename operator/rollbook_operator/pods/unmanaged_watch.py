@@ -6,13 +6,8 @@ annotated later. This watch covers most pods in the cluster, so it requests only
 
 from __future__ import annotations
 
-from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
-import structlog
-
-from rollbook._shared.kubernetes.kubernetes_api import KubeError
-from rollbook_operator import retry
 from rollbook_operator.object_watch import ObjectWatch
 from rollbook_operator.pods.cluster_reader import PODS_PATH, UNMANAGED_SELECTOR
 
@@ -22,8 +17,6 @@ if TYPE_CHECKING:
     from rollbook._shared.kubernetes.kubernetes_api import KubeApi
     from rollbook_operator.metrics import OperatorMetrics
     from rollbook_operator.pods.controller import PodController
-
-log = structlog.get_logger("rollbook.operator")
 
 
 class UnmanagedPodWatch(ObjectWatch):
@@ -37,9 +30,8 @@ class UnmanagedPodWatch(ObjectWatch):
         *,
         on_gap: Callable[[], None],
     ) -> None:
-        super().__init__(kube, PODS_PATH, metadata_only=True, labelSelector=UNMANAGED_SELECTOR)
+        super().__init__(kube, PODS_PATH, metrics, metadata_only=True, labelSelector=UNMANAGED_SELECTOR)
         self._pod_controller = pod_controller
-        self._metrics = metrics
         self._on_gap = on_gap
 
     def handle_event(self, change: str, item: dict[str, Any]) -> None:  # noqa: ARG002  # any change triggers a lookup
@@ -49,9 +41,4 @@ class UnmanagedPodWatch(ObjectWatch):
     async def handle_error(self, error: Exception, failures: int) -> None:
         if not isinstance(error, TimeoutError):
             self._on_gap()  # the API server may have restarted with different data
-        if isinstance(error, KubeError) and error.status == HTTPStatus.GONE:
-            log.debug("watch_expired")
-        else:
-            log.warning("watch_failed", attempt=failures, error=str(error) or repr(error))
-            self._metrics.retries.labels("watch").inc()
-        await retry.wait_before_retry(failures)
+        await super().handle_error(error, failures)

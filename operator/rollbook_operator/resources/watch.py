@@ -10,8 +10,6 @@ import asyncio
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
-import structlog
-
 from rollbook._shared.kubernetes.kubernetes_api import KubeError
 from rollbook_operator import retry
 from rollbook_operator.object_watch import ObjectWatch, strip_metadata
@@ -23,8 +21,6 @@ if TYPE_CHECKING:
     from rollbook._shared.kubernetes.kubernetes_api import KubeApi
     from rollbook_operator.metrics import OperatorMetrics
     from rollbook_operator.resources.controller import ResourceController
-
-log = structlog.get_logger("rollbook.operator")
 
 MISSING_KIND_DELAY: Final = 10.0
 """Seconds between retries when a kind's CRD is not installed or RBAC denies access to it."""
@@ -42,10 +38,10 @@ class ResourceWatch(ObjectWatch):
         *,
         interval: float,
     ) -> None:
-        super().__init__(kube, f"{API_PATH}/{kind.value}", relist=True, timeout=max(1, round(interval)))
+        path, timeout = f"{API_PATH}/{kind.value}", max(1, round(interval))
+        super().__init__(kube, path, metrics, kind=kind.manifest_kind, relist=True, timeout=timeout)
         self.kind = kind
         self._controller = controller
-        self._metrics = metrics
         self._listed: dict[ResourceName, dict[str, Any]] = {}
 
     def handle_page(self, items: Iterable[dict[str, Any]]) -> None:
@@ -72,11 +68,8 @@ class ResourceWatch(ObjectWatch):
             else:
                 self._controller.mark_kind_forbidden(self.kind, str(error))
             await asyncio.sleep(MISSING_KIND_DELAY)
-            return
-        kind = self.kind.manifest_kind
-        log.warning("watch_failed", kind=kind, attempt=failures, error=str(error) or repr(error))
-        self._metrics.retries.labels("watch").inc()
-        await retry.wait_before_retry(failures)
+        else:
+            await super().handle_error(error, failures)
 
     async def _is_kind_served(self) -> bool:
         try:
