@@ -27,6 +27,7 @@ from rollbook._shared.kubernetes.pods import (
     pod_addresses,
 )
 from rollbook._shared.model import identifiers, limits
+from rollbook._shared.model.identifiers import PORT_NAME_KEY
 from rollbook.errors import Problem
 from rollbook.model import Entry, check_entry
 from rollbook_operator import pod_annotations
@@ -405,7 +406,7 @@ def create_entries(
             group=config.group,
             cluster=config.cluster or cluster,
             weight=config.weight,
-            metadata={**config.metadata, **({pod_annotations.PORT_NAME_KEY: port.name} if port.name else {})},
+            metadata={**config.metadata, **({PORT_NAME_KEY: port.name} if port.name else {})},
             instance_id=instance_id[: identifiers.MAX_ID_LENGTH],  # only a label, so truncating is safe
             owner=owner,
             kubernetes=f"{kubernetes_namespace}/{node}",

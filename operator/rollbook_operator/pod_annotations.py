@@ -74,8 +74,6 @@ CONFIGS_RELOAD: Final = f"{PREFIX}configs-reload"
 CONFIGS_TAG: Final = f"{PREFIX}configs-tag"
 CONFIG_ANNOTATIONS: Final = (CONFIGS, CONFIGS_PATH, CONFIGS_CONTAINERS, CONFIGS_RELOAD, CONFIGS_TAG)
 
-PORT_NAME_KEY: Final = "port-name"
-
 INSTANCE_ID_PLACEHOLDERS: Final = ("service", "port", "pod", "host", "namespace", "node")
 """Placeholders allowed in an instance ID template. The sidecar supports the same set.
 

@@ -14,7 +14,7 @@ import msgspec
 import structlog
 
 from rollbook import events
-from rollbook._shared.model.identifiers import ServiceKey
+from rollbook._shared.model.identifiers import PORT_NAME_KEY, ServiceKey
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY, Entry, check_entry
 from rollbook_sidecar import settings_formats
 
@@ -37,9 +37,6 @@ RegistrationState = Literal["idle", "registering", "registered", "refused", "lef
 _FINAL_STATES: Final = ("left", "dismissed")
 
 DEFAULT_INSTANCE_ID: Final = "{service}:{port}:{host}"
-
-PORT_NAME_KEY: Final = "port-name"
-"""The metadata key that holds the name of a named port."""
 
 
 def make_registration_entries(

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rollbook import balance
 from rollbook._shared.model import identifiers
+from rollbook._shared.model.identifiers import PORT_NAME_KEY
 from rollbook._shared.net.address_filter import AddressFilter
 from rollbook._shared.program.wording import format_count
-from rollbook_operator.pod_annotations import PORT_NAME_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence

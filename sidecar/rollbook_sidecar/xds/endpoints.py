@@ -14,11 +14,16 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from rollbook._shared.grpc.xds_bootstrap import GRPC_PORT_KEY
-from rollbook._shared.model.identifiers import MAX_PORT, NO_PORT, match_ipv4_address, strip_zone
+from rollbook._shared.model.identifiers import (
+    MAX_PORT,
+    NO_PORT,
+    PORT_NAME_KEY,
+    match_ipv4_address,
+    strip_zone,
+)
 from rollbook.balance.weights import compute_local_share
 from rollbook.errors import Problem, bad_value
 from rollbook.model import is_protected
-from rollbook_sidecar.registration import PORT_NAME_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -35,6 +35,8 @@ MAX_ID_LENGTH: Final = 256
 MAX_PORT: Final = 65535
 NO_PORT: Final = 0
 """The port of an instance that does not listen. Some Nacos consumers register themselves this way."""
+PORT_NAME_KEY: Final = "port-name"
+"""The metadata key that holds the name of a named port."""
 
 NAMESPACE_REGEX: Final = r"[0-9A-Za-z_-]+"
 GROUP_REGEX: Final = r"[0-9A-Za-z_.:-]+"
