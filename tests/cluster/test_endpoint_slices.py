@@ -179,16 +179,19 @@ async def test_the_api_server_accepts_the_slices_of_a_large_mixed_service(
         assert not {e["addresses"][0] for item in slices for e in item["endpoints"]} & {*bad}
 
         # The changes to another service show that the new operator is at work, and are its only writes.
+        # That Service now has a typo, so the operator has to read its source from the slice.
+        await asyncio.to_thread(services.kubectl, "annotate", "service", "carts", "rollbook.io/grup=eu")
         recorder.requested.clear()
         async with start_operator():
+            await services.wait_for_warning("carts", "rollbook.io/grup")
             await grow_carts(2)
             await grow_carts(3)
             assert [recorder.requested[right] for right in WRITES] == [0, 2, 0]
 
             await asyncio.to_thread(services.kubectl, "annotate", "service", "carts", f"{ANNOTATION}-")
             await wait_for(lambda: services.slices("carts"), [])
+            await wait_for(lambda: {*WRITES} - recorder.used, set())
         assert recorder.refused == set()
-        assert recorder.used >= {*WRITES}
 
     # Kubernetes removes the slices of a deleted Service even though no operator is running.
     assert services.versions("orders", "staff") == foreign_versions

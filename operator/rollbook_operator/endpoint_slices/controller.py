@@ -126,12 +126,12 @@ class SliceController:
             selector=f"{planner.MANAGED_BY_LABEL}={planner.MANAGER}",
         )
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(services.follow_changes())
-            tasks.create_task(slices.follow_changes())
-            tasks.create_task(self._resync_periodically())
             # Wait for both initial lists. A plan based on part of them would delete or duplicate slices.
-            await services.listed.wait()
-            await slices.listed.wait()
+            # The slices come first, because they record the last valid source of each Service.
+            for watch in (slices, services):
+                tasks.create_task(watch.follow_changes())
+                await watch.listed.wait()
+            tasks.create_task(self._resync_periodically())
             while True:
                 tasks.create_task(self._sync_until_idle(await self._due.get()))
 
@@ -157,9 +157,14 @@ class SliceController:
                 self._request_sync(name, changes)
 
     def _observe_service(self, name: ResourceName, item: Json | None) -> None:
-        allowed = self._settings.endpoint_slices_namespaces
-        new = parse_service(item, rules=self._rules, allowed_namespaces=allowed) if item else None
-        old = self._services[name].parsed if name in self._services else None
+        old, new = self._services[name].parsed if name in self._services else None, None
+        if item:
+            uid, allowed = item["metadata"]["uid"], self._settings.endpoint_slices_namespaces
+            if isinstance(old, ExposedService) and old.uid == uid:
+                last_path = old.source_path
+            else:
+                last_path = planner.find_source_path(self._slices.get(name, {}).values(), uid)
+            new = parse_service(item, rules=self._rules, allowed_namespaces=allowed, last_path=last_path)
         if new == old:
             return
         if new is None:
@@ -210,6 +215,8 @@ class SliceController:
             self._record_warning(name, tracked.parsed.reason, tracked.parsed.note)
         if not (tracked and isinstance(service := tracked.parsed, ExposedService)):
             return [planner.SliceWrite("delete", item) for item in existing]
+        if service.warning:
+            self._record_warning(name, "BadAnnotation", service.warning)
         source = self._sources[service.source]
         view, problem = source.subscription.view, source.subscription.problem
         if problem is not None:

@@ -23,6 +23,9 @@ MANAGER: Final = "endpoint-slices.rollbook.io"
 SERVICE_NAME_LABEL: Final = "kubernetes.io/service-name"
 HEADLESS_LABEL: Final = "service.kubernetes.io/headless"
 
+SOURCE_ANNOTATION: Final = "status.rollbook.io/source"
+"""Records a slice's source, so that a restarted operator knows it even if the Service has a typo."""
+
 MAX_ENDPOINTS: Final = 100
 """Endpoints per slice, as in Kubernetes' own controller. The API server accepts up to 1,000."""
 
@@ -46,6 +49,11 @@ def find_service_name(item: Json) -> ResourceName | None:
     return ResourceName(metadata["namespace"], name) if name else None
 
 
+def find_source_path(existing: Iterable[Json], service_uid: str) -> str:
+    owned = (item["metadata"] for item in existing if (_find_owner(item) or {}).get("uid") == service_uid)
+    return max((metadata.get("annotations", {}).get(SOURCE_ANNOTATION, "") for metadata in owned), default="")
+
+
 def plan_writes(
     name: ResourceName,
     service: ExposedService,
@@ -60,7 +68,7 @@ def plan_writes(
     if service.is_headless:
         labels[HEADLESS_LABEL] = ""
     owner = {"apiVersion": "v1", "kind": "Service", "name": name.name, "uid": service.uid, "controller": True}
-    metadata = {"namespace": name.namespace, "labels": labels, "ownerReferences": [owner]}
+    common = {"namespace": name.namespace, "labels": labels, "ownerReferences": [owner]}
     writes: list[SliceWrite] = []
     deletions: list[Json] = []
     reusable: dict[SliceShape, list[Json]] = {shape: [] for shape in groups}
@@ -70,6 +78,8 @@ def plan_writes(
         (reusable.get(_read_shape(item), deletions) if is_current else deletions).append(item)
     for shape, endpoints in groups.items():
         for old, members in _distribute_endpoints(endpoints, reusable[shape]):
+            annotations = old["metadata"].get("annotations", {}) if old else {}
+            metadata = common | {"annotations": annotations | {SOURCE_ANNOTATION: service.source_path}}
             if old is None:
                 # ingress-nginx expects the full Service name as a prefix, but generateName can truncate it.
                 new_metadata = {**metadata, "name": f"{name.name}-{make_suffix()}"}

@@ -1,4 +1,8 @@
-"""Reads what a Service requests with the ``rollbook.io/endpoints-from`` annotation."""
+"""Reads what a Service requests with the ``rollbook.io/endpoints-from`` annotation.
+
+While the annotations are malformed, the Service keeps its last valid source. Ignoring only a misspelled
+namespace or group would send traffic to a different service, and frozen endpoints would go stale.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ if TYPE_CHECKING:
     from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
 
 ENDPOINTS_FROM: Final = f"{PREFIX}endpoints-from"
-SERVICE_ANNOTATIONS: Final = (ENDPOINTS_FROM, NAMESPACE, GROUP, CLUSTER)
+SERVICE_ANNOTATIONS: Final = (NAMESPACE, GROUP, ENDPOINTS_FROM, CLUSTER)
 
 
 class ServicePort(NamedTuple):
@@ -37,6 +41,13 @@ class ExposedService(NamedTuple):
     families: tuple[str, ...]
     cluster_ips: tuple[str, ...]
     publishes_not_ready: bool
+    warning: str
+
+    @property
+    def source_path(self) -> str:
+        """The values of ``SERVICE_ANNOTATIONS``, joined by slashes, which none of them can contain."""
+        clusters = ",".join(sorted(self.instance_filter.clusters or ()))
+        return "/".join((*self.source, clusters)).rstrip("/")
 
     @property
     def is_headless(self) -> bool:
@@ -52,9 +63,16 @@ class RejectedService(NamedTuple):
 
 
 def parse_service(
-    service: Mapping[str, Any], *, rules: NamespaceRules, allowed_namespaces: Collection[str]
+    service: Mapping[str, Any],
+    *,
+    rules: NamespaceRules,
+    allowed_namespaces: Collection[str],
+    last_path: str = "",
 ) -> ExposedService | RejectedService | None:
-    """Interpret a Service. Return ``None`` if it does not ask for endpoints or is being deleted."""
+    """Interpret a Service. Return ``None`` if it does not ask for endpoints or is being deleted.
+
+    ``last_path`` is its last valid ``source_path``, which is subject to the same rules as the annotations.
+    """
     metadata, spec = service["metadata"], service.get("spec") or {}
     uid, namespace, annotations = metadata["uid"], metadata["namespace"], metadata.get("annotations") or {}
     # Pod annotations are tolerated, because charts often put the same annotations on all their objects.
@@ -67,11 +85,19 @@ def parse_service(
     if allowed_namespaces and namespace not in allowed_namespaces:
         note = f"Kubernetes namespace {namespace} is not allowed to use {ENDPOINTS_FROM}"
         return RejectedService(uid, "EndpointsNotAllowed", f"{note} (--endpoint-slices-namespaces)")
+    if note := _find_spec_conflict(spec):
+        return RejectedService(uid, "BadAnnotation", note)
+    defaults = {NAMESPACE: rules.default_registry_namespace(namespace), GROUP: identifiers.DEFAULT_GROUP}
+    warning = ""
     try:
-        _check_service_kind(spec, unknown)
-        source, instance_filter = _parse_source(annotations, rules.default_registry_namespace(namespace))
+        source, instance_filter = _parse_source(defaults | annotations, unknown)
     except Problem as problem:
-        return RejectedService(uid, "BadAnnotation", problem.detail)
+        last_values = dict(zip(SERVICE_ANNOTATIONS, last_path.split("/"), strict=False))
+        try:
+            source, instance_filter = _parse_source(last_values, [])
+        except Problem:
+            return RejectedService(uid, "BadAnnotation", problem.detail)
+        warning = f"{problem.detail}; the endpoints still come from {source}"
     if not rules.allows_registration(namespace, source):
         note = f"Kubernetes namespace {namespace} is not allowed to expose {source} (--kubernetes-namespaces)"
         return RejectedService(uid, "EndpointsNotAllowed", note)
@@ -93,32 +119,26 @@ def parse_service(
         families=tuple(spec.get("ipFamilies") or ("IPv4", "IPv6")),
         cluster_ips=tuple(spec.get("clusterIPs") or (spec.get("clusterIP", ""),)),
         publishes_not_ready=bool(spec.get("publishNotReadyAddresses")),
+        warning=warning,
     )
 
 
-def _check_service_kind(spec: Mapping[str, Any], unknown_annotations: list[str]) -> None:
-    if unknown_annotations:
-        # Ignoring a misspelled namespace or group would send traffic to a different service.
-        detail = (
-            f"unknown annotation {unknown_annotations[0]}: Services support {', '.join(SERVICE_ANNOTATIONS)}"
-        )
-    elif spec.get("type") == "ExternalName":
-        detail = f"{ENDPOINTS_FROM} cannot be used on a Service of type ExternalName, which has no endpoints"
-    elif spec.get("selector"):
-        detail = f"{ENDPOINTS_FROM} requires a Service without a selector: remove spec.selector"
-    else:
-        return
-    raise Problem("bad_value", detail)
+def _find_spec_conflict(spec: Mapping[str, Any]) -> str:
+    if spec.get("type") == "ExternalName":
+        return f"{ENDPOINTS_FROM} cannot be used on a Service of type ExternalName, which has no endpoints"
+    if spec.get("selector"):
+        return f"{ENDPOINTS_FROM} requires a Service without a selector: remove spec.selector"
+    return ""
 
 
-def _parse_source(
-    annotations: Mapping[str, str], default_namespace: str
-) -> tuple[identifiers.ServiceKey, InstanceFilter]:
-    given = {NAMESPACE: default_namespace, GROUP: identifiers.DEFAULT_GROUP, **annotations}
+def _parse_source(given: dict[str, str], unknown: list[str]) -> tuple[identifiers.ServiceKey, InstanceFilter]:
+    if unknown:
+        supported = ", ".join(sorted(SERVICE_ANNOTATIONS))
+        raise Problem("bad_value", f"unknown annotation {unknown[0]}: Services support {supported}")
     source = identifiers.ServiceKey(
         identifiers.check_namespace(given[NAMESPACE].strip(), f"annotation {NAMESPACE}"),
-        identifiers.check_group(given[GROUP].strip(), f"annotation {GROUP}"),
-        identifiers.check_service(given[ENDPOINTS_FROM].strip(), f"annotation {ENDPOINTS_FROM}"),
+        identifiers.check_group(given.get(GROUP, "").strip(), f"annotation {GROUP}"),
+        identifiers.check_service(given.get(ENDPOINTS_FROM, "").strip(), f"annotation {ENDPOINTS_FROM}"),
     )
     if CLUSTER not in given:
         return source, InstanceFilter()

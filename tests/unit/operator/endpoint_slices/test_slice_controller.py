@@ -13,6 +13,7 @@ from aiohttp.test_utils import TestServer
 
 from apiserverkit import ApiServer, Key
 from kubekit import until
+from ports import free_port
 from registrykit import an_entry
 from rollbook.errors import Problem
 from rollbook_operator import retry
@@ -25,6 +26,8 @@ from slicekit import MANAGED_BY, SERVICES, SLICES, SliceKube, list_endpoints, ma
 
 SHOP_SLICES = "/apis/discovery.k8s.io/v1/namespaces/shop/endpointslices"
 SLOW_EXPIRY = {"unhealthy_after": 600.0, "remove_after": 1200.0}
+VALID = {"rollbook.io/endpoints-from": "orders"}
+TYPO = VALID | {"rollbook.io/namspace": "prod"}
 
 
 @pytest.fixture
@@ -139,6 +142,67 @@ async def test_slices_go_away_when_the_service_no_longer_qualifies(scene, operat
     assert operator._components.client.session.views == {}
 
 
+@pytest.mark.parametrize(
+    "annotations", [TYPO, VALID | {"rollbook.io/group": "a b"}, {"rollbook.io/endpoint-from": "orders"}]
+)
+async def test_a_malformed_annotation_changes_nothing(scene, operator, annotations):
+    scene.api.store(make_service(annotations=annotations))
+    (note,) = await until(lambda: scene.api.notes("BadAnnotation"))
+    assert note.endswith("the endpoints still come from public/DEFAULT_GROUP@@orders")
+    await scene.register("10.0.0.2")
+    await scene.expect("10.0.0.1", "10.0.0.2")
+    assert scene.api.writes == ["POST", "PUT"]
+    scene.api.store(make_service(annotations={"rollbook.io/namspace": "prod"}))
+    await until(lambda: not scene.api.slices())
+
+
+async def test_the_last_valid_source_outlasts_a_restart(scene):
+    chosen = VALID | {"rollbook.io/group": "eu", "rollbook.io/cluster": "b, a"}
+    scene.api.store(make_service(annotations=chosen))
+    scene.api.page_size = 1
+    async with scene.running_registry():
+        await scene.register("10.0.0.1", group="eu", cluster="a")
+        await scene.register("10.0.0.8", group="eu", cluster="c")
+        await scene.register("10.0.0.9")
+        async with scene.running_operator():
+            await scene.expect("10.0.0.1")
+        scene.api.store(make_service(annotations=TYPO))
+        scene.api.failures["GET", SLICES] = [500] * 3  # the Services could be listed first
+        async with scene.running_operator():
+            await until(lambda: scene.api.notes("BadAnnotation"))
+            await scene.register("10.0.0.2", group="eu", cluster="b")
+            await scene.expect("10.0.0.1", "10.0.0.2")
+            scene.api.store(make_service())
+            await scene.expect("10.0.0.9")
+    assert scene.api.writes == ["POST", "PUT", "PUT"]
+
+
+@pytest.mark.parametrize(
+    ("restriction", "reason", "remaining"),
+    [
+        ({"endpoint_slices_namespaces": ("lab",)}, "EndpointsNotAllowed", []),
+        ({"kubernetes_namespaces": ("shop=public/carts",)}, "EndpointsNotAllowed", []),
+        ({"endpoint_slices_networks": ("10.0.0.0/24",)}, "InstancesSkipped", ["10.0.0.1"]),
+    ],
+)
+async def test_a_malformed_annotation_does_not_evade_restrictions(scene, restriction, reason, remaining):
+    async with scene.running_registry():
+        await scene.register("10.0.0.1", "10.0.1.1")
+        async with scene.running_operator():
+            await scene.expect("10.0.0.1", "10.0.1.1")
+        # The rules allow the service that the annotations name, but not the one that the slices came from.
+        scene.api.store(make_service(annotations=TYPO | {"rollbook.io/endpoints-from": "carts"}))
+        async with scene.running_operator(**restriction):
+            await scene.expect(*remaining)
+            await until(lambda: scene.api.notes(reason))
+
+
+async def test_a_recreated_service_does_not_inherit_a_source(scene, operator):
+    scene.api.store(make_service(uid="recreated", annotations=TYPO))
+    await until(lambda: scene.api.notes("BadAnnotation") and not scene.api.slices())
+    assert scene.api.writes == ["POST", "DELETE"]
+
+
 async def test_a_service_can_switch_to_another_source(scene, operator):
     await scene.register("10.0.0.9", service="carts")
     scene.api.store(make_service(annotations={"rollbook.io/endpoints-from": "carts"}))
@@ -147,13 +211,15 @@ async def test_a_service_can_switch_to_another_source(scene, operator):
 
 
 async def test_changes_that_the_watches_missed_are_found(scene, operator):
-    await until(lambda: scene.api.count("WATCH", SERVICES))
+    await until(lambda: scene.api.count("WATCH", SERVICES) and scene.api.count("WATCH", SLICES))
+    watches = scene.api.count("WATCH", SLICES)
     scene.api.store(make_service(uid="recreated"), silently=True)
     scene.api.expire_watches()
     await until(
         lambda: [s["metadata"]["ownerReferences"][0]["uid"] for s in scene.api.slices()] == ["recreated"]
     )
-    await scene.catch_up()
+    # Only a watch that is open can expire.
+    await until(lambda: scene.api.count("WATCH", SLICES) > watches)
     scene.api.remove(scene.api.slices()[0], silently=True)
     scene.api.expire_watches()
     await scene.expect("10.0.0.1")
@@ -161,10 +227,8 @@ async def test_changes_that_the_watches_missed_are_found(scene, operator):
 
 async def test_manual_changes_are_repaired(scene, operator):
     def describe():
-        return [
-            (s["metadata"]["labels"], s["metadata"].get("ownerReferences"), s["ports"], s["endpoints"])
-            for s in scene.api.slices()
-        ]
+        fields = ("labels", "annotations", "ownerReferences")
+        return [(*map(s["metadata"].get, fields), s["ports"], s["endpoints"]) for s in scene.api.slices()]
 
     expected = describe()
     for edit in (
@@ -172,6 +236,7 @@ async def test_manual_changes_are_repaired(scene, operator):
         lambda item: item.update(ports=[{}]),
         lambda item: item["endpoints"].append({"addresses": ["10.6.6.6"]}),
         lambda item: item["metadata"].pop("ownerReferences"),
+        lambda item: item["metadata"].pop("annotations"),
         lambda item: item["metadata"]["labels"].update({"kubernetes.io/service-name": "other"}),
     ):
         (item,) = scene.api.slices()
@@ -224,9 +289,9 @@ async def test_slices_are_kept_until_the_registry_has_settled(scene):
         await until(lambda: any(view.confirmed and not view.settled for view in views.values()))
         await scene.catch_up()
 
+    ports = {"session_port": free_port(), "http_port": free_port()}
     async with contextlib.AsyncExitStack() as first_operator:
-        async with scene.running_registry() as registry:
-            ports = {"session_port": registry.server.session_port, "http_port": registry.server.http_port}
+        async with scene.running_registry(**ports):
             await first_operator.enter_async_context(scene.running_operator())
             await scene.register("10.0.0.1")
             await scene.expect("10.0.0.1")
@@ -253,7 +318,7 @@ async def test_a_burst_is_coalesced_and_its_events_are_bounded(scene, operator):
     # Apart from the writes that open a new slice, there is one for each pause, however slow the machine is.
     pauses = (asyncio.get_running_loop().time() - started) / controller.MIN_PAUSE
     assert len(scene.api.writes) <= min(pauses + 13, 250)
-    assert 1 <= len(scene.api.notes("InstancesSkipped")) <= controller.MAX_WARNINGS
+    assert len(await until(lambda: scene.api.notes("InstancesSkipped"))) <= controller.MAX_WARNINGS
 
 
 async def test_a_lagging_watch_causes_no_duplicate_slices(scene, operator):

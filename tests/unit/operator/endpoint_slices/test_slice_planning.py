@@ -25,8 +25,9 @@ def instance(ip="10.0.0.1", port=8080, name="", **fields):
     return Instance(key=key, ip=ip, port=port, metadata={"port-name": name} if name else {}, **fields)
 
 
-def parse(service, rules=(), allowed=()):
-    return parse_service(service, rules=NamespaceRules.parse_rules(rules, ""), allowed_namespaces=allowed)
+def parse(service, rules=(), allowed=(), last_path=""):
+    rules = NamespaceRules.parse_rules(rules, "")
+    return parse_service(service, rules=rules, allowed_namespaces=allowed, last_path=last_path)
 
 
 def annotated(**annotations):
@@ -78,6 +79,17 @@ def test_annotations_choose_the_source_like_those_of_pods():
 def test_a_wrong_service_is_explained(service, text):
     assert parse(service).reason == "BadAnnotation"
     assert text in parse(service).note
+
+
+@pytest.mark.parametrize("path", ["prod", "prod/eu", "prod/eu/a b", "prod/eu/orders/,"])
+def test_a_damaged_record_of_the_last_source_is_not_used(path):
+    assert "rollbook.io/namspace" in parse(annotated(namspace="prod"), last_path=path).note
+
+
+def test_a_typo_does_not_hide_a_selector():
+    service = annotated(namspace="prod")
+    service["spec"]["selector"] = {"app": "orders"}
+    assert "remove spec.selector" in parse(service, last_path="prod/eu/orders").note
 
 
 def test_other_services_are_ignored():
@@ -176,6 +188,7 @@ def test_slices_describe_their_service():
             "endpointslice.kubernetes.io/managed-by": "endpoint-slices.rollbook.io",
             "service.kubernetes.io/headless": "",
         },
+        "annotations": {"status.rollbook.io/source": "public/DEFAULT_GROUP/orders"},
         "ownerReferences": [
             {"apiVersion": "v1", "kind": "Service", "name": "x" * 63, "uid": "u", "controller": True}
         ],
@@ -186,6 +199,17 @@ def test_slices_describe_their_service():
     ]
     assert four["endpoints"][0]["hostname"] == "10-0-0-1"
     assert six["endpoints"][0]["hostname"] == "fd00" + "-0000" * 7
+
+
+def test_a_slice_records_a_new_source_and_keeps_other_annotations():
+    (item,) = build([instance(cluster="a")])
+    item["metadata"]["annotations"]["team"] = "a"
+    assert plan([instance(cluster="a")], existing=[item]) == []
+    (item,) = build([instance(cluster="a")], annotated(group="eu", cluster="b,a"), [item])
+    assert item["metadata"]["annotations"] == {
+        "status.rollbook.io/source": "public/eu/orders/a,b",
+        "team": "a",
+    }
 
 
 def test_a_headless_service_needs_no_ports():
