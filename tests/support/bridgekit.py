@@ -12,7 +12,7 @@ import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 
 import loopback
-from partskit import TIMES, until
+from partskit import until
 from ports import free_port
 from processkit import LoggedProcess, RegistryProcess
 from rollbook import Client
@@ -21,6 +21,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 COMMAND = (sys.executable, "-m", "rollbook_bridge")
+
+TIMES = ("--beat-interval=1s", "--unhealthy-after=7s", "--remove-after=7s")
+"""Long enough for leases to survive a five-second pause. A bridge also waits this long for a new registry."""
 
 
 class BridgeProcess(LoggedProcess):

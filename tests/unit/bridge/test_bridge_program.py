@@ -121,7 +121,15 @@ async def test_doctor_reports_a_wrong_password_until_the_file_is_corrected(local
         await until(lambda: find_errors(bridge), lambda errors: not errors, "doctor reports no errors")
 
 
-async def test_a_remote_that_is_the_same_registry_is_rejected(local_only):
+async def test_a_remote_that_is_the_same_registry_is_rejected(local_only, monkeypatch):
+    # The bridge skips the check if the registry takes more than a few seconds to respond.
+    script = (
+        "import aiohttp\n"
+        "from rollbook_bridge import cli, same_registry\n"
+        "same_registry.TIMEOUT = aiohttp.ClientTimeout(total=60)\n"
+        "cli.main()"
+    )
+    monkeypatch.setattr("bridgekit.COMMAND", (sys.executable, "-c", script))
     remote = f"--remote=localhost:{local_only.local.http_port}"
     bridge = await local_only.bridge(remote, "--configs=public=import", ready=False)
     assert "the same one as --registry" in (await bridge.says("cannot_start"))["detail"]

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
+import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -80,7 +83,9 @@ async def remote(nacos, open_remote):
 # --- against Rollbook --------------------------------------------------------------------------------------
 
 
-async def test_batches_replace_instances_and_reach_subscribers(open_rollbook):
+async def test_batches_replace_instances_and_reach_subscribers(open_rollbook, monkeypatch):
+    # After a stall, the registry would keep the instances of a closed connection until they expire.
+    monkeypatch.setattr("rollbook_registry.api.nacos.grpc.server.STALL_THRESHOLD", math.inf)
     remote, pushes = await open_rollbook(), []
     writer, reader = await remote.connect("naming"), await remote.connect("naming", on_service=pushes.append)
     await writer.set_instances(STOCK, instances(1, 2))
@@ -121,7 +126,7 @@ async def test_configurations_are_written_listed_and_watched(open_rollbook):
     assert await link.read_config(CONFIG) is None
     assert await link.listen_configs({CONFIG: ""}) == []
     await link.publish_config(CONFIG, "a: é\r\n".encode(), type="yaml", details={"config_tags": "copy"})
-    await until(lambda: changes == [CONFIG])
+    await until(lambda: set(changes) == {CONFIG})  # the push is repeated until the client listens again
     found = await link.read_config(CONFIG)
     assert (found.content, found.type) == ("a: é\r\n".encode(), "yaml")
     assert "é" not in repr(found)
@@ -220,6 +225,7 @@ async def test_instances_outlast_a_request_to_reconnect(nacos, remote, signal, m
     monkeypatch.setattr(channel, "HANDOVER_TIME", 1.0)
     link = await remote.connect("naming")
     await link.set_instances(ORDERS, instances(1))
+    asked_at = time.monotonic()
     if signal == "GOAWAY":
         nacos.connections[0].framing.close_connection()
     else:
@@ -227,17 +233,17 @@ async def test_instances_outlast_a_request_to_reconnect(nacos, remote, signal, m
     await link.wait_closed()
     await link.aclose()
     await remote.connect("naming")
-    assert ports_of(nacos.instances(ORDERS)) == [1]
     await until(lambda: not nacos.instances(ORDERS))
+    assert time.monotonic() - asked_at >= channel.HANDOVER_TIME
 
 
 async def test_an_older_list_never_follows_a_newer_one(nacos, remote):
     pushes = []
     link = await remote.connect("naming", on_service=pushes.append)
 
-    def push(time):
-        hosts = [{"ip": "127.0.0.9", "port": time}]
-        info = {"name": ORDERS.name, "groupName": ORDERS.group, "hosts": hosts, "lastRefTime": time}
+    def push(stamp):
+        hosts = [{"ip": "127.0.0.9", "port": stamp}]
+        info = {"name": ORDERS.name, "groupName": ORDERS.group, "hosts": hosts, "lastRefTime": stamp}
         nacos.connections[0].push("NotifySubscriberRequest", serviceInfo=info)
 
     push(50)  # overtakes the response
@@ -302,7 +308,8 @@ async def test_a_token_is_renewed_before_it_expires(nacos, open_remote):
 
 
 async def test_a_wrong_password_is_not_shown_or_retried_at_once(nacos, open_remote, tmp_path, monkeypatch):
-    monkeypatch.setattr(http_api, "LOGIN_RETRY_DELAY", 0.5)
+    now = 0.0
+    monkeypatch.setattr(http_api, "time", SimpleNamespace(monotonic=lambda: now))
     nacos.password = "rotated"
     remote = await open_remote(nacos.address, credentials="nacos:outdated")
     for problem in await asyncio.gather(*(failure_of(remote.connect("naming")) for _ in range(5))):
@@ -311,7 +318,7 @@ async def test_a_wrong_password_is_not_shown_or_retried_at_once(nacos, open_remo
         assert "outdated" not in problem.detail
     assert nacos.requests[LOGIN] == 1
     (tmp_path / "credentials").write_text("nacos:rotated")
-    await asyncio.sleep(http_api.LOGIN_RETRY_DELAY + 0.05)
+    now += http_api.LOGIN_RETRY_DELAY
     await remote.connect("naming")
 
 

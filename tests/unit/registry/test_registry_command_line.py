@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 
 import pytest
 import structlog.testing
@@ -188,11 +189,14 @@ async def test_disagreements_are_reported(registry):
     assert await output_of(registry, "disagreements") == (
         "Drift cannot be detected: no Kubernetes operator is connected to this registry.\n"
     )
+    began = time.monotonic()
     registry.core.apply(lambda c, now: c.fence_pods([protocol.GonePod(uid="u", ips=["10.0.0.1"])], now))
     await registry.problem("POST", INSTANCES, json={**BODY, "owner": "u"})
     header, line = (await output_of(registry, "disagreements")).splitlines()
     assert header.split()[:2] == ["KIND", "AGE"]
-    assert line.split()[:5] == ["zombie", "0", "s", "u", "10.0.0.1"]
+    kind, age, *rest = line.split()
+    assert (kind, rest[:3]) == ("zombie", ["s", "u", "10.0.0.1"])
+    assert 0 <= int(age) <= time.monotonic() - began + 1
 
 
 async def test_what_cannot_be_done_says_why_and_fails(registry):
@@ -389,9 +393,8 @@ async def test_diff_reports_drift_by_its_exit_status(start, kubernetes, tmp_path
     status, output = await run_command(await start(), *command, "--wait", "0")
     # Until it is settled an absence proves nothing.
     assert (status, "not_ready" in output) == (2, True)
-    fast = {"heartbeat_interval": 0.1, "unhealthy_after": 0.3, "remove_after": 0.6}
-    registry = await start(data_dir=tmp_path / "other", **fast)
-    await until(lambda: registry.core.subscriptions.initial_sync_complete)
+    registry = await start(data_dir=tmp_path / "other")
+    registry.core.complete_initial_sync()
     speaker = await registry.speaker()
     await speaker.attach(kind="operator", epoch=1)
     # In namespaces of the registry that no option names.
@@ -416,9 +419,11 @@ async def test_diff_reports_drift_by_its_exit_status(start, kubernetes, tmp_path
 
 async def test_diff_waits_for_a_registry_that_has_just_started(start, kubernetes):
     _, command = kubernetes
-    registry = await start(heartbeat_interval=0.1, unhealthy_after=0.3, remove_after=1.0)
-    assert not registry.core.subscriptions.initial_sync_complete
-    notice, warning, verdict = (await output_of(registry, *command)).splitlines()
+    registry = await start(remove_after=600.0)
+    output = asyncio.create_task(output_of(registry, *command))
+    await until(lambda: registry.server.long_polls.count, 30)
+    registry.core.complete_initial_sync()
+    notice, warning, verdict = (await output).splitlines()
     assert warning.startswith("Warning: no Kubernetes operator is connected")
     assert notice == "The registry has just started. Waiting for it to finish its initial sync..."
     assert verdict == "Nothing to compare: no pod is registered or requests registration."
@@ -429,7 +434,8 @@ async def test_diff_says_why_a_pod_is_missing(start, kubernetes):
     pods += [a_pod(f"p-{n}", f"10.0.0.{n}") for n in range(3)]
     del pods[0]["metadata"]["labels"]["app"]
     del pods[1]["metadata"]["annotations"]["rollbook.io/port"]
-    registry = await start(heartbeat_interval=0.1, unhealthy_after=0.3, remove_after=0.6)
+    registry = await start()
+    registry.core.complete_initial_sync()
     speaker = await registry.speaker()
     await speaker.attach(kind="operator", epoch=1)
     reason = {"rollbook.io/not-listed": "the test says so"}

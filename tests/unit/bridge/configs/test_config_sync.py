@@ -130,7 +130,11 @@ async def test_exported_copies_name_their_source_and_only_they_are_overwritten_o
     await wait_for_skipped(bridge, differs="conflict", managed="forbidden")
     await put(remote, "app", "edited")
     await wait_for_text(remote, "app", "1")
-    assert any(entry["level"] == "warning" for entry in bridge.said("config_copied"))
+
+    async def read_levels():
+        return [entry["level"] for entry in bridge.said("config_copied")]
+
+    await until(read_levels, lambda levels: "warning" in levels, "the overwritten edit is logged")
 
     for name in ("same", "differs", "app"):
         await send(local, "DELETE", name)
@@ -142,7 +146,9 @@ async def test_exported_copies_name_their_source_and_only_they_are_overwritten_o
 async def test_a_source_that_comes_back_empty_does_not_wipe_the_copies(sides, flags):
     side, destination = ("remote", sides.local) if flags == IMPORT else ("local", sides.remote)
     source = getattr(sides, side)
-    for name in ("a", "b"):
+    # Once the source has any configuration again, up to 10 missing originals count as ordinary deletions.
+    names = [f"app-{number}" for number in range(11)]
+    for name in names:
         await put(source, name, "1")
     bridge = await sides.bridge(*flags)
 
@@ -152,8 +158,8 @@ async def test_a_source_that_comes_back_empty_does_not_wipe_the_copies(sides, fl
     await put(source, "new", "1")
 
     await wait_for_text(destination, "new", "1")
-    await wait_for_skipped(bridge, a="source_missing", b="source_missing")
-    assert [await read(destination, name) for name in ("a", "b")] == ["1", "1"]
+    await wait_for_skipped(bridge, **dict.fromkeys(names, "source_missing"))
+    assert {await read(destination, name) for name in names} == {"1"}
 
 
 @pytest.mark.thorough

@@ -252,14 +252,15 @@ async def test_changes_during_a_push_are_told_after_it(registry, connect):
 
 
 async def test_client_that_has_stopped_to_listen_keeps_its_connection(registry, connect, monkeypatch):
-    monkeypatch.setattr(config_listener, "PUSH_TIMEOUT", 0.0)
     client = await connect()
     subscriptions = registry.server.configs.subscriptions
     await client.listen()
     await client.listen(data_id="other")
     await client.publish("a")
     await client.hear("ConfigChangeNotifyRequest")
-    registry.server.nacos_grpc.check_silent_clients()
+    with monkeypatch.context() as patch:
+        patch.setattr(config_listener, "PUSH_TIMEOUT", 0.0)
+        registry.server.nacos_grpc.check_silent_clients()
     assert subscriptions.count == 1
     await client.publish("b")
     await client.publish("x", data_id="other")

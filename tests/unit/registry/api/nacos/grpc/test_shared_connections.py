@@ -63,12 +63,22 @@ async def test_requests_from_another_host_are_rejected(registry):
 
 @pytest.mark.usefixtures("proxied")
 async def test_only_one_of_two_clients_that_start_together_is_admitted(registry, monkeypatch):
-    monkeypatch.setattr("rollbook_registry.api.nacos.grpc.server.SETUP_REQUEST_WAIT", 2.0)
+    monkeypatch.setattr("rollbook_registry.api.nacos.grpc.server.SETUP_REQUEST_WAIT", 3600.0)
+    sleep, is_waiting, wait_is_over = asyncio.sleep, asyncio.Event(), asyncio.Event()
+
+    async def sleep_under_control(seconds):
+        if not 3000 < seconds < 3600:
+            return await sleep(seconds)
+        is_waiting.set()
+        return await wait_is_over.wait()
+
+    monkeypatch.setattr(asyncio, "sleep", sleep_under_control)
     raw = Raw(registry.server.grpc_port)
     assert (await raw.ask("ServerCheckRequest"))[0] == "ServerCheckResponse"
     second = asyncio.create_task(raw.ask("ServerCheckRequest"))
-    assert not (await asyncio.wait([second], timeout=0.1))[0], "it waits for the first client's setup"
+    await asyncio.wait_for(is_waiting.wait(), 30)
     await raw.set_up(clientVersion=JAVA)
+    wait_is_over.set()
     with pytest.raises(grpc.aio.AioRpcError, match="needs TCP forwarding"):
         await second
     await raw.close()
