@@ -214,7 +214,7 @@ class ServiceCount(msgspec.Struct, kw_only=True, omit_defaults=True):
     instances: int
     healthy: int
     offline: int = 0
-    """The number of healthy instances that are disabled. They are included in ``healthy``."""
+    """The number of disabled instances, whether or not they are healthy."""
 
 
 class ServicePage(msgspec.Struct, kw_only=True):

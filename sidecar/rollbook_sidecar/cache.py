@@ -86,7 +86,7 @@ class ListSnapshot:
             service=name,
             instances=len(self.instances),
             healthy=sum(i.healthy for i in self.instances),
-            offline=sum(i.healthy and not i.enabled for i in self.instances),
+            offline=sum(not i.enabled for i in self.instances),
         )
 
     def _encode_service_list(self, instance_filter: InstanceFilter) -> bytes:

@@ -225,7 +225,7 @@ class TopState:
         for row in shown:
             namespace, _, service = row.id
             changed = f"{now - row.changed_at:.0f} s ago" if row.changed_at else ""
-            cells = (namespace, service, str(row.healthy - row.offline), str(row.instances), changed)
+            cells = (namespace, service, str(row.healthy), str(row.instances), changed)
             summary = format_service_state(row.healthy, row.instances, row.offline)
             summary = f"down: {row.down_because}" if row.down_because else summary
             table.append((*cells, summary) if state else cells)

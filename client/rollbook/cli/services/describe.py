@@ -93,8 +93,8 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
 
 def _format_description(found: dict[str, Any]) -> str:
     instances, outage = found["instances"], found["outage"]
-    healthy = [i for i in instances if i.healthy]
-    state = format_service_state(len(healthy), len(instances), sum(not i.enabled for i in healthy))
+    healthy, offline = sum(i.healthy for i in instances), sum(not i.enabled for i in instances)
+    state = format_service_state(healthy, len(instances), offline)
     lines = [f"{title + ':':<11} {found[title.lower()]}" for title in ("Service", "Namespace", "Group")]
     lines.append(f"State:      {describe_outage(outage) if outage else state}")
     if outage and outage.instances and not instances:

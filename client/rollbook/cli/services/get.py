@@ -216,7 +216,7 @@ def _tabulate_services(
     shows_state = shows_state or bool(outages) or any(each.offline for each in services)
     for each, place in zip(services, places, strict=True):
         key = get_service_key(each)
-        rows[key] = place | {"HEALTHY": str(each.healthy - each.offline), "INSTANCES": str(each.instances)}
+        rows[key] = place | {"HEALTHY": str(each.healthy), "INSTANCES": str(each.instances)}
         if shows_state:
             state = format_service_state(each.healthy, each.instances, each.offline)
             rows[key]["STATE"] = "down" if key in outages else state

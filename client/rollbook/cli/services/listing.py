@@ -180,10 +180,10 @@ def format_instance_state(instance: Instance) -> str:
 
 
 def format_service_state(healthy: int, instances: int, offline: int) -> str:
-    """Summarize the states of a service's instances. ``healthy`` includes the ``offline`` instances."""
+    """Summarize a service's instances. As in the console, an offline instance can also be healthy."""
     if offline:
-        online = f"{healthy - offline} of {instances} healthy"
-        return "offline" if offline == instances else f"{online}, {offline} offline"
+        health = format_service_state(healthy, instances, 0)
+        return "offline" if offline == instances else f"{health}, {offline} offline"
     if 0 < healthy < instances:
         return f"{healthy} of {instances} healthy"
     return "healthy" if healthy else "unhealthy" if instances else "no instances"

@@ -317,6 +317,7 @@ class InstancesApi:
                 service=s.key.name,
                 instances=len(s.instances),
                 healthy=s.healthy,
+                offline=sum(not i.enabled for i in s.instances.values()),
             )
             for s in services[(page - 1) * size : page * size]
         ]

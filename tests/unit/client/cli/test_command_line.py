@@ -118,23 +118,23 @@ async def test_sidecar_without_registry_lists_its_own_services(registry, beside,
     )
 
 
-async def test_offline_instances_are_not_shown_as_healthy(registry, beside, monkeypatch):
+async def test_service_lists_show_offline_instances(registry, beside, monkeypatch):
     monkeypatch.setattr(listing, "guess_http_urls", lambda _: [f"http://127.0.0.1:{free_port()}"])
     client = await registry.client()
     entries = an_entry(), an_entry(port=1, enabled=False), an_entry(port=2, enabled=False, alive=False)
     async with client.register(*entries, an_entry(service="stock", enabled=False)):
         at = await beside(address(registry))
-        assert "1 of 3 healthy, 1 offline" in (await rollbook("describe", "orders", "stock", "--at", at))[1]
-        for server in (at,):
+        assert "2 of 3 healthy, 2 offline" in (await rollbook("describe", "orders", "stock", "--at", at))[1]
+        for server in (at, registry.url):
             assert (await rollbook("get", "--at", server))[1].splitlines() == [
                 "SERVICE  HEALTHY  INSTANCES  STATE",
-                "orders   1        3          1 of 3 healthy, 1 offline",
-                "stock    0        1          offline",
+                "orders   2        3          2 of 3 healthy, 2 offline",
+                "stock    1        1          offline",
             ]
             status, output, _ = await rollbook("get", "-o", "json", "--at", server)
             assert (status, [(s["healthy"], s["offline"]) for s in json.loads(output)]) == (
                 0,
-                [(2, 1), (1, 1)],
+                [(2, 2), (1, 1)],
             )
 
 

@@ -89,13 +89,13 @@ def test_changes_are_counted_over_a_minute_and_after_a_restart():
     assert "0 changes" in count(80, 3)[1]
 
 
-def test_offline_instances_are_not_counted_as_healthy():
+def test_a_service_without_online_instances_is_shown_as_offline():
     state = TopState("")
     service = ServiceCount(namespace="public", group="g", service="orders", instances=1, healthy=1, offline=1)
     totals = Totals(services=1, instances=1, healthy=1, events=0, subscribers=0, protects=False)
     state.update(totals, [service], "", 0.0)
     head, row = state.render(now=0.0, clock="")[-2:]
-    assert (head.split()[-1], row.split()) == ("STATE", ["public", "orders", "0", "1", "offline"])
+    assert (head.split()[-1], row.split()) == ("STATE", ["public", "orders", "1", "1", "offline"])
 
 
 def test_a_long_list_begins_with_services_that_are_down_and_says_where_it_is():
