@@ -119,7 +119,7 @@ class ClientPool:
     async def client(self, kind: str, role: str = "listens") -> Sdk:
         """Return the shared client of this kind and role. Tests must not end it."""
         if (kind, role) not in self._known:
-            # The Java SDK's default of 3 seconds is too short for a large batch on an overloaded machine.
+            # Some SDKs default to 3 seconds, which is too short on an overloaded machine.
             self._known[kind, role] = await self.fresh(kind, request_timeout_ms=30_000)
         return self._known[kind, role]
 

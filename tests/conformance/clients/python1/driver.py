@@ -121,6 +121,8 @@ def main():
     client.set_options(
         snapshot_base=f"{options['directory']}/snapshots", failover_base=f"{options['directory']}/failover"
     )
+    if "request_timeout_ms" in options:
+        client.set_options(default_timeout=options["request_timeout_ms"] / 1000)
     driver = Driver(client)
     emit(event="ready", client=f"nacos-sdk-python {importlib.metadata.version('nacos-sdk-python')}")
     for line in sys.stdin:
