@@ -178,7 +178,7 @@ class Reader:
 
     async def __aexit__(self, *exc: object) -> None:
         exited = [process.log for process in self._running if process.process.returncode is not None]
-        await self._stack.aclose()
+        await self._stack.__aexit__(*exc)  # After a failure, this prints the log of each program.
         assert not exited, f"a long-running program exited early: {exited}"
 
     def here(self, text: str) -> str:
