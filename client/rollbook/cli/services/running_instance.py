@@ -29,6 +29,7 @@ from rollbook.cli.server_choice import find_session_address, make_session_addres
 from rollbook.client import Client
 from rollbook.errors import Problem
 from rollbook.events import Event, Rejected
+from rollbook.timeouts import REFUSAL_RETRY_INTERVAL
 
 if TYPE_CHECKING:
     import signal
@@ -60,6 +61,7 @@ class RunningInstance:
         self._guard = guard
         self._command = command
         self._is_registered = asyncio.Event()
+        self._has_started = False
         self._application: ChildProcess | None = None
 
     async def run(self) -> int:
@@ -68,7 +70,7 @@ class RunningInstance:
         If there is no command, keep the instance registered until the task is canceled.
 
         Raises:
-            Problem: If the registry rejects the instance. The command is not started in that case.
+            Problem: If the registry rejects the instance before the command starts, which is then not run.
         """
         registering = asyncio.create_task(self._keep_registered())
         answered = asyncio.create_task(self._is_registered.wait())
@@ -80,6 +82,7 @@ class RunningInstance:
                 raise Problem("unauthenticated", f"the registry {self._client.last_error}. {LOG_IN}")
             if registering.done() or not self._command:
                 await registering
+            self._has_started = True
             self._application = await start_application(
                 self._entry.service, self._command, {}, self._guard, reads_input=True
             )
@@ -108,11 +111,12 @@ class RunningInstance:
             failures=self._check.failures, successes=self._check.successes, interval=self._check.interval
         )
         entry = msgspec.structs.replace(self._entry, alive=None if check else True)
-        async with self._client.register(entry):
+        async with contextlib.AsyncExitStack() as stack:
+            await self._register(entry, stack)
             address = f"{format_url_host(entry.ip)}:{entry.port}"
             click.echo(f"{entry.service} is registered as {address}", err=True)
             self._is_registered.set()
-            self._client.listen(self._report_refusal)
+            self._client.listen(self._handle_event)
             while check is not None:
                 failure = await _run_check(check, self._check.timeout)
                 if failure is not None and state.record_result(healthy=not failure):
@@ -122,12 +126,25 @@ class RunningInstance:
                 await asyncio.sleep(state.next_check_delay)
             await asyncio.Event().wait()
 
-    def _report_refusal(self, event: Event) -> None:
+    async def _register(self, entry: Entry, stack: contextlib.AsyncExitStack) -> None:
+        """Wait for the first acceptance. Only after that does the SDK retry a rejected entry by itself."""
+        while True:
+            try:
+                return await stack.enter_async_context(self._client.register(entry))
+            except Problem as problem:
+                if not self._has_started:
+                    raise
+                self._report_refusal(problem)
+                await asyncio.sleep(REFUSAL_RETRY_INTERVAL)
+
+    def _handle_event(self, event: Event) -> None:
         if isinstance(event, Rejected):
-            click.echo(
-                f"Registration of {event.ref.service} was rejected: {event.problem.detail}; retrying",
-                err=True,
-            )
+            self._report_refusal(event.problem)
+
+    def _report_refusal(self, problem: Problem) -> None:
+        click.echo(
+            f"Registration of {self._entry.service} was rejected: {problem.detail}; retrying", err=True
+        )
 
 
 async def run_instance(api: ApiClient, entry: Entry, check: Check, command: Sequence[str]) -> int:

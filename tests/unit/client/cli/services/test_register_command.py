@@ -9,6 +9,11 @@ import sys
 import pytest
 
 from ports import free_port
+from registrykit import an_entry
+from rollbook._shared.model.record_models import Check
+from rollbook.cli.dev.processes import ProcessGuard
+from rollbook.cli.services import running_instance
+from serverkit import until
 from tlskit import Authority
 
 APPLICATION = """
@@ -90,6 +95,27 @@ async def test_refused_instance_starts_no_command(registry, start_command):
     assert (status, output) == (1, "")
     assert errors.startswith("Error: ")
     assert "full" in errors
+
+
+async def test_a_rejection_after_the_command_has_started_is_reported_and_retried(
+    registry, monkeypatch, capsys
+):
+    monkeypatch.setattr(running_instance, "REGISTRATION_TIMEOUT", 0)
+    monkeypatch.setattr(running_instance, "REFUSAL_RETRY_INTERVAL", 0.05)
+    await registry.request("PUT", "/namespaces/full", json={"max_instances": 0})
+    client, entry = await registry.client(), an_entry(namespace="full")
+    async with ProcessGuard() as guard:
+        instance = running_instance.RunningInstance(
+            client, entry, Check(type="none"), guard, ["sleep", "300"]
+        )
+        running = asyncio.create_task(instance.run())
+        await until(lambda: "Registration of orders was rejected" in capsys.readouterr().err, timeout=60)
+        await registry.request("PUT", "/namespaces/full", json={"max_instances": 1})
+        await until(lambda: "orders is registered" in capsys.readouterr().err, timeout=60)
+        assert len((await registry.request("GET", "/services/orders?namespace=full"))[1]["instances"]) == 1
+        await until(lambda: instance._application, timeout=60)
+        instance.kill()
+        await running
 
 
 async def test_without_a_login_no_command_is_started(start, start_command):
