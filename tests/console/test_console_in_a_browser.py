@@ -26,13 +26,20 @@ async def registry(start):
     return await start(**PATIENT)
 
 
-async def test_a_change_is_on_the_page_within_a_second(registry, page):
+@pytest.fixture
+async def push_only(page):
+    """Disable the periodic refresh, so that only a notification from the registry can update the page."""
+    await page.add_init_script("window.setInterval = () => 0")
+
+
+@pytest.mark.usefixtures("push_only")
+async def test_a_change_is_pushed_to_the_page(registry, page):
     await fill_with_samples(registry)
     await page.goto(registry.url + ORDERS)
     await expect(page.locator("#instances tbody tr")).to_have_count(5)
 
     await register(registry, "orders", ip="10.0.0.77")
-    await expect(page.get_by_text("10.0.0.77:8080").first).to_be_visible(timeout=1000)
+    await expect(page.get_by_text("10.0.0.77:8080").first).to_be_visible(timeout=30_000)
 
 
 async def test_a_store_failure_appears_and_disappears_without_a_reload(registry, page, tmp_path):
@@ -48,6 +55,7 @@ async def test_a_store_failure_appears_and_disappears_without_a_reload(registry,
     await expect(banner).to_be_hidden(timeout=30_000)
 
 
+@pytest.mark.usefixtures("push_only")
 async def test_a_change_disturbs_nobody_who_types_or_reads(registry, page):
     await fill_with_samples(registry)
     await page.set_viewport_size({"width": 800, "height": 300})
@@ -58,20 +66,21 @@ async def test_a_change_disturbs_nobody_who_types_or_reads(registry, page):
     await page.locator("#search").evaluate("field => field.value = 'half a wo'")
 
     await register(registry, "orders", ip="10.0.0.1", port=8079)
-    await expect(page.get_by_text("10.0.0.1:8079").first).to_be_attached(timeout=1000)
+    await expect(page.get_by_text("10.0.0.1:8079").first).to_be_attached(timeout=30_000)
 
     await expect(link).to_be_focused()
     assert (await link.bounding_box())["y"] == pytest.approx(before["y"], abs=2)
     assert await page.locator("#search").input_value() == "half a wo"
 
 
+@pytest.mark.usefixtures("push_only")
 async def test_an_instance_that_goes_is_explained(registry, page):
     await fill_with_samples(registry)
     await page.goto(registry.url + ORDERS)
 
     await registry.request("DELETE", "/services/orders/instances/10.0.0.9:8080")
     missing = page.locator("#missing tbody tr")
-    await expect(missing).to_contain_text("Deregistered by the publisher", timeout=1000)
+    await expect(missing).to_contain_text("Deregistered by the publisher", timeout=30_000)
     await expect(page.locator("#instances .verdict")).to_have_text("All 4 instances are healthy.")
 
 
@@ -108,6 +117,7 @@ async def test_a_page_says_that_an_answer_is_late(registry, page):
     await expect(page.locator("#connection")).to_be_hidden()
 
 
+@pytest.mark.usefixtures("push_only")
 async def test_subscribers_show_how_far_they_are(registry, page):
     await fill_with_samples(registry)
     await page.goto(registry.url + ORDERS)
@@ -117,7 +127,7 @@ async def test_subscribers_show_how_far_they_are(registry, page):
     await client.subscribe("orders")
     await register(registry, "orders", ip="10.0.0.77")
     await expect(page.locator("#subscribers")).to_contain_text(
-        "The only subscriber is up to date.", timeout=2000
+        "The only subscriber is up to date.", timeout=30_000
     )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
+import fcntl
 import os
 import shutil
 import subprocess
@@ -21,15 +21,18 @@ def unpacked(package: str) -> Path:
         NoPackage: the download failed.
     """
     cache = Path(os.environ.get("ROLLBOOK_CACHE") or Path.home() / ".cache/rollbook") / package
-    if not (cache / "root").exists():
-        _fetch(package, cache)
+    cache.mkdir(parents=True, exist_ok=True)
+    # Test workers take turns, because apt-get fails while another process is updating the package lists.
+    with (cache.parent / "debian.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (cache / "root").exists():
+            _fetch(package, cache)
     return cache / "root"
 
 
 def _fetch(package: str, cache: Path) -> None:
     if shutil.which("apt-get") is None or shutil.which("dpkg-deb") is None:
         raise NoPackage(f"{package} is not installed, and this is no Debian to fetch it from")
-    cache.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=cache) as name:
         here = Path(name)
         download = ("apt-get", "download", package)
@@ -43,9 +46,7 @@ def _fetch(package: str, cache: Path) -> None:
             _run(*download, cwd=here)
         (archive,) = here.glob("*.deb")
         _run("dpkg-deb", "--extract", str(archive), "root", cwd=here)
-        with contextlib.suppress(OSError):
-            # The first of several processes wins, with the same package.
-            (here / "root").rename(cache / "root")
+        (here / "root").rename(cache / "root")
 
 
 def _run(*argv: str, cwd: Path) -> None:

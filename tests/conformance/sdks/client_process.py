@@ -133,7 +133,8 @@ class Sdk:
             )  # fmt: skip
         self._reading = asyncio.create_task(self._read())
         try:
-            async with asyncio.timeout(PATIENCE), self._news:
+            # A Spring application can take most of a minute to start on a busy machine.
+            async with asyncio.timeout(3 * PATIENCE), self._news:
                 await self._news.wait_for(lambda: self.name or self._reading.done())
             assert self.name, f"{self.kind} ended at once: {self.log.read_text()[-2000:]}"
         except BaseException:
