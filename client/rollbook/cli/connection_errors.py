@@ -77,8 +77,8 @@ def explain_session_errors(url: str, report: Callable[[str, str], None]) -> Iter
     """Replace the SDK's warning about a failed connection with a call to ``report(cause, advice)``."""
 
     def intercept(record: logging.LogRecord) -> bool:
-        # The SDK logs this warning once per outage, while it is handling the exception. It raises a plain
-        # ConnectionError only for an unusable token, and that message already names the cause.
+        # The SDK logs this warning once per outage, while it is handling the exception. The SDK raises a
+        # plain ConnectionError only for an unusable token, and that message already names the cause.
         error = sys.exception()
         if not isinstance(error, OSError) or type(error) is ConnectionError or "connect to" not in record.msg:
             return True

@@ -71,7 +71,7 @@ def parse_service(
 ) -> ExposedService | RejectedService | None:
     """Interpret a Service. Return ``None`` if it does not ask for endpoints or is being deleted.
 
-    ``last_path`` is its last valid ``source_path``, which is subject to the same rules as the annotations.
+    ``last_path`` is the Service's last valid ``source_path``. The same rules apply to it as to annotations.
     """
     metadata, spec = service["metadata"], service.get("spec") or {}
     uid, namespace, annotations = metadata["uid"], metadata["namespace"], metadata.get("annotations") or {}

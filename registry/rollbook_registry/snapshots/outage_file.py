@@ -1,6 +1,6 @@
 """Keeps outages and their dismissals across restarts.
 
-They have their own file, because they must be saved sooner than the next snapshot. It consists of a header,
+The records are stored separately because they cannot wait for the next snapshot. The file contains a header,
 an XXH3-128 checksum, and the records as MessagePack. No failure in this module is fatal.
 """
 
@@ -44,7 +44,7 @@ class OutageFile:
         return self._saved
 
     async def save_outages(self) -> None:
-        """Save the records if they have changed, and wait for the disk until the timeout."""
+        """Save the records if they have changed, and wait for the write to finish or time out."""
         write = self._worker.submit(self._write_records, self._outages.export_state().records)
         await asyncio.wait([asyncio.wrap_future(write)], timeout=self._timeout)
 

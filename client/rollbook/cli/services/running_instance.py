@@ -70,7 +70,8 @@ class RunningInstance:
         If there is no command, keep the instance registered until the task is canceled.
 
         Raises:
-            Problem: If the registry rejects the instance before the command starts, which is then not run.
+            Problem: If the registry rejects the instance before the command starts. The command is not run
+                in that case.
         """
         registering = asyncio.create_task(self._keep_registered())
         answered = asyncio.create_task(self._is_registered.wait())
@@ -127,7 +128,7 @@ class RunningInstance:
             await asyncio.Event().wait()
 
     async def _register(self, entry: Entry, stack: contextlib.AsyncExitStack) -> None:
-        """Wait for the first acceptance. Only after that does the SDK retry a rejected entry by itself."""
+        """Retry until the registry first accepts the entry. The SDK handles later rejections."""
         while True:
             try:
                 return await stack.enter_async_context(self._client.register(entry))
@@ -168,7 +169,7 @@ async def run_instance(api: ApiClient, entry: Entry, check: Check, command: Sequ
     try:
         ip = entry.ip or await find_address_facing_registry([address])
     except OSError as error:
-        # This error has lost its cause. A request fails in the same way and reports the cause.
+        # This error omits the cause, so send a request that fails with a more specific message.
         await api.for_registry(url).fetch_text("/healthz")
         raise click.ClickException(f"{error}. Specify this machine's address with --ip") from None
     instance_id = f"{entry.service}:{entry.port}:{socket.gethostname()}"
