@@ -44,6 +44,8 @@ MAX_PLAIN_TEXT: Final = 64 * 1024
 
 SMALL_TEXT: Final = 256
 """Diffs of up to this many bytes are compressed with a small window."""
+LARGE_TEXT: Final = 256 * 1024
+"""Larger diffs use a faster compression level, because they are compressed on the event loop."""
 TINY_TEXT: Final = 64
 """Diffs of up to this many bytes are stored without compression."""
 
@@ -285,7 +287,7 @@ def _count_common_suffix(one: bytes, other: bytes, limit: int) -> int:
 
 def _compress(data: bytes) -> bytes:
     if len(data) > SMALL_TEXT:
-        return zlib.compress(data, 6)
+        return zlib.compress(data, 6 if len(data) <= LARGE_TEXT else 4)
     if len(data) <= TINY_TEXT:
         # Compression would gain nothing, so build a zlib stream with one stored block (RFC 1950 and 1951).
         size = len(data).to_bytes(2, "little")
