@@ -115,31 +115,31 @@ class ActionPages:
         async def show_form(request: PageRequest) -> web.Response:
             action = await open_action(request)
             values = FormValues.from_fields(action.fields).replace(version=action.version)
-            return self._render(request, action, values)
+            return await self._render(request, action, values)
 
         async def handle_form(request: PageRequest) -> web.Response:
             values = await read_form(request.http, max_fields=max_fields)
             self._sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
             action = await open_action(request)
             if (edited := _add_or_remove_row(action, values)) is not None:
-                return self._render(request, action, edited)
+                return await self._render(request, action, edited)
             try:
                 if values.get_text(STEP_FIELD) == PREVIEW_STEP:
                     action.make_call(values)
-                    return self._render(request, action, values)
+                    return await self._render(request, action, values)
                 action.check_permission(request.viewer)
                 call = action.make_call(values)
                 _check_version(values, action)
                 action.check_new(values)
                 await self._api.call_api(request.http, call, request.viewer)
             except Problem as problem:
-                return self._render(request, action, values, problem)
+                return await self._render(request, action, values, problem)
             back = action.back if isinstance(action.back, str) else action.back(values)
             return self._sessions.redirect_with_notice(request.http, back, action.result)
 
         return [Page("GET", path, show_form), Page("POST", path, handle_form)]
 
-    def _render(
+    async def _render(
         self, request: PageRequest, action: Action, values: FormValues, problem: Problem | None = None
     ) -> web.Response:
         # The form keeps the version that it was opened with until the viewer has been told about a change.
@@ -157,13 +157,13 @@ class ActionPages:
             command=self._format_command(request, action, values),
             is_outdated=is_outdated,
         )
-        return self._renderer.render_page(
-            "action.html",
-            view,
-            viewer=request.viewer,
-            path=request.http.path,
-            status=problem.status if problem is not None else web.HTTPOk.status_code,
-        )
+        viewer, path = request.viewer, request.http.path
+        status = problem.status if problem is not None else web.HTTPOk.status_code
+        if action.difference:
+            return await self._renderer.render_large_page(
+                "action.html", view, viewer=viewer, path=path, status=status
+            )
+        return self._renderer.render_page("action.html", view, viewer=viewer, path=path, status=status)
 
     def _format_command(self, request: PageRequest, action: Action, values: FormValues) -> str:
         try:

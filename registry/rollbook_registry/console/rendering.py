@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlencode
 
 import jinja2
@@ -23,6 +23,7 @@ from rollbook._shared.configs.delivery import describe_state
 from rollbook._shared.model.identifiers import format_url_host, parse_instance_key
 from rollbook._shared.model.store_failures import get_store_advice
 from rollbook._shared.program.wording import format_count
+from rollbook_registry.configs.content_work import run_in_worker
 from rollbook_registry.console.views.code_examples import make_config_examples, make_service_examples
 
 if TYPE_CHECKING:
@@ -165,6 +166,13 @@ class Renderer:
             charset="utf-8",
             headers=SECURITY_HEADERS | {"Cache-Control": "no-store"},
         )
+
+    async def render_large_page(self, template: str, view: object, **options: Any) -> web.Response:
+        """Call `render_page` in the content thread, because thousands of lines would block the event loop.
+
+        The view must not refer to anything that the event loop can modify in the meantime.
+        """
+        return await run_in_worker(copy_context().run, self.render_page, template, view, **options)
 
     def _make_static_url(self, name: str) -> str:
         return f"/console/static/{name}?v={self.static_files[name].version}"

@@ -441,7 +441,7 @@ class ConfigEditor:
             problem=problem,
             review=review,
         )
-        return self._renderer.render_page(
+        return await self._renderer.render_large_page(
             "config_edit.html",
             view,
             viewer=request.viewer,

@@ -333,9 +333,7 @@ class ConfigImport:
             copies=copies,
             problem=problem,
         )
-        # Rendering thousands of diff lines would block the event loop.
-        return await asyncio.to_thread(
-            self._renderer.render_page,
+        return await self._renderer.render_large_page(
             "config_import.html",
             view,
             viewer=request.viewer,

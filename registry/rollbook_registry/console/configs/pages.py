@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote
@@ -295,14 +294,8 @@ class ConfigPages:
             clients=clients.value,
             refusal=find_write_refusal(self._center, request, key),
         )
-        # Compiling this template and rendering thousands of lines would block the event loop.
-        return await asyncio.to_thread(
-            self._renderer.render_page,
-            "config.html",
-            view,
-            viewer=request.viewer,
-            path=request.http.path,
-            content=listing.content,
+        return await self._renderer.render_large_page(
+            "config.html", view, viewer=request.viewer, path=request.http.path, content=listing.content
         )
 
     async def send_text(self, request: PageRequest) -> web.Response:
@@ -329,8 +322,10 @@ class ConfigPages:
         async with self._diffs.take_turn():
             old, new = await self._versions.find_sides(other, query.get("from", ""), key, query.get("to", ""))
             lines = await compare_versions(self._center, request, old, new)
-        view = DiffView(key, _name_side(old, other != key), _name_side(new, other != key), lines, query)
-        return self._render(request, "config_diff.html", view)
+            view = DiffView(key, _name_side(old, other != key), _name_side(new, other != key), lines, query)
+            return await self._renderer.render_large_page(
+                "config_diff.html", view, viewer=request.viewer, path=request.http.path
+            )
 
     async def compare_namespaces(self, request: PageRequest) -> web.Response:
         self._center.check_enabled()
