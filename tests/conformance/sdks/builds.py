@@ -161,6 +161,18 @@ def _start_java(main: str) -> Callable[[Path, Path], list[str]]:
     return command
 
 
+def _go(name: str) -> Build:
+    return Build(
+        name=name,
+        sources=name,
+        inputs=("go.mod", "go.sum", "main.go"),
+        programs=("go",),
+        make=_make_go,
+        command=lambda home, _directory: [str(home / "driver")],
+        options=lambda _: {},
+    )
+
+
 def _java(name: str, version: str) -> Build:
     return Build(
         name=name,
@@ -226,15 +238,7 @@ BUILDS = {
             command=lambda _home, _directory: ["node", str(CLIENTS / "node/driver.js")],
             options=lambda home: {"modules": str(home / "node_modules")},
         ),
-        Build(
-            name="go",
-            sources="go",
-            inputs=("go.mod", "go.sum", "main.go"),
-            programs=("go",),
-            make=_make_go,
-            command=lambda home, _directory: [str(home / "driver")],
-            options=lambda _: {},
-        ),
+        _go("go"),
         _java("java", "2.5.1"),
         _java("java1", "1.4.8"),
         _java("java3", "3.1.1"),
@@ -262,15 +266,7 @@ Alibaba: later ones never read ``shared-configs`` and ``extension-configs``;
 GRPC_BUILDS = {
     build.name: build
     for build in (
-        Build(
-            name="grpc-go",
-            sources="grpc-go",
-            inputs=("go.mod", "go.sum", "main.go"),
-            programs=("go",),
-            make=_make_go,
-            command=lambda home, _directory: [str(home / "driver")],
-            options=lambda _: {},
-        ),
+        _go("grpc-go"),
         Build(
             name="grpc-java",
             sources="grpc-java",
