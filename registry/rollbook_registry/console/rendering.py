@@ -172,7 +172,8 @@ class Renderer:
 
         The view must not refer to anything that the event loop can modify in the meantime.
         """
-        return await run_in_worker(copy_context().run, self.render_page, template, view, **options)
+        context = copy_context()
+        return await run_in_worker(lambda: context.run(self.render_page, template, view, **options))
 
     def _make_static_url(self, name: str) -> str:
         return f"/console/static/{name}?v={self.static_files[name].version}"
