@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from urllib.parse import urlencode
 
 import schemathesis
@@ -29,7 +30,7 @@ def map_query(context, query):
 def map_case(context, case):
     # schemathesis' coverage phase skips map_body and filter_body.
     if isinstance(case.body, dict):
-        case.body = without_checks(whole(case.body))
+        case.body = without_checks(whole(with_plain_zones(case.body)))
     return case
 
 
@@ -48,6 +49,18 @@ def without_checks(value):
     check = changed.get("check")
     if isinstance(check, dict) and check.get("type", "tcp") in ("tcp", "http", "https"):
         changed["check"] = {**check, "type": "none"}
+    return changed
+
+
+def with_plain_zones(value):
+    """Change IPv6 zones such as ``%12``, which schemathesis would decode when it reuses the key in a path."""
+    if isinstance(value, list):
+        return [with_plain_zones(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    changed = {key: with_plain_zones(item) for key, item in value.items()}
+    if isinstance(changed.get("ip"), str):
+        changed["ip"] = re.sub(r"%[0-9A-Fa-f](?=[0-9A-Fa-f])", "%z", changed["ip"])
     return changed
 
 
