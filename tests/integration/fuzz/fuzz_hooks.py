@@ -30,7 +30,7 @@ def map_query(context, query):
 def map_case(context, case):
     # schemathesis' coverage phase skips map_body and filter_body.
     if isinstance(case.body, dict):
-        case.body = without_checks(whole(with_plain_zones(case.body)))
+        case.body = map_objects(without_check, whole(map_objects(with_plain_zone, case.body)))
     return case
 
 
@@ -39,29 +39,28 @@ def filter_case(context, case):
     return times_fit(case.body) and (not isinstance(case.body, dict) or check_fits(case.body))
 
 
-def without_checks(value):
+def map_objects(change, value):
+    """Apply ``change`` to every object in a JSON value, starting with the innermost objects."""
+    if isinstance(value, list):
+        return [map_objects(change, item) for item in value]
+    if isinstance(value, dict):
+        return change({key: map_objects(change, item) for key, item in value.items()})
+    return value
+
+
+def without_check(item):
     """Turn health checks off: they would look up generated names and connect to generated addresses."""
-    if isinstance(value, list):
-        return [without_checks(item) for item in value]
-    if not isinstance(value, dict):
-        return value
-    changed = {key: without_checks(item) for key, item in value.items()}
-    check = changed.get("check")
+    check = item.get("check")
     if isinstance(check, dict) and check.get("type", "tcp") in ("tcp", "http", "https"):
-        changed["check"] = {**check, "type": "none"}
-    return changed
+        return item | {"check": check | {"type": "none"}}
+    return item
 
 
-def with_plain_zones(value):
+def with_plain_zone(item):
     """Change IPv6 zones such as ``%12``, which schemathesis would decode when it reuses the key in a path."""
-    if isinstance(value, list):
-        return [with_plain_zones(item) for item in value]
-    if not isinstance(value, dict):
-        return value
-    changed = {key: with_plain_zones(item) for key, item in value.items()}
-    if isinstance(changed.get("ip"), str):
-        changed["ip"] = re.sub(r"%[0-9A-Fa-f](?=[0-9A-Fa-f])", "%z", changed["ip"])
-    return changed
+    if isinstance(item.get("ip"), str):
+        return item | {"ip": re.sub(r"%[0-9A-Fa-f](?=[0-9A-Fa-f])", "%z", item["ip"])}
+    return item
 
 
 def whole(value):
