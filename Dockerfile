@@ -1,9 +1,9 @@
 # Builds the Rollbook images: `docker build --target registry|sidecar|operator .`
 # This file uses no BuildKit features, so it also works with Buildah and Podman.
 #
-# Each image contains Python and a virtual environment with one component, the client package, and their
-# hash-pinned dependencies. The images contain no build tools and no pip. Dependencies are installed before
-# the source is copied, so their layers stay cached when the source changes.
+# Each image contains Python and a virtual environment with one component, the SDK, the common code, the CLI,
+# and their hash-pinned dependencies. The images contain no build tools and no pip. Dependencies are installed
+# before the source is copied, so their layers stay cached when the source changes.
 ARG BASE=python:3.11-slim
 
 # This stage provides the build tools. Neither they nor pip's cache end up in the final images.
@@ -45,10 +45,12 @@ RUN pip --python /opt/rollbook/bin/python install --no-compile --require-hashes 
  && find /opt/rollbook -type d -name tests -prune -exec rm -rf {} + \
  && python -m compileall -q --invalidation-mode unchecked-hash /opt/rollbook/lib
 COPY pyproject.toml README.md LICENSE ./
-COPY client ./client
+COPY sdk ./sdk
+COPY common ./common
+COPY cli ./cli
 COPY registry ./registry
 COPY bridge ./bridge
-# The wheel contains only the client package and these components, because no other source was copied.
+# The wheel contains only these packages, because no other source was copied.
 RUN pip wheel --no-deps --no-build-isolation -w dist . \
  && pip --python /opt/rollbook/bin/python install --no-compile --no-deps dist/*.whl \
  && find /opt/rollbook/bin ! -type d ! -name 'python*' ! -name rollbook ! -name rollbook-registry \
@@ -63,7 +65,7 @@ COPY --from=registry-build /opt/rollbook /opt/rollbook
 # that Rollbook uses, because the base image has no bytecode and a read-only filesystem cannot cache it. Skip
 # kubernetes_api and kubeconfig, which need the kubernetes package that only the operator image includes.
 RUN PYTHONDONTWRITEBYTECODE= python -c "import importlib, pkgutil; \
-[importlib.import_module(m.name) for p in ('rollbook', 'rollbook_registry', 'rollbook_bridge') \
+[importlib.import_module(m.name) for p in ('rollbook', 'rollbook_common', 'rollbook_cli', 'rollbook_registry', 'rollbook_bridge') \
 for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') if not m.name.endswith(('__main__', 'kubernetes_api', 'kubeconfig'))]"
 # Use the C library's allocator, which returns more free memory to the operating system. A single live object
 # pins a 1 MiB arena in Python's allocator, but only a 4 KiB page with malloc. See
@@ -81,7 +83,9 @@ RUN pip --python /opt/rollbook/bin/python install --no-compile --require-hashes 
  && find /opt/rollbook -type d -name tests -prune -exec rm -rf {} + \
  && python -m compileall -q --invalidation-mode unchecked-hash /opt/rollbook/lib
 COPY pyproject.toml README.md LICENSE ./
-COPY client ./client
+COPY sdk ./sdk
+COPY common ./common
+COPY cli ./cli
 COPY sidecar ./sidecar
 RUN pip wheel --no-deps --no-build-isolation -w dist . \
  && pip --python /opt/rollbook/bin/python install --no-compile --no-deps dist/*.whl \
@@ -94,10 +98,10 @@ LABEL org.opencontainers.image.title="rollbook-sidecar" \
 COPY --from=sidecar-build /opt/rollbook /opt/rollbook
 # Also skip the modules that need PyYAML or protobuf, which this image does not include.
 RUN PYTHONDONTWRITEBYTECODE= python -c "import importlib, pkgutil; \
-[importlib.import_module(m.name) for p in ('rollbook', 'rollbook_sidecar') \
+[importlib.import_module(m.name) for p in ('rollbook', 'rollbook_common', 'rollbook_cli', 'rollbook_sidecar') \
 for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') \
 if not m.name.endswith(('__main__', 'kubernetes_api', 'kubeconfig')) and '.yaml_' not in m.name \
-and not m.name.startswith('rollbook._shared.nacos')]"
+and not m.name.startswith('rollbook_common.nacos')]"
 USER 65532:65532
 EXPOSE 8849 8850
 ENTRYPOINT ["rollbook-sidecar"]
@@ -110,7 +114,9 @@ RUN pip --python /opt/rollbook/bin/python install --no-compile --require-hashes 
  && find /opt/rollbook -type d -name tests -prune -exec rm -rf {} + \
  && python -m compileall -q --invalidation-mode unchecked-hash /opt/rollbook/lib
 COPY pyproject.toml README.md LICENSE ./
-COPY client ./client
+COPY sdk ./sdk
+COPY common ./common
+COPY cli ./cli
 COPY operator ./operator
 RUN pip wheel --no-deps --no-build-isolation -w dist . \
  && pip --python /opt/rollbook/bin/python install --no-compile --no-deps dist/*.whl \
@@ -123,9 +129,9 @@ LABEL org.opencontainers.image.title="rollbook-operator" \
 COPY --from=operator-build /opt/rollbook /opt/rollbook
 # Skip the modules that need h2 or protobuf, which this image does not include.
 RUN PYTHONDONTWRITEBYTECODE= python -c "import importlib, pkgutil; \
-[importlib.import_module(m.name) for p in ('rollbook', 'rollbook_operator') \
+[importlib.import_module(m.name) for p in ('rollbook', 'rollbook_common', 'rollbook_cli', 'rollbook_operator') \
 for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') if not m.name.endswith('__main__') \
-and not m.name.startswith(('rollbook._shared.grpc', 'rollbook._shared.nacos'))]"
+and not m.name.startswith(('rollbook_common.grpc', 'rollbook_common.nacos'))]"
 USER 65532:65532
 EXPOSE 8080 8081 9443
 ENTRYPOINT ["rollbook-operator"]

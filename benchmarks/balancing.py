@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Final
 from benchmarks import sample_instances
 from benchmarks.report import Result, Row, Spread
 from rollbook import balance
-from rollbook._shared.model.balancing_settings import Balancing
-from rollbook._shared.model.identifiers import format_instance_key
 from rollbook.model import Instance
+from rollbook.model.balancing_settings import Balancing
+from rollbook.model.identifiers import format_instance_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -17,8 +17,8 @@ from benchmarks import sample_instances, web_socket
 from benchmarks.capacity_processes import TIMEOUT
 from benchmarks.http_load import request
 from benchmarks.nacos_grpc import connect_client, encode_request
-from rollbook._session import protocol
-from rollbook._shared.program.system_resources import raise_descriptor_limit
+from rollbook import protocol
+from rollbook_common.program.system_resources import raise_descriptor_limit
 from rollbook_registry.configs.sizes import RECORD_BYTES
 from rollbook_registry.naming.services import metadata_size
 

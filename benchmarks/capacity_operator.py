@@ -18,7 +18,7 @@ from benchmarks.capacity_processes import TIMEOUT, ChartRegistry, Peaks, scratch
 from benchmarks.chart import Chart
 from benchmarks.process import Process, Skipped, free_port
 from benchmarks.report import Result, once
-from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_registry.configs.sizes import RECORD_BYTES
 
 if TYPE_CHECKING:

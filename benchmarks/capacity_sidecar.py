@@ -22,7 +22,7 @@ from benchmarks.capacity_processes import Peaks, read_settings, scratch_director
 from benchmarks.chart import MIB, Chart
 from benchmarks.process import Registry, Sidecar
 from benchmarks.report import Result, Row, once
-from rollbook._shared.configs.files import MAX_CONFIG_FILES
+from rollbook_common.configs.mount_options import MAX_CONFIG_FILES
 
 if TYPE_CHECKING:
     from benchmarks.comparison import Options

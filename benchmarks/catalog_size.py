@@ -17,8 +17,8 @@ import msgspec
 
 from benchmarks import sample_instances
 from benchmarks.report import Result, Row, Spread, once
-from rollbook._shared.model.identifiers import LeaseId
 from rollbook.model import Entry, EntryRef
+from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import LeaseChanged, LeaseDeadline
 from rollbook_registry.naming.expiry import (

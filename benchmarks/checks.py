@@ -17,10 +17,10 @@ from prometheus_client import CollectorRegistry
 
 from benchmarks.process import Bare
 from benchmarks.report import Result, Row, Spread
-from rollbook._shared.model.record_models import Check
-from rollbook._shared.net.address_filter import AddressFilter
-from rollbook._shared.program import logs
 from rollbook.model import Entry
+from rollbook.model.records import Check
+from rollbook_common.net.address_filter import AddressFilter
+from rollbook_common.program import logs
 from rollbook_registry.checks.checker import ActiveHealthChecker
 from rollbook_registry.checks.probes import Prober
 from rollbook_registry.metrics import CheckMetrics

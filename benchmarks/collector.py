@@ -22,7 +22,7 @@ from benchmarks.process import Registry
 from benchmarks.report import Result, Row, Spread
 from benchmarks.soak_changes import percentile
 from benchmarks.web_socket import WebSocket, connect, masked
-from rollbook._session import protocol
+from rollbook import protocol
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

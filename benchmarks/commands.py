@@ -22,10 +22,10 @@ import msgspec
 
 from benchmarks import process, sample_instances
 from benchmarks.report import Result, Row, Spread
-from rollbook._shared.model.identifiers import ServiceKey, parse_instance_key
-from rollbook._shared.model.responses import RegistrationResult
-from rollbook._shared.program.logs import configure_logging
 from rollbook.model import EntryRef
+from rollbook.model.identifiers import ServiceKey, parse_instance_key
+from rollbook_common.api.responses import RegistrationResult
+from rollbook_common.program.logs import configure_logging
 from rollbook_registry.api.http.instances import InstanceBody
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT

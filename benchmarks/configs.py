@@ -27,10 +27,10 @@ from benchmarks.push_latency import BarePush, Push, measure, percentile
 from benchmarks.report import Result, Row, Spread
 from benchmarks.sample_instances import LONG
 from benchmarks.web_socket import WebSocket, connect, masked
-from rollbook._session import protocol
-from rollbook._shared.configs.models import compute_md5
-from rollbook._shared.nacos.payload import decode_payload
-from rollbook._shared.program.system_resources import raise_descriptor_limit
+from rollbook import protocol
+from rollbook.model.configs import compute_md5
+from rollbook_common.nacos.payload import decode_payload
+from rollbook_common.program.system_resources import raise_descriptor_limit
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator

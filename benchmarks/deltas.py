@@ -9,11 +9,11 @@ import msgspec
 
 from benchmarks import sample_instances
 from benchmarks.report import Result, Row, Spread
-from rollbook._session import protocol
-from rollbook._session.digest import compute_instance_digest, compute_list_digest, format_digest
-from rollbook._session.service_view import ServiceView
-from rollbook._shared.model.identifiers import ServiceKey, format_instance_key
+from rollbook import protocol
 from rollbook.model import Instance
+from rollbook.model.digest import compute_instance_digest, compute_list_digest, format_digest
+from rollbook.model.identifiers import ServiceKey, format_instance_key
+from rollbook.service_view import ServiceView
 
 if TYPE_CHECKING:
     from benchmarks.comparison import Options

@@ -18,7 +18,7 @@ from benchmarks.http_load import get
 from benchmarks.process import Registry, Sidecar, free_port
 from benchmarks.report import Result, Row, Spread
 from benchmarks.web_socket import connect, masked
-from rollbook._session import protocol
+from rollbook import protocol
 
 if TYPE_CHECKING:
     from benchmarks.comparison import Options

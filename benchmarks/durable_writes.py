@@ -25,8 +25,8 @@ from benchmarks.push_latency import percentile
 from benchmarks.replicas import COUNT, Replicas
 from benchmarks.report import Result, Row, Spread
 from benchmarks.web_socket import WebSocket, connect, masked
-from rollbook._session import protocol
-from rollbook._shared.model.record_models import Check, PersistentInstance
+from rollbook import protocol
+from rollbook.model.records import Check, PersistentInstance
 from rollbook_registry.records import codec
 from rollbook_registry.records.kinds import Override, OverrideChange, PersistentInstanceChange
 from rollbook_registry.records.stores.etcd import json_codec

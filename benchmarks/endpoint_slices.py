@@ -18,7 +18,7 @@ from benchmarks.pod_setup import SPACE, Operator, temporary_namespace, until
 from benchmarks.process import Registry, Skipped
 from benchmarks.report import Result, Row, Spread, once
 from rollbook import Client, Entry
-from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+from rollbook_common.kubernetes.kubernetes_api import KubeApi
 
 if TYPE_CHECKING:
     from benchmarks.comparison import Options

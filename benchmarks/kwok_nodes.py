@@ -7,7 +7,7 @@ import contextlib
 import itertools
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook._shared.kubernetes.kubernetes_api import MERGE_PATCH, KubeApi, KubeError
+from rollbook_common.kubernetes.kubernetes_api import MERGE_PATCH, KubeApi, KubeError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable

@@ -15,8 +15,8 @@ from benchmarks.configs import TEXT_BYTES, make_text
 from benchmarks.nacos_grpc import AT_ONCE, PATIENCE, BareGrpc, GrpcRegistry, connect_client, encode_request
 from benchmarks.push_latency import percentile
 from benchmarks.report import Result, Row, Spread
-from rollbook._shared.configs.models import compute_md5
-from rollbook._shared.nacos import payload
+from rollbook.model.configs import compute_md5
+from rollbook_common.nacos import payload
 
 if TYPE_CHECKING:
     from benchmarks.comparison import Options

@@ -19,8 +19,8 @@ from benchmarks.grpc_client import GrpcClient
 from benchmarks.process import Process, Registry, free_port
 from benchmarks.push_latency import percentile
 from benchmarks.report import Result, Row, Spread
-from rollbook._shared.nacos import payload
-from rollbook._shared.nacos.payload import Payload
+from rollbook_common.nacos import payload
+from rollbook_common.nacos.payload import Payload
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 from benchmarks import sample_instances
 from benchmarks.configs import make_text
 from benchmarks.nacos_grpc import AT_ONCE, PATIENCE, STANDING, connect_client, encode_request
-from rollbook._shared.configs.models import compute_md5
-from rollbook._shared.nacos.payload import decode_payload
+from rollbook.model.configs import compute_md5
+from rollbook_common.nacos.payload import decode_payload
 
 if TYPE_CHECKING:
     from collections.abc import Callable

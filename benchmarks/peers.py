@@ -28,7 +28,7 @@ from benchmarks.nacos_grpc import GrpcRegistry
 from benchmarks.peer_requests import CONFIGS, Requests, make_nacos_requests, make_own_requests
 from benchmarks.peer_subscribers import ConfigListener, Subscribers
 from benchmarks.report import Spread, number
-from rollbook._shared.program.system_resources import raise_descriptor_limit
+from rollbook_common.program.system_resources import raise_descriptor_limit
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

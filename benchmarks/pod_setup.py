@@ -18,8 +18,8 @@ import aiohttp
 from benchmarks import machine
 from benchmarks.kwok_nodes import ANYWHERE, is_ready, nodes
 from benchmarks.process import Process, Registry, Skipped, answers, free_port
-from rollbook._shared.kubernetes.kubernetes_api import KubeApi, KubeError
 from rollbook.client import Client
+from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable

@@ -17,12 +17,12 @@ from benchmarks.kwok_nodes import make
 from benchmarks.pod_setup import PODS, SPACE, Neighbour, following, template, until
 from benchmarks.process import Sidecar
 from benchmarks.report import Result, Row, once
-from rollbook._shared.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH
+from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH
 
 if TYPE_CHECKING:
     from benchmarks.comparison import Options
     from benchmarks.pod_setup import Scene, Sightings
-    from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+    from rollbook_common.kubernetes.kubernetes_api import KubeApi
 
 COUNT: Final = int(os.environ.get("ROLLBOOK_BENCH_PODS", "5000"))
 NODES: Final = tuple(f"{SPACE}-{n}" for n in range(50))

@@ -18,10 +18,9 @@ from benchmarks import sample_instances
 from benchmarks.process import Bare, Registry
 from benchmarks.report import Result, Row, Spread
 from benchmarks.web_socket import WebSocket, connect, masked
-from rollbook import Instance
-from rollbook._session import protocol
-from rollbook._shared.model.identifiers import format_instance_key
-from rollbook._shared.program.system_resources import raise_descriptor_limit
+from rollbook import Instance, protocol
+from rollbook.model.identifiers import format_instance_key
+from rollbook_common.program.system_resources import raise_descriptor_limit
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from benchmarks.report import Result, Row, Spread
 from rollbook import balance
-from rollbook._shared.model.balancing_settings import Balancing
-from rollbook._shared.model.identifiers import InstanceKey
 from rollbook.model import Instance
+from rollbook.model.balancing_settings import Balancing
+from rollbook.model.identifiers import InstanceKey
 
 if TYPE_CHECKING:
     from collections.abc import Callable

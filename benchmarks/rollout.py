@@ -14,7 +14,7 @@ from benchmarks import pod_setup
 from benchmarks.kwok_nodes import KWOK
 from benchmarks.pod_setup import MANAGED, SPACE, template, until
 from benchmarks.report import Result, Row, once
-from rollbook._shared.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH
+from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH
 
 if TYPE_CHECKING:
     from benchmarks.comparison import Options

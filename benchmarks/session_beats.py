@@ -17,7 +17,7 @@ from benchmarks.comparison import Options, Side, compare
 from benchmarks.process import Bare, Registry
 from benchmarks.report import Result
 from benchmarks.web_socket import WebSocket, connect, masked
-from rollbook._session import protocol
+from rollbook import protocol
 
 if TYPE_CHECKING:
     import ssl

@@ -16,8 +16,8 @@ from benchmarks import machine, sample_instances
 from benchmarks.process import Bare, Registry
 from benchmarks.report import Result, Row, Spread
 from benchmarks.web_socket import WebSocket, connect, masked
-from rollbook._session import protocol
-from rollbook._shared.program.system_resources import raise_descriptor_limit
+from rollbook import protocol
+from rollbook_common.program.system_resources import raise_descriptor_limit
 
 if TYPE_CHECKING:
     import ssl

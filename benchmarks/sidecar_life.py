@@ -23,7 +23,7 @@ from benchmarks.http_load import HttpLoad, get, request
 from benchmarks.process import Bare, Process, Registry, Sidecar
 from benchmarks.report import Result, Row, Spread
 from benchmarks.web_socket import connect, masked
-from rollbook._session import protocol
+from rollbook import protocol
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence

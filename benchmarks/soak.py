@@ -36,13 +36,13 @@ from benchmarks.soak_changes import LOST_AFTER, ChangeLog, percentile
 from benchmarks.soak_clients import Arrivals, Follower, Publisher
 from benchmarks.web_socket import WebSocket, connect, masked
 from rollbook import ServiceKey
-from rollbook._shared.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, format_instance_key
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, format_instance_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from rollbook import Entry
-    from rollbook._shared.model.identifiers import InstanceKey
+    from rollbook.model.identifiers import InstanceKey
 
 HEARTBEAT_INTERVAL: Final = 5.0
 

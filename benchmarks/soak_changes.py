@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from rollbook._shared.model.identifiers import InstanceKey
+    from rollbook.model.identifiers import InstanceKey
 
 LOST_AFTER: Final = 15.0
 """Seconds until a change that a subscriber hasn't received counts as lost."""

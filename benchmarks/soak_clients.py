@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from benchmarks.web_socket import WebSocket, connect, masked
-from rollbook._session import protocol
-from rollbook._session.service_view import RevisionMismatchError, ServiceView
+from rollbook import protocol
+from rollbook.service_view import RevisionMismatchError, ServiceView
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from benchmarks.soak_changes import ChangeLog
     from rollbook import Entry, EntryRef
-    from rollbook._session.protocol import Frame
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook.protocol import Frame
 
 SLICE: Final = 25
 

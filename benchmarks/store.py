@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from benchmarks.report import Result, Row, Spread
-from rollbook._shared.model.identifiers import LeaseId
-from rollbook._shared.program import logs
 from rollbook.model import Entry
+from rollbook.model.identifiers import LeaseId
+from rollbook_common.program import logs
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.leases import LeaseKind, LeaseWrite
 from rollbook_registry.naming.quotas import Quotas

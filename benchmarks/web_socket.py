@@ -7,8 +7,8 @@ import base64
 import os
 from typing import TYPE_CHECKING, Final, cast
 
-from rollbook._session.protocol import MSGPACK_SUBPROTOCOL
-from rollbook._session.websocket import OPCODE_BINARY, encode_client_frame
+from rollbook.net.websocket import OPCODE_BINARY, encode_client_frame
+from rollbook.protocol import MSGPACK_SUBPROTOCOL
 
 if TYPE_CHECKING:
     import ssl

@@ -7,6 +7,6 @@ The ``remote`` package is the client for the other side. ``services`` and ``conf
 decides what to copy and a synchronizer that applies the result. Both report to ``status``.
 """
 
-from rollbook._shared.program.extras import check_extra_packages
+from rollbook_common.program.extras import check_extra_packages
 
 check_extra_packages("bridge")

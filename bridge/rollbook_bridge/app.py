@@ -13,15 +13,15 @@ import structlog
 from aiohttp import web
 
 from rollbook import Client, __version__
-from rollbook._shared.net.tls import make_tls_context_factory
-from rollbook._shared.program.health_server import create_health_app, serve_app
-from rollbook._shared.program.text_files import read_token_file
 from rollbook.errors import Problem, bad_value
 from rollbook_bridge.configs.sync import ConfigSync
 from rollbook_bridge.remote.server import RemoteServer
 from rollbook_bridge.same_registry import check_sides_differ
 from rollbook_bridge.services.sync import ServiceSync
 from rollbook_bridge.status import BridgeStatus, Planned
+from rollbook_common.files.text_files import read_token_file
+from rollbook_common.net.tls import make_tls_context_factory
+from rollbook_common.program.health_server import create_health_app, serve_app
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,12 +11,12 @@ import structlog
 import uvloop
 
 from rollbook import __version__
-from rollbook._shared.program.logs import configure_logging
-from rollbook._shared.program.settings import OptionGroup, settings_command
 from rollbook.errors import Problem
 from rollbook_bridge.app import BridgeApp
 from rollbook_bridge.dry_run import format_plan
 from rollbook_bridge.settings import BridgeSettings
+from rollbook_common.program.logs import configure_logging
+from rollbook_common.settings.declarations import OptionGroup, settings_command
 
 log = structlog.get_logger("rollbook.bridge")
 

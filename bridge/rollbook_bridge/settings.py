@@ -9,19 +9,19 @@ from pathlib import Path  # noqa: TC003  # the settings parser evaluates type an
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from rollbook._session.registry_address import (
+from rollbook.errors import Problem, bad_value, missing_value
+from rollbook.model import identifiers
+from rollbook.model.identifiers import DEFAULT_NAMESPACE, MAX_HOST_LENGTH, MAX_PORT, ServiceKey
+from rollbook.net.registry_address import (
     DEFAULT_HTTP_PORT,
     DEFAULT_SESSION_PORT,
     check_registry_addresses,
 )
-from rollbook._shared.model import identifiers
-from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE, MAX_HOST_LENGTH, MAX_PORT, ServiceKey
-from rollbook._shared.net.tls import make_tls_context_factory
-from rollbook._shared.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
-from rollbook._shared.program.settings import setting
-from rollbook._shared.program.text_files import read_text, read_token_file
-from rollbook.errors import Problem, bad_value, missing_value
 from rollbook.patterns import WILDCARD, check_group_pattern, check_service_pattern, matches_wildcards
+from rollbook_common.files.text_files import read_text, read_token_file
+from rollbook_common.net.tls import make_tls_context_factory
+from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
+from rollbook_common.settings.declarations import setting
 
 GRPC_PORT_OFFSET: Final = 1000
 

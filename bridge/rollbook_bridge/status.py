@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
-from rollbook._shared.model.bridge_report import NOT_ATTEMPTED, BridgeReport, LinkReport
-from rollbook._shared.program.log_throttle import LogThrottle
 from rollbook_bridge.metrics import BridgeMetrics
+from rollbook_common.api.bridge_report import NOT_ATTEMPTED, BridgeReport, LinkReport
+from rollbook_common.program.log_throttle import LogThrottle
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Sequence

@@ -9,6 +9,6 @@ The ``webhook`` package runs as a separate process. It shares ``pod_annotations`
 the operator, so that both interpret a pod's annotations in the same way.
 """
 
-from rollbook._shared.program.extras import check_extra_packages
+from rollbook_common.program.extras import check_extra_packages
 
 check_extra_packages("operator")

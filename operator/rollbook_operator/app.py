@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import structlog
 
 from rollbook import events
-from rollbook._shared.net.tls import make_tls_context_factory
-from rollbook._shared.program.health_server import create_health_app, serve_app
-from rollbook._shared.program.text_files import read_token_file
 from rollbook.client import Client
+from rollbook_common.files.text_files import read_token_file
+from rollbook_common.net.tls import make_tls_context_factory
+from rollbook_common.program.health_server import create_health_app, serve_app
 from rollbook_operator import settings
 from rollbook_operator.configs.delivery_events import DeliveryEvents
 from rollbook_operator.configs.publisher import ConfigPublisher
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
     from pathlib import Path
 
-    from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+    from rollbook_common.kubernetes.kubernetes_api import KubeApi
     from rollbook_operator.settings import OperatorSettings
 
 log = structlog.get_logger("rollbook.operator")

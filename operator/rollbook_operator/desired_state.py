@@ -18,18 +18,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from rollbook._shared.kubernetes.config_mounts import SIDECAR_CONTAINER
-from rollbook._shared.kubernetes.pods import (
+from rollbook.errors import Problem
+from rollbook.model import Entry, check_entry, identifiers, limits
+from rollbook.model.identifiers import PORT_NAME_KEY
+from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
+from rollbook_common.kubernetes.pods import (
     NOT_LISTED_KEY,
     awaits_readiness_gate,
     is_debug_copy,
     is_pod_ready,
     pod_addresses,
 )
-from rollbook._shared.model import identifiers, limits
-from rollbook._shared.model.identifiers import PORT_NAME_KEY
-from rollbook.errors import Problem
-from rollbook.model import Entry, check_entry
 from rollbook_operator import pod_annotations
 from rollbook_operator.pod_annotations import AnnotationProblem, PodConfig
 

@@ -18,7 +18,7 @@ import structlog
 from rollbook_operator import retry
 
 if TYPE_CHECKING:
-    from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+    from rollbook_common.kubernetes.kubernetes_api import KubeApi
 
 log = structlog.get_logger("rollbook.operator")
 

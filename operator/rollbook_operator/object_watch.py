@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
-from rollbook._shared.kubernetes.kubernetes_api import WATCH_TIMEOUT, KubeError
+from rollbook_common.kubernetes.kubernetes_api import WATCH_TIMEOUT, KubeError
 from rollbook_operator import retry
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable, Mapping
 
-    from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+    from rollbook_common.kubernetes.kubernetes_api import KubeApi
     from rollbook_operator.metrics import OperatorMetrics
 
 log = structlog.get_logger("rollbook.operator")

@@ -14,21 +14,22 @@ import re
 import string
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rollbook._shared.configs import files as config_files
-from rollbook._shared.configs.models import ACCEPTED_CONFIG_TAG, check_config_tag
-from rollbook._shared.grpc.xds_bootstrap import GRPC_PORT_KEY
-from rollbook._shared.kubernetes import pods
-from rollbook._shared.model import identifiers, limits
-from rollbook._shared.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
-from rollbook._shared.program.parsing import parse_duration
-from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem
 from rollbook.model import (
     HEARTBEAT_INTERVAL_KEY,
     MAX_TIMING_MS,
     REMOVE_AFTER_KEY,
     UNHEALTHY_AFTER_KEY,
+    identifiers,
+    limits,
 )
+from rollbook.model.configs import ACCEPTED_CONFIG_TAG, check_config_tag
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
+from rollbook_common.configs import mount_options as config_files
+from rollbook_common.grpc.xds_bootstrap import GRPC_PORT_KEY
+from rollbook_common.kubernetes import pods
+from rollbook_common.program.wording import format_count
+from rollbook_common.settings.parsing import parse_duration
 from rollbook_operator.webhook.sidecar_resources import requests_within_limits
 
 if TYPE_CHECKING:

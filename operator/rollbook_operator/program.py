@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Final
 import structlog
 import uvloop
 
-from rollbook._shared.kubernetes.kubernetes_api import KubeApi, KubeError
-from rollbook._shared.program import logs
 from rollbook.errors import Problem, bad_value
+from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
+from rollbook_common.program import logs
 from rollbook_operator.leader_election import OperatorSuperseded
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from typing import Final
 
 import aiohttp
 
-from rollbook._shared.kubernetes.kubernetes_api import KubeError
+from rollbook_common.kubernetes.kubernetes_api import KubeError
 
 FIRST_DELAY: Final = 0.2
 MAX_DELAY: Final = 10.0

@@ -9,15 +9,15 @@ import re
 import socket
 from pathlib import Path  # noqa: TC003  # the settings parser evaluates type annotations at runtime
 
-from rollbook._session.registry_address import DEFAULT_HTTP_PORT, check_registry_addresses
-from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
-from rollbook._shared.kubernetes.service_account import SERVICE_ACCOUNT_DIR
-from rollbook._shared.model import identifiers
-from rollbook._shared.model.identifiers import MAX_PORT
-from rollbook._shared.net.tls import make_tls_context_factory
-from rollbook._shared.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
-from rollbook._shared.program.settings import setting
 from rollbook.errors import bad_value, missing_value
+from rollbook.model import identifiers
+from rollbook.model.identifiers import MAX_PORT
+from rollbook.net.registry_address import DEFAULT_HTTP_PORT, check_registry_addresses
+from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+from rollbook_common.kubernetes.service_account import SERVICE_ACCOUNT_DIR
+from rollbook_common.net.tls import make_tls_context_factory
+from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
+from rollbook_common.settings.declarations import setting
 from rollbook_operator import leader_election
 
 _OBJECT_NAME = re.compile(r"[a-z0-9](?:[a-z0-9.-]*[a-z0-9])?")

@@ -6,6 +6,6 @@ shares one event loop, so the catalog needs no locks, but long-running work must
 See ``docs/development/architecture.md`` for an overview.
 """
 
-from rollbook._shared.program.extras import check_extra_packages
+from rollbook_common.program.extras import check_extra_packages
 
 check_extra_packages("registry")

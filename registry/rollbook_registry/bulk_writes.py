@@ -16,8 +16,8 @@ from rollbook_registry.naming.events import EventReason
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from rollbook._shared.model.identifiers import LeaseId
     from rollbook.model import Entry, EntryRef
+    from rollbook.model.identifiers import LeaseId
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.quotas import Demand
     from rollbook_registry.registry import Registry

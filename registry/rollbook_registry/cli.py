@@ -20,9 +20,9 @@ with lean_imports():
     import structlog
 
     from rollbook import __version__
-    from rollbook._shared.program import logs
-    from rollbook._shared.program.settings import OptionGroup, settings_command
     from rollbook.errors import Problem
+    from rollbook_common.program import logs
+    from rollbook_common.settings.declarations import OptionGroup, settings_command
     from rollbook_registry.essential_tasks import TaskSupervisor
     from rollbook_registry.runtime.garbage_collection import GarbageCollector
     from rollbook_registry.runtime.loop_monitor import EventLoopMonitor

@@ -11,7 +11,7 @@ from rollbook.errors import bad_value
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
 
 _PLACEHOLDER: Final = re.compile(r"\{([^{}]*)\}")
 _PLACEHOLDERS: Final = frozenset({"namespace", "group", "service"})

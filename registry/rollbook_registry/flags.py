@@ -11,10 +11,10 @@ from __future__ import annotations
 import dataclasses
 from pathlib import Path
 
-from rollbook._shared.model.record_models import MAX_CHECK_INTERVAL, MAX_CHECK_THRESHOLD, MIN_CHECK_INTERVAL
-from rollbook._shared.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
-from rollbook._shared.program.settings import setting
-from rollbook._shared.program.toml_values import TomlForm, format_list
+from rollbook.model.records import MAX_CHECK_INTERVAL, MAX_CHECK_THRESHOLD, MIN_CHECK_INTERVAL
+from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
+from rollbook_common.settings.declarations import setting
+from rollbook_common.settings.toml_values import TomlForm, format_list
 from rollbook_registry.replication.peers.addresses import MAX_REPLICAS
 
 

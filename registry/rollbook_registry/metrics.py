@@ -15,8 +15,8 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
-from rollbook._shared.model.store_failures import EtcdSpace
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
+from rollbook_common.api.store_failures import EtcdSpace
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.rejections import SETTINGS, RejectionLog
 

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from rollbook._shared.model.rejections import PROBE_SERVICE
+from rollbook_common.api.rejections import PROBE_SERVICE
 from rollbook_registry.naming.outages import MAX_OUTAGES, MAX_UNREGISTERED, PEER_MEMORY, is_available
 from rollbook_registry.pacing import paced
 
 if TYPE_CHECKING:
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.registry import Registry
 
 log = structlog.get_logger("rollbook.registry")

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import structlog
 
-from rollbook._shared.program.clock import StallAwareClock
-from rollbook._shared.program.wording import format_count
+from rollbook.clock import StallAwareClock
 from rollbook.errors import Problem
+from rollbook_common.program.wording import format_count
 from rollbook_registry.metrics import RegistryMetrics, add_catalog_metrics
 from rollbook_registry.naming import diagnostics
 from rollbook_registry.naming.catalog import Catalog
@@ -45,8 +45,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterator
     from typing import Protocol
 
-    from rollbook._shared.model.identifiers import LeaseId, ServiceKey
     from rollbook.model import Entry, EntryRef
+    from rollbook.model.identifiers import LeaseId, ServiceKey
     from rollbook_registry.naming.outages import OutageState
     from rollbook_registry.settings import RegistrySettings
 

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import structlog
 
-from rollbook._shared.model.rejections import PROBE_SERVICE, Rejection
-from rollbook._shared.program.log_throttle import LogThrottle
+from rollbook_common.api.rejections import PROBE_SERVICE, Rejection
+from rollbook_common.program.log_throttle import LogThrottle
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

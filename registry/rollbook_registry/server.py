@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Self
 import msgspec
 import structlog
 
-from rollbook._shared.net.tls import make_tls_context_factory
+from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_registry.api.http.configs.clients import ConfigClientsApi
 from rollbook_registry.api.http.configs.content import ConfigsApi
 from rollbook_registry.api.http.configs.versions import ConfigVersionsApi

@@ -13,11 +13,11 @@ import socket
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
-from rollbook._shared.model.identifiers import check_namespace, is_loopback_host
-from rollbook._shared.model.record_models import Check
-from rollbook._shared.net.address_filter import AddressFilter
 from rollbook.errors import bad_value, missing_value
+from rollbook.model.identifiers import check_namespace, is_loopback_host
+from rollbook.model.records import Check
+from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+from rollbook_common.net.address_filter import AddressFilter
 from rollbook_registry.auth.identity import PrivilegedAccounts
 from rollbook_registry.dashboard_links import parse_dashboard_links
 from rollbook_registry.flags import RegistryFlags

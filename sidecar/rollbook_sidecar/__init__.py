@@ -14,6 +14,6 @@ the configuration code and prometheus_client are all imported on first use.
 - ``http_server`` listens on the lookup and hooks ports, and ``kubelet_hooks`` implements the hooks.
 """
 
-from rollbook._shared.program.extras import check_extra_packages
+from rollbook_common.program.extras import check_extra_packages
 
 check_extra_packages("sidecar")

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aiohttp import web
 
-from rollbook._shared.net.aiohttp_connection import AiohttpConnection, shorten_parser_error
 from rollbook.errors import Problem
+from rollbook_common.net.aiohttp_connection import AiohttpConnection, shorten_parser_error
 from rollbook_sidecar.http_responses import SidecarResponse, respond_with_problem
 from rollbook_sidecar.http_server import SERVER_SHUTDOWN_TIMEOUT
 from rollbook_sidecar.lookups import MAX_REPORT_BYTES

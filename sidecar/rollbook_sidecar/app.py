@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from rollbook import Client
-from rollbook._shared.model.identifiers import is_loopback_host
-from rollbook._shared.net.application_health import HealthState
-from rollbook._shared.net.tls import make_tls_context_factory
-from rollbook._shared.program.text_files import read_token_file
 from rollbook.errors import Problem
+from rollbook.model.identifiers import is_loopback_host
+from rollbook_common.files.text_files import read_token_file
+from rollbook_common.net.application_health import HealthState
+from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_sidecar import health, http_server, own_address, registration
 from rollbook_sidecar.cache import ServiceCache
 from rollbook_sidecar.cache_file import CacheFile
@@ -135,7 +135,7 @@ class Sidecar:
 
     async def _open_xds_port(self, stack: contextlib.AsyncExitStack) -> str:
         """Start the xDS server, and return the bootstrap configuration for its clients."""
-        from rollbook._shared.grpc.xds_bootstrap import make_xds_bootstrap  # noqa: PLC0415  # saves memory
+        from rollbook_common.grpc.xds_bootstrap import make_xds_bootstrap  # noqa: PLC0415  # saves memory
         from rollbook_sidecar.xds.server import XdsServer  # noqa: PLC0415
         from rollbook_sidecar.xds.watches import TargetWatches  # noqa: PLC0415
 

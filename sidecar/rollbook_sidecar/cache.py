@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 import msgspec
 
 from rollbook import balance, events
-from rollbook._shared.model.filters import NO_FILTER, InstanceFilter
 from rollbook.errors import Problem, copy_problem
+from rollbook.filters import NO_FILTER, InstanceFilter
 from rollbook.model import ServiceCount, ServiceList
 from rollbook_sidecar.cache_file import SavedList
 from rollbook_sidecar.picker import InstancePicker
@@ -24,10 +24,10 @@ from rollbook_sidecar.picker import InstancePicker
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from rollbook._session.service_view import ServiceView
-    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.client import Client
     from rollbook.model import Instance
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook.service_view import ServiceView
 
 MAX_CACHED_FILTERS: Final = 64
 """Maximum number of filtered variants to cache per instance list."""

@@ -22,10 +22,10 @@ import msgspec
 import structlog
 import xxhash
 
-from rollbook._shared.model.balancing_settings import DEFAULT_BALANCING, Balancing
-from rollbook._shared.model.identifiers import ServiceKey
-from rollbook._shared.model.unknown_fields import TolerantDecoder
 from rollbook.model import Instance
+from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.unknown_fields import TolerantDecoder
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

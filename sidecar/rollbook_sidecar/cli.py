@@ -14,9 +14,9 @@ import click
 import structlog
 
 from rollbook import __version__
-from rollbook._shared.program import logs
-from rollbook._shared.program.settings import OptionGroup, settings_command
-from rollbook._shared.program.system_resources import raise_descriptor_limit
+from rollbook_common.program import logs
+from rollbook_common.program.system_resources import raise_descriptor_limit
+from rollbook_common.settings.declarations import OptionGroup, settings_command
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.http_server import ListenError
 from rollbook_sidecar.settings import SidecarSettings

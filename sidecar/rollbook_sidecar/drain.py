@@ -30,9 +30,9 @@ from rollbook.timeouts import MAX_BACKOFF
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.client import Client
     from rollbook.events import Event
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_sidecar.metrics import SidecarMetrics
     from rollbook_sidecar.registration import Registrar
 

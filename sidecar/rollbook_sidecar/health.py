@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import structlog
 
-from rollbook._shared.model.identifiers import format_url_host, strip_zone
-from rollbook._shared.net.application_health import check_http_health, check_tcp_health
-from rollbook._shared.net.lag_tolerant_timeout import EventLoopLagError, lag_tolerant_timeout
+from rollbook.model.identifiers import format_url_host, strip_zone
+from rollbook_common.net.application_health import check_http_health, check_tcp_health
+from rollbook_common.net.lag_tolerant_timeout import EventLoopLagError, lag_tolerant_timeout
 from rollbook_sidecar import settings_formats
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from rollbook._shared.net.application_health import HealthState
     from rollbook.model import Entry, EntryRef
+    from rollbook_common.net.application_health import HealthState
     from rollbook_sidecar.settings import SidecarSettings
 
 log = structlog.get_logger("rollbook.sidecar")

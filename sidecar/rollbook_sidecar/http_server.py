@@ -1,6 +1,6 @@
 """The sidecar's two HTTP servers: the lookup API on loopback, and the kubelet hooks on the pod IP.
 
-Almost all requests are served by the fast path (:mod:`rollbook._shared.net.http_fast_path`). aiohttp is
+Almost all requests are served by the fast path (:mod:`rollbook_common.net.http_fast_path`). aiohttp is
 imported only when a request needs it, because it increases memory use by a third. The import takes a few
 hundred milliseconds, so it runs in a thread.
 """
@@ -13,9 +13,9 @@ import importlib
 import math
 from typing import TYPE_CHECKING, Final, Protocol
 
-from rollbook._shared.net.browser_origin import check_browser_origin
-from rollbook._shared.net.http_fast_path import FastPathConnection, FastPathParser, ResponseEncoder
 from rollbook.errors import Problem
+from rollbook_common.net.browser_origin import check_browser_origin
+from rollbook_common.net.http_fast_path import FastPathConnection, FastPathParser, ResponseEncoder
 from rollbook_sidecar.http_responses import SidecarResponse, respond_with_problem
 from rollbook_sidecar.kubelet_hooks import DRAIN_SECRET_HEADER
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook._shared.net.http_fast_path import FastPathRequest
+    from rollbook_common.net.http_fast_path import FastPathRequest
     from rollbook_sidecar.aiohttp_server import AiohttpServer, SidecarAiohttpConnection
     from rollbook_sidecar.http_responses import PendingResponse
     from rollbook_sidecar.kubelet_hooks import HookApi

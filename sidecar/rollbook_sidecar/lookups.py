@@ -20,18 +20,6 @@ from urllib.parse import parse_qsl, unquote
 import msgspec
 
 from rollbook import __version__
-from rollbook._shared.model import identifiers
-from rollbook._shared.model.balancing_settings import MAX_SLOW_START_SECONDS, Balancing, check_balancing
-from rollbook._shared.model.filters import NO_FILTER, InstanceFilter, parse_cluster_names
-from rollbook._shared.model.identifiers import DEFAULT_GROUP, InstanceKey
-from rollbook._shared.program.parsing import (
-    ACCEPTED_BOOLEAN,
-    ACCEPTED_DURATION,
-    parse_boolean,
-    parse_duration,
-    parse_integer,
-    parse_number,
-)
 from rollbook.errors import (
     Problem,
     bad_value,
@@ -39,8 +27,19 @@ from rollbook.errors import (
     problem_from_validation,
     unknown_query_parameter,
 )
-from rollbook.model import ServicePage
+from rollbook.filters import NO_FILTER, InstanceFilter, parse_cluster_names
+from rollbook.model import ServicePage, identifiers
+from rollbook.model.balancing_settings import MAX_SLOW_START_SECONDS, Balancing, check_balancing
+from rollbook.model.identifiers import DEFAULT_GROUP, InstanceKey
 from rollbook.selector import parse_selector
+from rollbook_common.settings.parsing import (
+    ACCEPTED_BOOLEAN,
+    ACCEPTED_DURATION,
+    parse_boolean,
+    parse_duration,
+    parse_integer,
+    parse_number,
+)
 from rollbook_sidecar.http_responses import (
     JSON_HEADER,
     SidecarResponse,
@@ -54,7 +53,7 @@ from rollbook_sidecar.http_responses import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_sidecar.cache import CachedService, ListSnapshot, ServiceCache
     from rollbook_sidecar.configs.service import ConfigService
     from rollbook_sidecar.http_responses import PendingResponse

@@ -10,7 +10,7 @@ from bisect import bisect_left
 from itertools import accumulate
 from typing import TYPE_CHECKING
 
-from rollbook._shared.program.metrics_format import encode_metrics
+from rollbook_common.program.metrics_format import encode_metrics
 from rollbook_sidecar.http_responses import SidecarResponse
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ import socket
 import sys
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from rollbook._shared.model.identifiers import strip_zone
-from rollbook._shared.net.local_address import find_address_facing_registry
+from rollbook.model.identifiers import strip_zone
+from rollbook_common.net.local_address import find_address_facing_registry
 from rollbook_sidecar import settings_formats
 
 if TYPE_CHECKING:

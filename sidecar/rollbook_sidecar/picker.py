@@ -12,21 +12,21 @@ import random
 import time
 from typing import TYPE_CHECKING, Final
 
-from rollbook._shared.model.balancing_settings import DEFAULT_BALANCING
-from rollbook._shared.model.filters import NO_FILTER
-from rollbook._shared.model.identifiers import DEFAULT_CLUSTER, make_service_key
 from rollbook.balance import Balancer, Feedback, Outliers, Surroundings
 from rollbook.balance.outlier_detection import DEFAULT_OUTLIER_RULES
 from rollbook.errors import Problem
+from rollbook.filters import NO_FILTER
+from rollbook.model.balancing_settings import DEFAULT_BALANCING
+from rollbook.model.identifiers import DEFAULT_CLUSTER, make_service_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from rollbook._shared.model.balancing_settings import Balancing
-    from rollbook._shared.model.filters import InstanceFilter
-    from rollbook._shared.model.identifiers import InstanceKey, ServiceKey
     from rollbook.balance import Rules
+    from rollbook.filters import InstanceFilter
     from rollbook.model import Instance
+    from rollbook.model.balancing_settings import Balancing
+    from rollbook.model.identifiers import InstanceKey, ServiceKey
     from rollbook_sidecar.cache import ListSnapshot, ServiceCache
     from rollbook_sidecar.settings import SidecarSettings
 

@@ -14,8 +14,8 @@ import msgspec
 import structlog
 
 from rollbook import events
-from rollbook._shared.model.identifiers import PORT_NAME_KEY, ServiceKey
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY, Entry, check_entry
+from rollbook.model.identifiers import PORT_NAME_KEY, ServiceKey
 from rollbook_sidecar import settings_formats
 
 if TYPE_CHECKING:

@@ -12,28 +12,27 @@ import socket
 from pathlib import Path  # noqa: TC003  # annotations are evaluated at run time
 from typing import TYPE_CHECKING, Final
 
-from rollbook._session.registry_address import check_registry_addresses
-from rollbook._shared.model import identifiers
-from rollbook._shared.model.balancing_settings import MAX_SLOW_START_SECONDS, Balancing
-from rollbook._shared.model.identifiers import (
+from rollbook.balance import DEFAULT_STRATEGY, STRATEGIES, Rules, check_strategy
+from rollbook.errors import bad_size, bad_value, missing_value
+from rollbook.model import MAX_TIMING_MS, identifiers
+from rollbook.model.balancing_settings import MAX_SLOW_START_SECONDS, Balancing
+from rollbook.model.identifiers import (
     DEFAULT_CLUSTER,
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,
     MAX_PORT,
     ServiceKey,
 )
-from rollbook._shared.model.limits import MAX_WEIGHT
-from rollbook._shared.net.tls import make_tls_context_factory
-from rollbook._shared.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
-from rollbook._shared.program.settings import setting
-from rollbook._shared.program.toml_values import TomlForm, format_file_mode, format_list, format_string_table
-from rollbook.balance import DEFAULT_STRATEGY, STRATEGIES, Rules, check_strategy
-from rollbook.errors import bad_size, bad_value, missing_value
-from rollbook.model import MAX_TIMING_MS
+from rollbook.model.limits import MAX_WEIGHT
+from rollbook.net.registry_address import check_registry_addresses
+from rollbook_common.net.tls import make_tls_context_factory
+from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
+from rollbook_common.settings.declarations import setting
+from rollbook_common.settings.toml_values import TomlForm, format_file_mode, format_list, format_string_table
 from rollbook_sidecar import registration, settings_formats
 
 if TYPE_CHECKING:
-    from rollbook._shared.configs.files import ConfigFile
+    from rollbook_common.configs.mount_options import ConfigFile
 
 _MAX_TIMING = MAX_TIMING_MS / 1000
 
@@ -470,7 +469,7 @@ class SidecarSettings:
     def config_files(self) -> tuple[ConfigFile, ...]:
         if not self.configs:
             return ()
-        from rollbook._shared.configs.files import parse_config_files  # noqa: PLC0415  # saves memory
+        from rollbook_common.configs.mount_options import parse_config_files  # noqa: PLC0415  # saves memory
 
         return parse_config_files(",".join(self.configs), "--configs", self.home_namespace)
 
@@ -525,13 +524,13 @@ class SidecarSettings:
                 "a list of configurations, such as app.yaml, when --configs-dir or --configs-reload is set",
             )
         if self.configs_tag:
-            from rollbook._shared.configs.models import check_config_tag  # noqa: PLC0415  # saves memory
+            from rollbook.model.configs import check_config_tag  # noqa: PLC0415  # saves memory
 
             check_config_tag(self.configs_tag, "--configs-tag")
         if len(files) > self.max_configs:
             raise bad_size("--configs", f"{len(files)} configurations", "a list no longer than --max-configs")
         if self.configs_reload:
-            from rollbook._shared.configs.files import parse_reload_target  # noqa: PLC0415  # saves memory
+            from rollbook_common.configs.mount_options import parse_reload_target  # noqa: PLC0415  # saves memory
 
             target = parse_reload_target(self.configs_reload, "--configs-reload", allows_pid_file=True)
             if target.signal and not (target.pid_file or self.owner):

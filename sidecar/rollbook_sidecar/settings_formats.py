@@ -12,9 +12,9 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from rollbook._shared.model import identifiers
-from rollbook._shared.model.identifiers import DEFAULT_GROUP, MAX_PORT, ServiceKey
 from rollbook.errors import bad_value
+from rollbook.model import identifiers
+from rollbook.model.identifiers import DEFAULT_GROUP, MAX_PORT, ServiceKey
 
 _PORT_NAME: Final = re.compile(r"[0-9A-Za-z][0-9A-Za-z._-]*")
 # Reject a leading "//", so that the URL `http://HOST/path` is not mistaken for the form `http:/path`.

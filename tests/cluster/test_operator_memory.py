@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from rollbook._shared.kubernetes.kubernetes_api import MERGE_PATCH
+from rollbook_common.kubernetes.kubernetes_api import MERGE_PATCH
 from scenes.control_plane import ControlPlane
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1800)]

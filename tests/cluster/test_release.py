@@ -16,9 +16,9 @@ import aiohttp
 import pytest
 
 from processkit import RegistryProcess
-from rollbook._shared.kubernetes.kubernetes_api import JSON_PATCH, STRATEGIC_MERGE_PATCH, KubeApi, KubeError
 from rollbook.client import Client
 from rollbook.errors import Problem
+from rollbook_common.kubernetes.kubernetes_api import JSON_PATCH, STRATEGIC_MERGE_PATCH, KubeApi, KubeError
 from rollbook_operator.resources.kinds import API_GROUP, API_PATH, API_VERSION, ResourceKind
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.identity import PrivilegedAccounts

@@ -23,7 +23,7 @@ from clusters.testbed import (
     NODE_DAEMONS,
     Testbed,
 )
-from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+from rollbook_common.kubernetes.kubernetes_api import KubeApi
 
 pytestmark = pytest.mark.thorough
 

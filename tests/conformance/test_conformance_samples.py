@@ -21,7 +21,7 @@ import grpc
 import grpc.aio
 import pytest
 
-from rollbook._shared.nacos.payload import Payload, decode_payload, encode_payload
+from rollbook_common.nacos.payload import Payload, decode_payload, encode_payload
 from sdks.registry_process import OFFSET
 
 SAMPLES = Path(__file__).parent / "samples"

@@ -13,7 +13,7 @@ import pytest_asyncio
 from ports import free_port
 from processkit import LoggedProcess
 from rollbook import Client, Entry
-from rollbook._shared.grpc.xds_bootstrap import make_xds_bootstrap
+from rollbook_common.grpc.xds_bootstrap import make_xds_bootstrap
 from sdks import GRPC_BUILDS, until
 from sdks.grpc_clients import grpc_client, grpc_servers
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rollbook._shared.configs.models import make_config_key
+from rollbook.model.configs import make_config_key
 
 APP = "/console/configs/public/DEFAULT_GROUP/app.txt"
 ORIGINAL = "\ufeff\r\n a: <1> \r\nb: 1\n\n  \r\nc: ü\u2028"

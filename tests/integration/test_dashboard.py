@@ -19,7 +19,7 @@ from ports import free_port
 from registrykit import an_entry
 from replicakit import replicas
 from rollbook import Client
-from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_operator.app import OperatorApp
 from rollbook_operator.settings import OperatorSettings
 from rollbook_operator.webhook.app import WebhookApp

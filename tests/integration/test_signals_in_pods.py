@@ -26,7 +26,7 @@ while True:
 SIDECAR = """
 import sys
 from pathlib import Path
-from rollbook._shared.configs.files import ReloadTarget
+from rollbook_common.configs.mount_options import ReloadTarget
 from rollbook_sidecar.configs.reload import Change, send_signal
 send_signal(ReloadTarget(signal="HUP"), Path(sys.argv[1]), Change())
 """

@@ -12,8 +12,8 @@ import pytest
 from debkit import NoPackage
 from fleet import Fleet, faketime, until
 from rollbook import Client, events
-from rollbook._session.protocol import GonePod
 from rollbook.model import Entry
+from rollbook.protocol import GonePod
 
 HOUR = 3600.0
 

@@ -19,8 +19,8 @@ from etcdkit import install_etcdctl
 from etcdmemberkit import Members
 from ports import free_port
 from processkit import RegistryProcess
-from rollbook.cli.commands import main
 from rollbook.errors import Problem
+from rollbook_cli.commands import main
 from rollbook_registry.records.digests import IndexedStore
 from rollbook_registry.records.stores.etcd.access import EtcdAccess, EtcdEndpoints
 from rollbook_registry.records.stores.etcd.client import EtcdClient

@@ -14,8 +14,8 @@ import pytest
 
 from rawkit import GET, HEALTH
 from registrykit import a_ref, an_entry
-from rollbook._shared.model.limits import MAX_FRAME_BYTES
 from rollbook.client import Client
+from rollbook.model.limits import MAX_FRAME_BYTES
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -12,8 +12,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from registrykit import a_ref, an_entry
-from rollbook._session import protocol
-from rollbook._session.digest import compute_list_digest
+from rollbook import protocol
+from rollbook.model.digest import compute_list_digest
 from rollbook_registry.subscriptions.list_frames import NO_VERSION
 from serverkit import until
 

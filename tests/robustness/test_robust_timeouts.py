@@ -10,7 +10,7 @@ import pytest
 
 from rawkit import GET, counted, fill
 from registrykit import ORDERS, an_entry
-from rollbook._session import protocol
+from rollbook import protocol
 from rollbook_registry.api.sessions.connections import SESSION_ENCODINGS
 from rollbook_registry.subscriptions.list_frames import NO_VERSION, EncodedList
 from serverkit import until

@@ -10,7 +10,7 @@ import pytest
 
 from rawkit import HEALTH
 from registrykit import ORDERS, a_ref, an_entry
-from rollbook._session import protocol
+from rollbook import protocol
 from rollbook.client import Client
 from serverkit import Speaker
 

@@ -18,9 +18,9 @@ import msgspec
 
 from budgetkit import MIB
 from grpckit import connected
-from rollbook._session import protocol
-from rollbook._shared.nacos.payload import Payload, encode_payload
+from rollbook import protocol
 from rollbook.model import Entry
+from rollbook_common.nacos.payload import Payload, encode_payload
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -22,9 +22,9 @@ import aiohttp
 from yarl import URL
 
 from loginkit import CHEAP, SECRET
-from rollbook._shared.configs.models import MAX_CONFIG_BYTES, ConfigKey, compute_md5
-from rollbook._shared.model.identifiers import make_service_key
 from rollbook.model import Entry, check_entry
+from rollbook.model.configs import MAX_CONFIG_BYTES, ConfigKey, compute_md5
+from rollbook.model.identifiers import make_service_key
 from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_check import PasswordHasher
 from rollbook_registry.configs.records import (

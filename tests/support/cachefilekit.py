@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from rollbook._shared.model.identifiers import ServiceKey
 from rollbook.model import Instance
+from rollbook.model.identifiers import ServiceKey
 from rollbook_sidecar.cache_file import CacheFile, SavedList
 
 

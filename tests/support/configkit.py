@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 
-from rollbook._shared.configs.models import make_config_key
+from rollbook.model.configs import make_config_key
 from rollbook_registry.configs.catalog import ANY_CLIENT
 from rollbook_registry.configs.center import ConfigCenter
 from rollbook_registry.configs.subscriptions import ConfigListener

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import string
 
-from rollbook._shared.configs.models import MAX_CONFIG_BYTES
+from rollbook.model.configs import MAX_CONFIG_BYTES
 
 SPRING = """\
 defaults: &defaults

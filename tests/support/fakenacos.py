@@ -13,12 +13,12 @@ import secrets
 import msgspec
 from aiohttp import web
 
-from rollbook._shared.configs.models import ConfigKey
-from rollbook._shared.grpc.framing import GrpcFraming, MessageReceived
-from rollbook._shared.grpc.status import GrpcStatus
-from rollbook._shared.model.identifiers import ServiceKey
-from rollbook._shared.nacos.messages import GrpcInstance
-from rollbook._shared.nacos.payload import Payload, decode_payload, encode_payload
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.grpc.framing import GrpcFraming, MessageReceived
+from rollbook_common.grpc.status import GrpcStatus
+from rollbook_common.nacos.messages import GrpcInstance
+from rollbook_common.nacos.payload import Payload, decode_payload, encode_payload
 
 USER = "nacos"
 MAX_METADATA_LENGTH = 1024

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import msgspec
 
-from rollbook._shared.configs.models import ConfigKey
-from rollbook._shared.model.balancing_settings import Balancing
-from rollbook._shared.model.identifiers import LeaseId, ServiceKey
-from rollbook._shared.model.record_models import Check, PersistentInstance, ServiceSettings
 from rollbook.model import Entry, EntryRef, Instance
+from rollbook.model.balancing_settings import Balancing
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import LeaseId, ServiceKey
+from rollbook.model.records import Check, PersistentInstance, ServiceSettings
 from rollbook_registry.configs.records import (
     BETA,
     FORMAL,

@@ -9,8 +9,8 @@ import json
 import grpc
 import grpc.aio
 
-from rollbook._shared.nacos import payload
-from rollbook._shared.nacos.payload import Payload
+from rollbook_common.nacos import payload
+from rollbook_common.nacos.payload import Payload
 
 TIMEOUT = 10.0
 

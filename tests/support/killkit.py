@@ -13,9 +13,9 @@ import resource
 import time
 from pathlib import Path
 
-from rollbook._shared.model.identifiers import LeaseId
 from rollbook.errors import Problem
 from rollbook.model import Entry
+from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.leases import LeaseKind
 from rollbook_registry.naming.state import ExpiryTimings

@@ -9,7 +9,7 @@ import json
 from click.testing import CliRunner
 
 from loginkit import SECRET
-from rollbook.cli.commands import main
+from rollbook_cli.commands import main
 
 
 def manifest(kind, name="", **spec):

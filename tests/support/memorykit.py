@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from processkit import RegistryProcess
-from rollbook._shared.configs.models import MAX_CONFIG_BYTES
+from rollbook.model.configs import MAX_CONFIG_BYTES
 
 MIB = 1024 * 1024
 MAX_MEMORY_RATIO = 1.3

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from rollbook._shared.model.identifiers import format_instance_key
 from rollbook.model import Instance
+from rollbook.model.identifiers import format_instance_key
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 GET = b"GET /proxy/orders/ HTTP/1.1\r\nHost: localhost\r\n\r\n"

@@ -7,10 +7,10 @@ import sys
 
 import msgspec
 
-from rollbook._session.digest import compute_list_digest
-from rollbook._shared.model.identifiers import InstanceKey, LeaseId, ServiceKey
 from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef, Instance
+from rollbook.model.digest import compute_list_digest
+from rollbook.model.identifiers import InstanceKey, LeaseId, ServiceKey
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import (
     EntryEvent,

@@ -9,7 +9,7 @@ import time
 import aiohttp
 import msgspec
 
-from rollbook._session import protocol
+from rollbook import protocol
 from rollbook.client import Client
 from rollbook_registry.server import RegistryServer
 from rollbook_registry.settings import RegistrySettings

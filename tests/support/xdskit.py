@@ -12,7 +12,7 @@ import grpc
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
 
-from rollbook._shared.grpc.xds_bootstrap import make_xds_bootstrap
+from rollbook_common.grpc.xds_bootstrap import make_xds_bootstrap
 
 ADS = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources"
 LDS = "type.googleapis.com/envoy.config.listener.v3.Listener"

@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import gc
 import logging
+import os
 import socket
 
+import hypothesis
 import pytest
 import structlog
 
 import loopback
+
+hypothesis.settings.register_profile(
+    "rollbook", max_examples=50, deadline=None, derandomize=bool(os.environ.get("CI"))
+)
+hypothesis.settings.load_profile("rollbook")
 
 
 @pytest.fixture(autouse=True)

@@ -24,9 +24,9 @@ from formatkit import (
     RECORD_CHANGES,
     REMOVED,
 )
-from rollbook._shared.model.record_models import Check
 from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef
+from rollbook.model.records import Check
 from rollbook_registry.configs.catalog import ConfigCatalog, ConfigClient
 from rollbook_registry.configs.records import FORMAL, ConfigRecord, HistoryKey
 from rollbook_registry.records import codec, export

@@ -14,7 +14,8 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook._shared.configs.models import (
+from rollbook.errors import Problem
+from rollbook.model.configs import (
     BRIDGE_SOURCE_PREFIX,
     CONFIG_TYPES,
     DEFAULT_CONFIG_TYPE,
@@ -22,13 +23,12 @@ from rollbook._shared.configs.models import (
     compute_md5,
     make_config_key,
 )
-from rollbook.errors import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from rollbook._shared.configs.models import ConfigKey
-    from rollbook._shared.configs.responses import ConfigInfo
+    from rollbook.model.config_responses import ConfigInfo
+    from rollbook.model.configs import ConfigKey
 
 IMPORT: Final = "import"
 EXPORT: Final = "export"

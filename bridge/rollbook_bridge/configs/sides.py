@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from rollbook import events
-from rollbook._session.http_requests import choose_http_client
-from rollbook._shared.configs.models import (
+from rollbook.configs import ConfigRef, ConfigVersion
+from rollbook.errors import Problem
+from rollbook.model.config_responses import ConfigHistory, ConfigInfo
+from rollbook.model.configs import (
     ENCRYPTED_DATA_KEY_HEADER,
     IF_VERSION_HEADER,
     SOURCE_HEADER,
@@ -16,19 +18,17 @@ from rollbook._shared.configs.models import (
     make_config_key,
     make_precondition,
 )
-from rollbook._shared.configs.responses import ConfigHistory, ConfigInfo
-from rollbook._shared.net.http_client import config_url_path, make_scope_query
-from rollbook.configs import ConfigRef, ConfigVersion
-from rollbook.errors import Problem
+from rollbook.net.http_client import config_url_path, make_scope_query
+from rollbook.net.http_requests import choose_http_client
 from rollbook_bridge.configs.planner import MAPPING_GROUP, Version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
 
     from rollbook import Client
-    from rollbook._shared.configs.models import ConfigKey
-    from rollbook._shared.net.http_client import HttpClient
     from rollbook.configs import ConfigSubscription
+    from rollbook.model.configs import ConfigKey
+    from rollbook.net.http_client import HttpClient
     from rollbook_bridge.remote.connection import RemoteConnection
     from rollbook_bridge.remote.server import RemoteServer
 

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from rollbook._shared.configs.models import ConfigKey
 from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
 from rollbook_bridge.configs.guards import SETTLE_TIME, WriteGuard
 from rollbook_bridge.configs.planner import (
     EXPORT,

@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING, Final, cast
 
 from h2.exceptions import ProtocolError
 
-from rollbook._shared.grpc.framing import CallCancelled, MessageReceived, RequestEnded
-from rollbook._shared.model.identifiers import format_url_host
 from rollbook.errors import Problem
+from rollbook.model.identifiers import format_url_host
 from rollbook_bridge.remote.framing import ClientFraming
+from rollbook_common.grpc.framing import CallCancelled, MessageReceived, RequestEnded
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook._shared.grpc.framing import GrpcCall, GrpcEvent
     from rollbook_bridge.settings import RemoteAddress
+    from rollbook_common.grpc.framing import GrpcCall, GrpcEvent
 
 HANDOVER_TIME: Final = 3.0
 """Seconds that the socket stays open after the server has asked the bridge to reconnect.

@@ -10,14 +10,14 @@ import msgspec
 import structlog
 
 from rollbook import __version__
-from rollbook._shared.configs.models import ConfigKey
-from rollbook._shared.grpc.framing import MAX_MESSAGE_BYTES
-from rollbook._shared.model.identifiers import DEFAULT_CLUSTER, DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey
-from rollbook._shared.nacos import messages
-from rollbook._shared.nacos.messages import BATCH_REGISTER, ErrorCode, GrpcInstance
-from rollbook._shared.nacos.payload import InvalidPayload, Payload, decode_payload, encode_payload
-from rollbook._shared.net.lag_tolerant_timeout import lag_tolerant_timeout
 from rollbook.errors import Problem, bad_size
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey
+from rollbook_common.grpc.framing import MAX_MESSAGE_BYTES
+from rollbook_common.nacos import messages
+from rollbook_common.nacos.messages import BATCH_REGISTER, ErrorCode, GrpcInstance
+from rollbook_common.nacos.payload import InvalidPayload, Payload, decode_payload, encode_payload
+from rollbook_common.net.lag_tolerant_timeout import lag_tolerant_timeout
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping, Sequence

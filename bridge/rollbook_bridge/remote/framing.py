@@ -10,15 +10,15 @@ from h2.errors import ErrorCodes
 from h2.events import ResponseReceived, TrailersReceived
 from h2.exceptions import ProtocolError
 
-from rollbook._shared.grpc.framing import GrpcCall, GrpcFraming
-from rollbook._shared.grpc.status import GrpcStatus
+from rollbook_common.grpc.framing import GrpcCall, GrpcFraming
+from rollbook_common.grpc.status import GrpcStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from h2.events import Event
 
-    from rollbook._shared.grpc.framing import GrpcEvent
+    from rollbook_common.grpc.framing import GrpcEvent
 
 
 class ClientFraming(GrpcFraming):

@@ -16,9 +16,9 @@ import aiohttp
 import msgspec
 
 from rollbook import __version__
-from rollbook._shared.net.tls import make_tls_context_factory
 from rollbook.errors import Problem, copy_problem
 from rollbook_bridge.settings import read_credentials
+from rollbook_common.net.tls import make_tls_context_factory
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping

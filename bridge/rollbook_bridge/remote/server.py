@@ -13,11 +13,9 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Self
 import msgspec
 import structlog
 
-from rollbook._shared.configs.models import ConfigKey
-from rollbook._shared.model.identifiers import DEFAULT_GROUP, ServiceKey
-from rollbook._shared.net.lag_tolerant_timeout import lag_tolerant_timeout
-from rollbook._shared.net.tls import make_tls_context_factory
 from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import DEFAULT_GROUP, ServiceKey
 from rollbook.patterns import WILDCARD
 from rollbook_bridge.remote.channel import GrpcChannel
 from rollbook_bridge.remote.connection import RemoteConnection, to_tenant
@@ -27,6 +25,8 @@ from rollbook_bridge.remote.http_api import (
     RemoteHttpApi,
     explain_connection_error,
 )
+from rollbook_common.net.lag_tolerant_timeout import lag_tolerant_timeout
+from rollbook_common.net.tls import make_tls_context_factory
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable

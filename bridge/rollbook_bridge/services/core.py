@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from rollbook._shared.model.bridge_report import ORIGIN_KEY
-from rollbook._shared.model.identifiers import NO_PORT, InstanceKey, format_instance_key
 from rollbook.model import TIMING_KEYS, Instance
+from rollbook.model.identifiers import NO_PORT, InstanceKey, format_instance_key
+from rollbook_common.api.bridge_report import ORIGIN_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

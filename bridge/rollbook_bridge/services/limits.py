@@ -6,7 +6,7 @@ import dataclasses
 import re
 from typing import TYPE_CHECKING, Final
 
-from rollbook._shared.model.limits import MAX_ENTRIES_PER_FRAME
+from rollbook.model.limits import MAX_ENTRIES_PER_FRAME
 
 if TYPE_CHECKING:
     from rollbook.errors import Problem

@@ -11,20 +11,20 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from rollbook import events
-from rollbook._shared.model.identifiers import DEFAULT_GROUP, ServiceKey
-from rollbook._shared.model.rejections import PROBE_SERVICE
 from rollbook.errors import Problem
 from rollbook.model import Entry, check_local_entry
+from rollbook.model.identifiers import DEFAULT_GROUP, ServiceKey
 from rollbook.patterns import Pattern
 from rollbook_bridge.services.limits import SessionLimits
+from rollbook_common.api.rejections import PROBE_SERVICE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from rollbook import Client
-    from rollbook._session.protocol import Ack
-    from rollbook._shared.model.identifiers import InstanceKey
     from rollbook.model import Instance
+    from rollbook.model.identifiers import InstanceKey
+    from rollbook.protocol import Ack
     from rollbook_bridge.settings import BridgeSettings
 
 OVERFLOW_LISTING_INTERVAL: Final = 60.0

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from rollbook._shared.model.identifiers import InstanceKey
     from rollbook.errors import Problem
     from rollbook.model import Instance
+    from rollbook.model.identifiers import InstanceKey
     from rollbook_bridge.services.core import Copies, Drift
 
 REPAIR_DELAYS: Final = (1.5, 3.0, 15.0, 60.0, 300.0)

@@ -8,17 +8,17 @@ import sys
 import time
 from typing import TYPE_CHECKING, Final
 
-from rollbook._shared.model.identifiers import DEFAULT_CLUSTER, check_ip, format_instance_key
-from rollbook._shared.model.limits import MAX_WEIGHT
-from rollbook._shared.nacos.messages import GrpcInstance
 from rollbook.errors import Problem
 from rollbook.model import Instance
+from rollbook.model.identifiers import DEFAULT_CLUSTER, check_ip, format_instance_key
+from rollbook.model.limits import MAX_WEIGHT
 from rollbook_bridge.services.limits import SessionLimits, is_rejection
+from rollbook_common.nacos.messages import GrpcInstance
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
-    from rollbook._shared.model.identifiers import InstanceKey, ServiceKey
+    from rollbook.model.identifiers import InstanceKey, ServiceKey
     from rollbook_bridge.remote.connection import RemoteConnection, RemoteService
     from rollbook_bridge.remote.server import RemoteServer
     from rollbook_bridge.services.core import Copies

@@ -22,8 +22,8 @@ from rollbook_bridge.services.remote_side import decode_instance, encode_instanc
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_bridge.remote.connection import RemoteConnection, RemoteService
     from rollbook_bridge.services.core import Copies, Drift
     from rollbook_bridge.services.local_side import LocalSide

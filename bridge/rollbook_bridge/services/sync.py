@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 
     from rollbook import Client
-    from rollbook._shared.model.identifiers import InstanceKey, ServiceKey
+    from rollbook.model.identifiers import InstanceKey, ServiceKey
     from rollbook_bridge.remote.connection import RemoteService
     from rollbook_bridge.remote.server import RemoteServer
     from rollbook_bridge.services.remote_side import Link

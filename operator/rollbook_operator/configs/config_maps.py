@@ -18,7 +18,8 @@ import re
 import zlib
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rollbook._shared.configs.models import (
+from rollbook.errors import Problem, bad_size, bad_value
+from rollbook.model.configs import (
     CONFIG_TYPES,
     ConfigKey,
     check_config_content,
@@ -27,17 +28,16 @@ from rollbook._shared.configs.models import (
     guess_config_type,
     make_config_key,
 )
-from rollbook._shared.kubernetes import pods
-from rollbook._shared.kubernetes.namespace_rules import NO_NAMESPACE_RULES
-from rollbook._shared.model.identifiers import DEFAULT_GROUP, check_namespace
-from rollbook._shared.program.parsing import ACCEPTED_BOOLEAN, parse_boolean
-from rollbook.errors import Problem, bad_size, bad_value
+from rollbook.model.identifiers import DEFAULT_GROUP, check_namespace
+from rollbook_common.kubernetes import pods
+from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
+from rollbook_common.settings.parsing import ACCEPTED_BOOLEAN, parse_boolean
 from rollbook_operator.resources.kinds import ResourceName, precedence_key, resource_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
+    from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 
 PREFIX: Final = "rollbook.io/"
 PUBLISH_LABEL: Final = f"{PREFIX}publish"

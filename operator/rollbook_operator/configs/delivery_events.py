@@ -16,16 +16,16 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from rollbook._shared.configs import delivery
-from rollbook._shared.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook.errors import Problem
+from rollbook_common.api import config_delivery as delivery
+from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_operator.desired_state import PodState
 from rollbook_operator.event_recorder import ObjectReference
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from rollbook._shared.configs.responses import DeliveryProblem, PodDeliveries
+    from rollbook.model.config_responses import DeliveryProblem, PodDeliveries
     from rollbook_operator.event_recorder import EventRecorder
     from rollbook_operator.pods.controller import TrackedPod
     from rollbook_operator.resources.registry_client import RegistryClient

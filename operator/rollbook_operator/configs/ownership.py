@@ -19,7 +19,7 @@ from rollbook_operator.configs.config_maps import TRANSFER_TO, ProblemList, comp
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_operator.configs.config_maps import MapSummary, PublishedConfig
     from rollbook_operator.resources.kinds import ResourceName
 

@@ -33,7 +33,7 @@ from rollbook_operator.resources.record_sync import run_concurrently
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_operator.configs.config_maps import DesiredConfig, MapSummary, ParsedMap
     from rollbook_operator.configs.ownership import MapClaims
     from rollbook_operator.event_recorder import EventRecorder

@@ -13,8 +13,8 @@ from rollbook_operator.resources.kinds import resource_name
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable
 
-    from rollbook._shared.kubernetes.kubernetes_api import KubeApi
-    from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
+    from rollbook_common.kubernetes.kubernetes_api import KubeApi
+    from rollbook_common.kubernetes.namespace_rules import NamespaceRules
     from rollbook_operator.configs.config_maps import MapSummary, ParsedMap
     from rollbook_operator.configs.publisher import ConfigPublisher
     from rollbook_operator.metrics import OperatorMetrics

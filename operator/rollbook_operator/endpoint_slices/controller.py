@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from rollbook import events
-from rollbook._shared.kubernetes.kubernetes_api import WATCH_READ_TIMEOUT, KubeError
+from rollbook_common.kubernetes.kubernetes_api import WATCH_READ_TIMEOUT, KubeError
 from rollbook_operator import retry
 from rollbook_operator.endpoint_slices import planner
 from rollbook_operator.endpoint_slices.endpoints import EndpointBuilder
@@ -31,11 +31,11 @@ from rollbook_operator.event_recorder import ObjectReference
 from rollbook_operator.resources.kinds import ResourceName, resource_name
 
 if TYPE_CHECKING:
-    from rollbook._shared.kubernetes.kubernetes_api import KubeApi
-    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.client import Client
     from rollbook.model import Instance
+    from rollbook.model.identifiers import ServiceKey
     from rollbook.subscription import Subscription
+    from rollbook_common.kubernetes.kubernetes_api import KubeApi
     from rollbook_operator.endpoint_slices.planner import Json, SliceWrite
     from rollbook_operator.event_recorder import EventRecorder
     from rollbook_operator.metrics import OperatorMetrics

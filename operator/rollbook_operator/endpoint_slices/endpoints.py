@@ -11,10 +11,10 @@ import ipaddress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rollbook import balance
-from rollbook._shared.model import identifiers
-from rollbook._shared.model.identifiers import PORT_NAME_KEY
-from rollbook._shared.net.address_filter import AddressFilter
-from rollbook._shared.program.wording import format_count
+from rollbook.model import identifiers
+from rollbook.model.identifiers import PORT_NAME_KEY
+from rollbook_common.net.address_filter import AddressFilter
+from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence

@@ -9,15 +9,15 @@ from __future__ import annotations
 import difflib
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rollbook._shared.model import identifiers
-from rollbook._shared.model.filters import InstanceFilter, parse_cluster_names
 from rollbook.errors import Problem
+from rollbook.filters import InstanceFilter, parse_cluster_names
+from rollbook.model import identifiers
 from rollbook_operator.pod_annotations import CLUSTER, GROUP, KNOWN_ANNOTATIONS, NAMESPACE, PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-    from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
+    from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 
 ENDPOINTS_FROM: Final = f"{PREFIX}endpoints-from"
 SERVICE_ANNOTATIONS: Final = (NAMESPACE, GROUP, ENDPOINTS_FROM, CLUSTER)

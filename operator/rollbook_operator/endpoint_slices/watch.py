@@ -11,7 +11,7 @@ from rollbook_operator.resources.kinds import ResourceName, resource_name
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Collection
 
-    from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+    from rollbook_common.kubernetes.kubernetes_api import KubeApi
     from rollbook_operator.metrics import OperatorMetrics
 
 

@@ -6,13 +6,13 @@ import asyncio
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook._shared.kubernetes.kubernetes_api import ACCEPT_METADATA, KubeError
+from rollbook_common.kubernetes.kubernetes_api import ACCEPT_METADATA, KubeError
 from rollbook_operator.pod_annotations import MANAGED_LABEL
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping
 
-    from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+    from rollbook_common.kubernetes.kubernetes_api import KubeApi
 
 PODS_PATH: Final = "/api/v1/pods"
 NODES_PATH: Final = "/api/v1/nodes"

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, Typ
 import structlog
 
 from rollbook import events
-from rollbook._session.protocol import GonePod
-from rollbook._shared.kubernetes.namespace_rules import NO_NAMESPACE_RULES
-from rollbook._shared.kubernetes.pods import NOT_LISTED_KEY, has_no_owner_or_labels
 from rollbook.model import check_local_entry
+from rollbook.protocol import GonePod
+from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
+from rollbook_common.kubernetes.pods import NOT_LISTED_KEY, has_no_owner_or_labels
 from rollbook_operator import desired_state, pod_annotations, retry
 from rollbook_operator.desired_state import PodState, diff_entries
 from rollbook_operator.event_recorder import BAD_ANNOTATION, BAD_REGISTRATION, REGISTRATION_REFUSED
@@ -31,9 +31,9 @@ from rollbook_operator.pods.missing_configs import explain_missing_configs
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
 
-    from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
     from rollbook.errors import Problem
     from rollbook.model import Entry, EntryRef
+    from rollbook_common.kubernetes.namespace_rules import NamespaceRules
     from rollbook_operator.desired_state import DesiredState
     from rollbook_operator.event_recorder import EventRecorder
     from rollbook_operator.metrics import OperatorMetrics

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import kopf
 
-from rollbook._shared.kubernetes import kubernetes_api
+from rollbook_common.kubernetes import kubernetes_api
 from rollbook_operator import retry
 from rollbook_operator.pods.cluster_reader import MANAGED_SELECTOR, PODS_PATH
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from yarl import URL
 
-    from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+    from rollbook_common.kubernetes.kubernetes_api import KubeApi
     from rollbook_operator.pods.controller import PodController
 
 KOPF_TIMEOUT: Final = 330.0

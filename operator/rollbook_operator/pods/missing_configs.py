@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook._shared.kubernetes.config_mounts import NOT_INJECTED, find_missing_configs
+from rollbook_common.kubernetes.config_mounts import NOT_INJECTED, find_missing_configs
 from rollbook_operator.pod_annotations import CONFIGS, INJECT, MANAGED_LABEL, NO_CONFIGS, NO_SIDECAR
 from rollbook_operator.webhook.injection import find_obstacle
 

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import structlog
 
-from rollbook._shared.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH, KubeError
-from rollbook._shared.kubernetes.pods import REGISTERED_CONDITION
+from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH, KubeError
+from rollbook_common.kubernetes.pods import REGISTERED_CONDITION
 from rollbook_operator import retry
 
 if TYPE_CHECKING:
-    from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+    from rollbook_common.kubernetes.kubernetes_api import KubeApi
     from rollbook_operator.metrics import OperatorMetrics
 
 log = structlog.get_logger("rollbook.operator")

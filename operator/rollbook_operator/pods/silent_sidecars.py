@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from rollbook._shared.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook.errors import Problem
+from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_operator.event_recorder import NO_HEARTBEAT
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from rollbook_operator.pods.cluster_reader import PODS_PATH, UNMANAGED_SELECTOR
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+    from rollbook_common.kubernetes.kubernetes_api import KubeApi
     from rollbook_operator.metrics import OperatorMetrics
     from rollbook_operator.pods.controller import PodController
 

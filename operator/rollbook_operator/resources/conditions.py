@@ -10,8 +10,8 @@ import datetime as dt
 import re
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
-from rollbook._shared.model.record_models import ServiceSettings
 from rollbook.balance.strategies import STRATEGIES
+from rollbook.model.records import ServiceSettings
 from rollbook_operator.resources.kinds import ResourceKind, ResourceName, resource_name
 
 if TYPE_CHECKING:

@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import structlog
 
 from rollbook import events
-from rollbook._shared.kubernetes.kubernetes_api import APPLY_PATCH, KubeError
-from rollbook._shared.kubernetes.namespace_rules import NO_NAMESPACE_RULES
-from rollbook._shared.model.identifiers import format_url_host
+from rollbook.model.identifiers import format_url_host
+from rollbook_common.kubernetes.kubernetes_api import APPLY_PATCH, KubeError
+from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
 from rollbook_operator import retry
 from rollbook_operator.event_recorder import ObjectReference
 from rollbook_operator.object_watch import strip_metadata
@@ -43,10 +43,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from rollbook import Client
-    from rollbook._shared.kubernetes.kubernetes_api import KubeApi
-    from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
-    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import EntryRef, Instance
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.kubernetes.kubernetes_api import KubeApi
+    from rollbook_common.kubernetes.namespace_rules import NamespaceRules
     from rollbook_operator.event_recorder import EventRecorder
     from rollbook_operator.metrics import OperatorMetrics
     from rollbook_operator.pods.controller import PodController

@@ -23,10 +23,10 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 import structlog
 
-from rollbook._shared.kubernetes.namespace_rules import NO_NAMESPACE_RULES
-from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
-from rollbook._shared.model.record_models import RESOURCE_METADATA_KEY
 from rollbook.errors import Problem
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
+from rollbook.model.records import RESOURCE_METADATA_KEY
+from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
 from rollbook_operator.resources import conditions, specs
 from rollbook_operator.resources.conditions import RecordOwner
 from rollbook_operator.resources.kinds import (
@@ -40,10 +40,10 @@ from rollbook_operator.resources.kinds import (
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 
-    from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
-    from rollbook._shared.model.identifiers import ServiceKey
-    from rollbook._shared.model.record_models import PersistentInstance, ServiceSettings
     from rollbook.model import EntryRef
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook.model.records import PersistentInstance, ServiceSettings
+    from rollbook_common.kubernetes.namespace_rules import NamespaceRules
     from rollbook_operator.resources.conditions import ResourceCondition
     from rollbook_operator.resources.kinds import CustomResource, ResourceGeneration
     from rollbook_operator.resources.registry_client import RegistryClient

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Self
 import aiohttp
 import msgspec
 
-from rollbook._session.registry_address import make_http_url
-from rollbook._shared.configs.models import SOURCE_HEADER, ConfigKey, make_precondition
-from rollbook._shared.configs.responses import ConfigHistory, PodDeliveries
-from rollbook._shared.model.identifiers import ServiceKey
-from rollbook._shared.model.record_models import (
+from rollbook.errors import Problem
+from rollbook.model.config_responses import ConfigHistory, PodDeliveries
+from rollbook.model.configs import SOURCE_HEADER, ConfigKey, make_precondition
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.records import (
     EPOCH_HEADER,
     KUBERNETES_NAMESPACE_HEADER,
     RESOURCE_METADATA_KEY,
@@ -25,8 +25,7 @@ from rollbook._shared.model.record_models import (
     PersistentInstanceList,
     ServiceSettings,
 )
-from rollbook._shared.model.responses import DriftReport
-from rollbook._shared.net.http_client import (
+from rollbook.net.http_client import (
     HttpClient,
     HttpRequest,
     HttpResponse,
@@ -35,7 +34,8 @@ from rollbook._shared.net.http_client import (
     make_scope_query,
     service_url_path,
 )
-from rollbook.errors import Problem
+from rollbook.net.registry_address import make_http_url
+from rollbook_common.api.responses import DriftReport
 from rollbook_operator.configs.config_maps import SOURCE_PREFIX, PublishedConfig, parse_source
 
 if TYPE_CHECKING:

@@ -7,20 +7,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from rollbook._shared.model.identifiers import (
+from rollbook.model.identifiers import (
     DEFAULT_NAMESPACE,
 )
-from rollbook._shared.model.record_models import (
+from rollbook.model.records import (
     RESOURCE_METADATA_KEY,
     PersistentInstance,
     ServiceSettings,
 )
-from rollbook._shared.model.record_specs import parse_instance_spec, parse_policy_spec
+from rollbook_common.api.record_specs import parse_instance_spec, parse_policy_spec
 from rollbook_operator import pod_annotations
 from rollbook_operator.resources.kinds import resource_name
 
 if TYPE_CHECKING:
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_operator.resources.kinds import CustomResource
 
 

@@ -10,7 +10,7 @@ import asyncio
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook._shared.kubernetes.kubernetes_api import KubeError
+from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator import retry
 from rollbook_operator.object_watch import ObjectWatch, strip_metadata
 from rollbook_operator.resources.kinds import API_PATH, ResourceKind, ResourceName, resource_name
@@ -18,7 +18,7 @@ from rollbook_operator.resources.kinds import API_PATH, ResourceKind, ResourceNa
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+    from rollbook_common.kubernetes.kubernetes_api import KubeApi
     from rollbook_operator.metrics import OperatorMetrics
     from rollbook_operator.resources.controller import ResourceController
 

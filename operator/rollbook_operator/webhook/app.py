@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from rollbook._shared.program import health_server
+from rollbook_common.program import health_server
 from rollbook_operator.settings import read_pod_namespace
 from rollbook_operator.webhook import certificates, server
 from rollbook_operator.webhook.certificate_rotation import CertificateManager
@@ -20,7 +20,7 @@ from rollbook_operator.webhook.namespace_policies import NamespacePolicies
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+    from rollbook_common.kubernetes.kubernetes_api import KubeApi
     from rollbook_operator.webhook.settings import WebhookSettings
 
 log = structlog.get_logger("rollbook.webhook")

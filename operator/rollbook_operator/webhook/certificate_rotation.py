@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
-from rollbook._shared.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH, KubeError
+from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH, KubeError
 from rollbook_operator import retry
 from rollbook_operator.webhook import certificates
 from rollbook_operator.webhook.certificates import CertificateBundle
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     import datetime as dt
     from collections.abc import Callable, Iterator
 
-    from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+    from rollbook_common.kubernetes.kubernetes_api import KubeApi
 
 log = structlog.get_logger("rollbook.webhook")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from rollbook import __version__
-from rollbook._shared.program.settings import OptionGroup, settings_command
+from rollbook_common.settings.declarations import OptionGroup, settings_command
 from rollbook_operator.program import run_program
 from rollbook_operator.webhook.app import WebhookApp
 from rollbook_operator.webhook.settings import WebhookSettings

@@ -11,8 +11,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook._shared.configs.files import parse_config_files, parse_reload_target
-from rollbook._shared.kubernetes.config_mounts import SIDECAR_CONTAINER
+from rollbook_common.configs.mount_options import parse_config_files, parse_reload_target
+from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_operator import pod_annotations
 from rollbook_operator.webhook import nested_mounts
 from rollbook_operator.webhook.sidecar_resources import MEBI, parse_quantity

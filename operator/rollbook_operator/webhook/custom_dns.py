@@ -12,8 +12,8 @@ import dataclasses
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
-from rollbook._session.registry_address import parse_session_url
-from rollbook._shared.net.dns import lookup_host
+from rollbook.net.dns import lookup_host
+from rollbook.net.registry_address import parse_session_url
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping

@@ -12,11 +12,11 @@ import itertools
 import json
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rollbook._shared.kubernetes.config_mounts import SIDECAR_CONTAINER
-from rollbook._shared.kubernetes.namespace_rules import NO_NAMESPACE_RULES, NamespaceRules
-from rollbook._shared.kubernetes.pods import REGISTERED_CONDITION, declared_ports
-from rollbook._shared.model.identifiers import DEFAULT_CLUSTER, DEFAULT_NAMESPACE
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
+from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_NAMESPACE
+from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
+from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES, NamespaceRules
+from rollbook_common.kubernetes.pods import REGISTERED_CONDITION, declared_ports
 from rollbook_operator import pod_annotations
 from rollbook_operator.desired_state import InvalidAnnotationsError, create_entries
 from rollbook_operator.webhook import config_volume, xds_bootstrap

@@ -19,7 +19,7 @@ from rollbook_operator.webhook.sidecar_resources import ResourcePolicies
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+    from rollbook_common.kubernetes.kubernetes_api import KubeApi
 
 log = structlog.get_logger("rollbook.webhook")
 

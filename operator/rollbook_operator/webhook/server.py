@@ -16,9 +16,9 @@ import structlog
 from aiohttp import web
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-from rollbook._shared.model.limits import MAX_BODY_BYTES
-from rollbook._shared.program.parsing import parse_duration
 from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem, bad_value
+from rollbook.model.limits import MAX_BODY_BYTES
+from rollbook_common.settings.parsing import parse_duration
 from rollbook_operator.webhook import sidecar_resources
 from rollbook_operator.webhook.custom_dns import LOOKUP_TIMEOUT, add_host_aliases
 from rollbook_operator.webhook.injection import Injection, inject_sidecar

@@ -7,14 +7,14 @@ import json
 from pathlib import Path  # noqa: TC003  # the settings parser evaluates type annotations at runtime
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook._session.registry_address import parse_session_url
-from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
-from rollbook._shared.model.identifiers import MAX_PORT
-from rollbook._shared.net import tls
-from rollbook._shared.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
-from rollbook._shared.program.settings import setting
-from rollbook._shared.program.toml_values import TomlForm, format_list, format_nested_table
 from rollbook.errors import Problem, bad_value, missing_value
+from rollbook.model.identifiers import MAX_PORT
+from rollbook.net.registry_address import parse_session_url
+from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+from rollbook_common.net import tls
+from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
+from rollbook_common.settings.declarations import setting
+from rollbook_common.settings.toml_values import TomlForm, format_list, format_nested_table
 from rollbook_operator.settings import check_object_name
 from rollbook_operator.webhook.injection import InjectedSidecarSettings
 from rollbook_operator.webhook.sidecar_resources import RESOURCE_NAMES, parse_quantity, requests_within_limits

@@ -6,9 +6,9 @@ import itertools
 import re
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook._shared.grpc.xds_bootstrap import GRPC_PORT_KEY, XDS_HOST, make_xds_bootstrap
-from rollbook._shared.kubernetes.config_mounts import SIDECAR_CONTAINER
-from rollbook._shared.kubernetes.pods import declared_ports
+from rollbook_common.grpc.xds_bootstrap import GRPC_PORT_KEY, XDS_HOST, make_xds_bootstrap
+from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
+from rollbook_common.kubernetes.pods import declared_ports
 from rollbook_operator import pod_annotations
 
 if TYPE_CHECKING:

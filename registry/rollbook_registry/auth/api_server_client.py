@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Self
 import aiohttp
 
 from rollbook import __version__
-from rollbook._shared.kubernetes.service_account import SERVICE_ACCOUNT_DIR, TokenFile
-from rollbook._shared.model.identifiers import format_url_host
+from rollbook.model.identifiers import format_url_host
+from rollbook_common.kubernetes.service_account import SERVICE_ACCOUNT_DIR, TokenFile
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, NoReturn
 
 import msgspec
 
-from rollbook._shared.configs.models import ConfigKey
-from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.patterns import WILDCARD
 from rollbook_registry.auth.grant_evaluation import (
     EVERYTHING,

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final, Generic, NamedTuple, NoReturn, TypeVar
 
 import msgspec
 
-from rollbook._shared.kubernetes.namespace_rules import SAME_NAMESPACE
 from rollbook.patterns import WILDCARD, compile_wildcards, matches_wildcards
+from rollbook_common.kubernetes.namespace_rules import SAME_NAMESPACE
 from rollbook_registry.auth.identity import ClientIdentity, Role
 from rollbook_registry.records import roles
 from rollbook_registry.records.roles import READ, WRITE, Grant, RoleChange

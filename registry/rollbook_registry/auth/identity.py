@@ -6,7 +6,7 @@ from contextvars import ContextVar
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
-from rollbook._shared.model.identifiers import unmap_ipv4
+from rollbook.model.identifiers import unmap_ipv4
 from rollbook_registry.records.authorship import ADMINISTRATOR_CREATOR, ANONYMOUS_CREATOR, OPERATOR_CREATOR
 
 

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 import msgspec
 import structlog
 
-from rollbook._shared.program.text_files import BYTE_ORDER_MARK, decode_text
 from rollbook.errors import Problem
+from rollbook_common.files.text_files import BYTE_ORDER_MARK, decode_text
 from rollbook_registry.auth import passwords, permissions
 from rollbook_registry.auth.identity import ANONYMOUS_NACOS_CLIENT, ClientIdentity, make_user_identity
 from rollbook_registry.auth.password_check import PasswordChecker

@@ -10,17 +10,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rollbook._shared.kubernetes.namespace_rules import NO_NAMESPACE_RULES
 from rollbook.errors import Problem
+from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
 from rollbook_registry.auth.identity import Role
 from rollbook_registry.records.authorship import is_administrator_record
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
-    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Entry
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.kubernetes.namespace_rules import NamespaceRules
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.records.authorship import CreatedRecord
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, NoReturn
 
-from rollbook._shared.model.identifiers import ServiceKey
 from rollbook.errors import Problem
+from rollbook.model.identifiers import ServiceKey
 from rollbook.patterns import WILDCARD
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.grant_evaluation import (

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import structlog
 
-from rollbook._shared.model.identifiers import NO_PORT
+from rollbook.model.identifiers import NO_PORT
 from rollbook_registry.checks.schedule import CheckSchedule
 from rollbook_registry.checks.verdict import (
     HealthEvaluator,
@@ -30,8 +30,8 @@ from rollbook_registry.checks.verdict import (
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
-    from rollbook._shared.model.record_models import Check
     from rollbook.model import Entry, EntryRef
+    from rollbook.model.records import Check
     from rollbook_registry.checks.schedule import DueCheck
     from rollbook_registry.metrics import CheckMetrics
 

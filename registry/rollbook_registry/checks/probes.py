@@ -24,16 +24,16 @@ from typing import TYPE_CHECKING, Final, Self
 
 import aiohappyeyeballs
 
-from rollbook._shared.model.identifiers import format_url_host, strip_zone
-from rollbook._shared.net import http_probe
-from rollbook._shared.net.lag_tolerant_timeout import EventLoopLagError, lag_tolerant_timeout
-from rollbook._shared.program.system_resources import is_local_shortage
+from rollbook.model.identifiers import format_url_host, strip_zone
+from rollbook_common.net import http_probe
+from rollbook_common.net.lag_tolerant_timeout import EventLoopLagError, lag_tolerant_timeout
+from rollbook_common.program.system_resources import is_local_shortage
 from rollbook_registry.checks.verdict import ProbeOutcome, ProbeResult, ProbeTarget
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from rollbook._shared.net.address_filter import AddressFilter
+    from rollbook_common.net.address_filter import AddressFilter
 
 MAX_LINE: Final = 8192
 """Maximum length of a response line, in bytes. The reader pauses once it has buffered twice this much."""

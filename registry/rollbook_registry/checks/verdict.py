@@ -12,7 +12,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook._shared.model.identifiers import format_url_host
+from rollbook.model.identifiers import format_url_host
 
 if TYPE_CHECKING:
     from rollbook.model import EntryRef

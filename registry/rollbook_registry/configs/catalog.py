@@ -15,8 +15,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook._shared.configs.models import BETA, compute_md5
 from rollbook.errors import Problem
+from rollbook.model.configs import BETA, compute_md5
 from rollbook_registry.configs.records import (
     FORMAL,
     ConfigChange,
@@ -32,7 +32,7 @@ from rollbook_registry.configs.sizes import measure_entry, measure_record
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.configs.records import HistoryRecord
     from rollbook_registry.records.record_kind import RecordChange
 

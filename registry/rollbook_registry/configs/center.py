@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from rollbook._shared.program.heap import trim_heap
 from rollbook.errors import Problem
+from rollbook_common.program.heap import trim_heap
 from rollbook_registry.auth.config_access import READ, ConfigAccess
 from rollbook_registry.configs.catalog import ANY_CLIENT, ConfigCatalog, StoredConfig
 from rollbook_registry.configs.deliveries import Deliveries
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from prometheus_client import CollectorRegistry
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.configs.catalog import ConfigClient
     from rollbook_registry.configs.listening import ListenedConfig, ListeningReport

@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook._shared.configs import delivery
-from rollbook._shared.configs.responses import DeliveryProblem, PodDeliveries
+from rollbook.model.config_responses import DeliveryProblem, PodDeliveries
+from rollbook_common.api import config_delivery as delivery
 from rollbook_registry.configs.subscriptions import ListenerState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.configs.subscriptions import ConfigListener
 
 LATE_AFTER: Final = 30.0

@@ -10,8 +10,8 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Final
 
-from rollbook._shared.configs.models import compute_md5
 from rollbook.errors import Problem
+from rollbook.model.configs import compute_md5
 from rollbook_registry.configs.catalog import StoredConfig
 from rollbook_registry.configs.content_work import RequestQueue
 from rollbook_registry.configs.records import VersionKey, restore_content

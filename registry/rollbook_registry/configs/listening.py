@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from rollbook._shared.configs.delivery import DELIVERED, OUTDATED, WRITE_FAILED, WRITE_PENDING
-from rollbook._shared.configs.models import ConfigKey  # msgspec needs this at run time
 from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey  # msgspec needs this at run time
+from rollbook_common.api.config_delivery import DELIVERED, OUTDATED, WRITE_FAILED, WRITE_PENDING
 from rollbook_registry.configs.records import FORMAL
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from prometheus_client import Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from rollbook._shared.configs.delivery import UNDELIVERED_STATES
+from rollbook_common.api.config_delivery import UNDELIVERED_STATES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from rollbook._shared.configs.models import DEFAULT_CONFIG_TYPE, guess_config_type
 from rollbook.errors import Problem
+from rollbook.model.configs import DEFAULT_CONFIG_TYPE, guess_config_type
 from rollbook_registry.configs.catalog import StoredConfig
 from rollbook_registry.configs.records import (
     FORMAL,
@@ -33,7 +33,7 @@ from rollbook_registry.records.stores.interface import MAX_CHANGES
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.configs.catalog import ConfigCatalog
     from rollbook_registry.configs.records import ConfigText
     from rollbook_registry.records.record_kind import RecordChange

@@ -20,7 +20,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from rollbook._shared.configs.models import (
+from rollbook.errors import Problem, bad_value
+from rollbook.model.configs import (
     BETA,
     MAX_CONFIG_BYTES,
     TAG_PREFIX,
@@ -28,7 +29,6 @@ from rollbook._shared.configs.models import (
     compute_md5,
     make_config_key,
 )
-from rollbook.errors import Problem, bad_value
 from rollbook_registry.records.record_kind import RecordKind
 
 if TYPE_CHECKING:

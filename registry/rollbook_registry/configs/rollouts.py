@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.configs.subscriptions import ConfigListener
 
 

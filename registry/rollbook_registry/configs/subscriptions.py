@@ -20,7 +20,7 @@ from rollbook_registry.configs.rollouts import Rollouts
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.configs.catalog import ConfigCatalog, StoredConfig
     from rollbook_registry.configs.deliveries import FileStatus

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from rollbook._shared.configs.models import BRIDGE_SOURCE_PREFIX, CONFIG_TYPES, check_config_content
-from rollbook._shared.model.identifiers import unmap_ipv4
 from rollbook.errors import Problem, bad_value
+from rollbook.model.configs import BRIDGE_SOURCE_PREFIX, CONFIG_TYPES, check_config_content
+from rollbook.model.identifiers import unmap_ipv4
 from rollbook_registry.auth.identity import Role, format_record_creator
 from rollbook_registry.configs.catalog import StoredConfig
 from rollbook_registry.configs.records import Annotation, check_encrypted_data_key
 from rollbook_registry.records.stores.interface import MAX_CHANGES
 
 if TYPE_CHECKING:
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.configs.records import ConfigRecord
 

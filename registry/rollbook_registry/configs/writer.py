@@ -21,8 +21,8 @@ from weakref import WeakValueDictionary
 
 import structlog
 
-from rollbook._shared.configs.models import check_config_content
 from rollbook.errors import Problem, bad_value
+from rollbook.model.configs import check_config_content
 from rollbook_registry.configs.catalog import CatalogGrowth
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.planner import ConfigPlanner, NoRoom, WritePlan
@@ -53,7 +53,7 @@ from rollbook_registry.records.stores.interface import MAX_CHANGES, StoreExhaust
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.configs.catalog import ConfigCatalog, StoredConfig
     from rollbook_registry.records.record_kind import RecordChange
     from rollbook_registry.records.service import RecordService

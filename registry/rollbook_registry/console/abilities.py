@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rollbook._shared.model.identifiers import parse_instance_key
 from rollbook.errors import Problem
 from rollbook.model import EntryRef
+from rollbook.model.identifiers import parse_instance_key
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.identity import Role
 from rollbook_registry.records.roles import WRITE
@@ -18,8 +18,8 @@ from rollbook_registry.records.roles import WRITE
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.auth.service_roles import ServiceAccess
     from rollbook_registry.records.durable_records import DurableRecords

@@ -19,15 +19,15 @@ from aiohttp.streams import StreamReader
 from multidict import CIMultiDict, CIMultiDictProxy
 from yarl import URL
 
-from rollbook._shared.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
 from rollbook_registry.api.http.requests import IDENTITY_KEY
 from rollbook_registry.api.http.routes import TEXT
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from rollbook._shared.configs.models import ConfigKey
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.configs import ConfigKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.http.routes import Route
     from rollbook_registry.auth.identity import ClientIdentity
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from rollbook._shared.model.identifiers import check_ip
+from rollbook.model.identifiers import check_ip
 from rollbook_registry.console.page import Page
 from rollbook_registry.console.views.client import build_client_view
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports

@@ -5,14 +5,14 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING, Any
 
-from rollbook._shared.model.identifiers import (
+from rollbook.errors import Problem
+from rollbook.model.identifiers import (
     DEFAULT_CLUSTER,
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,
     format_url_host,
     make_service_key,
 )
-from rollbook.errors import Problem
 from rollbook_registry.console.abilities import Abilities, make_ref
 from rollbook_registry.console.action_pages import Action, compute_version
 from rollbook_registry.console.api_calls import make_service_call
@@ -29,8 +29,8 @@ from rollbook_registry.naming.diagnostics import find_listed_instance
 from rollbook_registry.records.kinds import Override
 
 if TYPE_CHECKING:
-    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import EntryRef, Instance
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.auth.service_roles import ServiceAccess
     from rollbook_registry.console.action_pages import ActionPages
     from rollbook_registry.console.api_calls import ApiCall

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
 
-from rollbook._shared.configs.models import make_config_key
-from rollbook._shared.model.identifiers import check_group, check_namespace, check_service, intern_service_key
 from rollbook.errors import Problem
+from rollbook.model.configs import make_config_key
+from rollbook.model.identifiers import check_group, check_namespace, check_service, intern_service_key
 from rollbook_registry.auth.config_access import READ
 from rollbook_registry.console.page import Page
 from rollbook_registry.naming.events import EntryEvent, ServiceChanged, ServiceRemoved
@@ -22,8 +22,8 @@ from rollbook_registry.naming.events import EntryEvent, ServiceChanged, ServiceR
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from rollbook._shared.configs.models import ConfigKey
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.configs import ConfigKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.console.entrance import ConsoleContext
     from rollbook_registry.console.page import PageRequest
     from rollbook_registry.naming.service_filter import ServiceFilter

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote
 
-from rollbook._shared.model.identifiers import check_namespace
-from rollbook._shared.program.wording import format_count
+from rollbook.model.identifiers import check_namespace
+from rollbook_common.program.wording import format_count
 from rollbook_registry.api.http.service_access import prepare_filter
 from rollbook_registry.console.action_pages import (
     Action,

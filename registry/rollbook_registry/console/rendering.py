@@ -19,18 +19,18 @@ import jinja2
 from aiohttp import web
 from markupsafe import Markup, escape
 
-from rollbook._shared.configs.delivery import describe_state
-from rollbook._shared.model.identifiers import format_url_host, parse_instance_key
-from rollbook._shared.model.store_failures import get_store_advice
-from rollbook._shared.program.wording import format_count
+from rollbook.model.identifiers import format_url_host, parse_instance_key
+from rollbook_common.api.config_delivery import describe_state
+from rollbook_common.api.store_failures import get_store_advice
+from rollbook_common.program.wording import format_count
 from rollbook_registry.configs.content_work import run_in_worker
 from rollbook_registry.console.views.code_examples import make_config_examples, make_service_examples
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping
 
-    from rollbook._shared.configs.models import ConfigKey
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.configs import ConfigKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.console.namespace_switcher import NamespaceSwitcher
 

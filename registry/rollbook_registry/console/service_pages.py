@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from aiohttp import web
 
-from rollbook._shared.model.identifiers import (
+from rollbook.errors import Problem
+from rollbook.model import EntryRef
+from rollbook.model.identifiers import (
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,
     ServiceKey,
@@ -21,8 +23,6 @@ from rollbook._shared.model.identifiers import (
     make_service_key,
     parse_instance_key,
 )
-from rollbook.errors import Problem
-from rollbook.model import EntryRef
 from rollbook.selector import parse_selector
 from rollbook_registry.api.http.diagnostics import collect_rejections
 from rollbook_registry.api.http.service_access import prepare_filter
@@ -51,7 +51,7 @@ from rollbook_registry.pacing import run_paced
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
 
 if TYPE_CHECKING:
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.console.configs.summaries import ConfigMatch, RecentChange
     from rollbook_registry.console.entrance import ConsoleContext
     from rollbook_registry.console.page import PageRequest

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from rollbook._shared.model.balancing_settings import Balancing
-from rollbook._shared.model.identifiers import check_cluster, make_service_key
-from rollbook._shared.model.record_models import Check, ClusterSettings, ServiceSettings
 from rollbook.balance.strategies import DEFAULT_STRATEGY, STRATEGIES
+from rollbook.model.balancing_settings import Balancing
+from rollbook.model.identifiers import check_cluster, make_service_key
+from rollbook.model.records import Check, ClusterSettings, ServiceSettings
 from rollbook_registry.console.abilities import Abilities
 from rollbook_registry.console.action_pages import Action, compute_version
 from rollbook_registry.console.api_calls import make_service_call
@@ -23,7 +23,7 @@ from rollbook_registry.console.forms import (
 from rollbook_registry.console.rendering import make_service_url
 
 if TYPE_CHECKING:
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.auth.service_roles import ServiceAccess
     from rollbook_registry.console.action_pages import ActionPages
     from rollbook_registry.console.api_calls import ApiCall

@@ -14,11 +14,11 @@ import msgspec
 import structlog
 
 from rollbook import __version__
-from rollbook._shared.model.identifiers import MAX_PORT
-from rollbook._shared.program import logs
-from rollbook._shared.program.command_group import CommandGroup
-from rollbook._shared.program.settings import option_type
 from rollbook.errors import Problem
+from rollbook.model.identifiers import MAX_PORT
+from rollbook_common.program import logs
+from rollbook_common.settings.command_group import CommandGroup
+from rollbook_common.settings.declarations import option_type
 from rollbook_registry.etcd_member import certificate_authority, joining
 from rollbook_registry.etcd_member.members import EtcdClusterClient, EtcdClusterError, search_domain
 from rollbook_registry.replication.peers.handshake import read_peer_secrets

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 import aiohttp
 import msgspec
 
-from rollbook._shared.model.identifiers import format_url_host
+from rollbook.model.identifiers import format_url_host
 from rollbook_registry.etcd_member.joining import EtcdMember, MemberAnswers
 
 if TYPE_CHECKING:

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import msgspec
 
-from rollbook._shared.model.identifiers import format_instance_key
 from rollbook.errors import Problem
+from rollbook.model.identifiers import format_instance_key
 from rollbook_registry.naming.events import EntryEvent, EventReason, LeaseChanged, ServiceRemoved
 from rollbook_registry.naming.expiry import ExpiryCommands
 from rollbook_registry.naming.leases import (
@@ -38,10 +38,10 @@ from rollbook_registry.records.kinds import OVERRIDES, kind_of_change
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
 
-    from rollbook._session.protocol import GonePod
-    from rollbook._shared.model.identifiers import LeaseId, ServiceKey
-    from rollbook._shared.model.record_models import PersistentInstance, ServiceSettings
     from rollbook.model import Entry, EntryRef, Instance
+    from rollbook.model.identifiers import LeaseId, ServiceKey
+    from rollbook.model.records import PersistentInstance, ServiceSettings
+    from rollbook.protocol import GonePod
     from rollbook_registry.naming.quotas import Demand
     from rollbook_registry.records.kinds import Override
     from rollbook_registry.records.record_kind import RecordChange

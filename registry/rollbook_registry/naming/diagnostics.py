@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import xxhash
 
-from rollbook._session.digest import format_digest
-from rollbook._shared.kubernetes.pods import NOT_LISTED_KEY
-from rollbook._shared.model.bridge_report import get_origin
-from rollbook._shared.model.identifiers import InstanceKey, ServiceKey, parse_instance_key
-from rollbook._shared.model.responses import (
+from rollbook.model import EntryRef, Instance
+from rollbook.model.digest import format_digest
+from rollbook.model.identifiers import InstanceKey, ServiceKey, parse_instance_key
+from rollbook_common.api.bridge_report import get_origin
+from rollbook_common.api.responses import (
     DriftingPod,
     EntryExplanation,
     InstanceExplanation,
     OverrideExplanation,
 )
-from rollbook.model import EntryRef, Instance
+from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.leases import CHECK_FAILURE_KEY
 from rollbook_registry.naming.merge import (

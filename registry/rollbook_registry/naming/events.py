@@ -11,8 +11,8 @@ from typing import ClassVar
 
 import msgspec
 
-from rollbook._shared.model.identifiers import InstanceKey, LeaseId, ServiceKey
 from rollbook.model import EntryRef, Instance
+from rollbook.model.identifiers import InstanceKey, LeaseId, ServiceKey
 from rollbook_registry.naming.leases import LeaseWrite, PodRecord
 
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from rollbook._shared.model.identifiers import LeaseId
+    from rollbook.model.identifiers import LeaseId
     from rollbook_registry.naming.events import LeaseChanged
     from rollbook_registry.naming.leases import Lease
     from rollbook_registry.naming.timer_wheel import TimerWheel

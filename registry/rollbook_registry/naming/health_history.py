@@ -18,7 +18,7 @@ from rollbook_registry.naming.events import InstanceRegistered
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
     from rollbook_registry.naming.services import Service, ServiceIndex
     from rollbook_registry.steps import Steps

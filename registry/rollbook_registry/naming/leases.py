@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from rollbook._shared.model.identifiers import LeaseId, format_url_host
 from rollbook.model import Entry, EntryRef, Instance
+from rollbook.model.identifiers import LeaseId, format_url_host
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

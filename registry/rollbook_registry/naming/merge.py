@@ -30,19 +30,19 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 import xxhash
 
-from rollbook._session.digest import format_digest
-from rollbook._shared.kubernetes.pods import NOT_LISTED_KEY
-from rollbook._shared.model.bridge_report import ORIGIN_KEY
-from rollbook._shared.model.identifiers import InstanceKey, ServiceKey, format_instance_key
 from rollbook.model import EntryRef, Instance
+from rollbook.model.digest import format_digest
+from rollbook.model.identifiers import InstanceKey, ServiceKey, format_instance_key
+from rollbook_common.api.bridge_report import ORIGIN_KEY
+from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_registry.naming.leases import LeaseEntry, LeaseKind
 from rollbook_registry.naming.services import metadata_size
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
-    from rollbook._shared.model.identifiers import LeaseId
     from rollbook.model import Entry
+    from rollbook.model.identifiers import LeaseId
     from rollbook_registry.naming.services import ServiceTotals
 
 ListingKey = tuple[ServiceKey, InstanceKey]

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from rollbook._shared.model.identifiers import ServiceKey
-from rollbook._shared.model.outages import Outage, SubscribedService
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.api.outages import Outage, SubscribedService
 from rollbook_registry.naming.events import EventReason, ServiceChanged
 from rollbook_registry.naming.service_filter import any_service
 

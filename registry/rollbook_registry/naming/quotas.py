@@ -12,8 +12,8 @@ import dataclasses
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
-from rollbook._shared.model import limits
 from rollbook.errors import Problem
+from rollbook.model import limits
 from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID
 from rollbook_registry.naming.merge import group_key
 from rollbook_registry.naming.services import (
@@ -27,9 +27,9 @@ from rollbook_registry.naming.state import CatalogState
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
 
-    from rollbook._shared.model.identifiers import LeaseId, ServiceKey
-    from rollbook._shared.model.record_models import ServiceSettings
     from rollbook.model import Entry
+    from rollbook.model.identifiers import LeaseId, ServiceKey
+    from rollbook.model.records import ServiceSettings
     from rollbook_registry.naming.leases import LeaseEntry
     from rollbook_registry.naming.state import ExpiryTimings
     from rollbook_registry.records.kinds import Namespace

@@ -24,8 +24,8 @@ from rollbook_registry.naming.state import EndedLease
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from rollbook._shared.model.identifiers import LeaseId
     from rollbook.model import EntryRef
+    from rollbook.model.identifiers import LeaseId
     from rollbook_registry.naming.leases import EntryRecord, LeaseWrite, PodRecord
 
 

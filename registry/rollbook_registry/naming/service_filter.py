@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from rollbook._shared.model.identifiers import ServiceKey
+from rollbook.model.identifiers import ServiceKey
 
 ServiceFilter = Callable[[ServiceKey], bool]
 

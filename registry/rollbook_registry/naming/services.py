@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import xxhash
 
-from rollbook._session.digest import compute_instance_digest, compute_list_digest
-from rollbook._shared.model.identifiers import InstanceKey
+from rollbook.model.digest import compute_instance_digest, compute_list_digest
+from rollbook.model.identifiers import InstanceKey
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
-    from rollbook._shared.model.identifiers import ServiceKey
-    from rollbook._shared.model.record_models import ServiceSettings
     from rollbook.model import Instance
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook.model.records import ServiceSettings
 
 MAX_LOGGED_CHANGES: Final = 128
 """Length of each service's change log. A subscriber that is further behind receives the full list."""

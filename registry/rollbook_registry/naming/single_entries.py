@@ -14,8 +14,8 @@ from rollbook_registry.naming.merge import make_instance
 from rollbook_registry.naming.state import CatalogState, RemovedInstance
 
 if TYPE_CHECKING:
-    from rollbook._shared.model.identifiers import LeaseId, ServiceKey
     from rollbook.model import Entry, EntryRef, Instance
+    from rollbook.model.identifiers import LeaseId, ServiceKey
     from rollbook_registry.naming.leases import Lease, LeaseEntry
 
 # Alias these members because enum lookups are slow in Python 3.11.

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from rollbook._shared.kubernetes.pods import NOT_LISTED_KEY
 from rollbook.errors import Problem
 from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY, EntryRef
+from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_registry.naming.events import (
     EntryEvent,
     Event,
@@ -47,8 +47,8 @@ from rollbook_registry.records.durable_records import DurableRecords
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from rollbook._shared.model.identifiers import InstanceKey, LeaseId, ServiceKey
     from rollbook.model import Entry, Instance
+    from rollbook.model.identifiers import InstanceKey, LeaseId, ServiceKey
     from rollbook_registry.naming.leases import LeaseWrite, PodRecord
     from rollbook_registry.naming.merge import GroupKey, ListedInstances
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from rollbook._shared.model.record_models import (
+from rollbook.model.records import (
     NACOS_OVERRIDE_REASON,
     RESOURCE_METADATA_KEY,
     PersistentInstance,

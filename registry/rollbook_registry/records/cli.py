@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from rollbook import __version__
-from rollbook._shared.program import logs
-from rollbook._shared.program.command_group import CommandGroup
-from rollbook._shared.program.settings import list_settings
-from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem
+from rollbook_common.program import logs
+from rollbook_common.program.wording import format_count
+from rollbook_common.settings.command_group import CommandGroup
+from rollbook_common.settings.declarations import list_settings
 from rollbook_registry.records.codec import UnreadableRecord, decode_record
 from rollbook_registry.records.digests import IndexedStore, find_equivalent_keys, list_differing_keys
 from rollbook_registry.records.export import ExportEncoder, plan_import

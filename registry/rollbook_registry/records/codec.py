@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args, get_origin
 
 import msgspec
 
-from rollbook._shared.model.unknown_fields import TolerantDecoder
 from rollbook.errors import Problem, bad_value
+from rollbook.model.unknown_fields import TolerantDecoder
 from rollbook_registry.records.kinds import RECORD_KINDS, find_kind, kind_of_change
 from rollbook_registry.records.record_kind import RecordChange, UnreadableReason, UnreadableRecordError
 from rollbook_registry.records.stores.interface import KeyChange

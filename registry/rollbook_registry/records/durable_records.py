@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from rollbook._shared.model.balancing_settings import DEFAULT_BALANCING, Balancing
 from rollbook.model import EntryRef
+from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing
 from rollbook_registry.naming.merge import ListedInstance
 from rollbook_registry.records.kinds import NAMESPACES, OVERRIDES, PERSISTENT_INSTANCES, SERVICE_SETTINGS
 from rollbook_registry.records.roles import ROLES
 from rollbook_registry.records.users import SIGNING_KEYS, USERS
 
 if TYPE_CHECKING:
-    from rollbook._shared.model.identifiers import ServiceKey
-    from rollbook._shared.model.record_models import ServiceSettings
     from rollbook.model import Instance
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook.model.records import ServiceSettings
     from rollbook_registry.naming.merge import ListedInstances
     from rollbook_registry.records.record_kind import KeyT, RecordKind, RecordT
 

@@ -19,9 +19,9 @@ from typing import IO, TYPE_CHECKING, Final, NamedTuple
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
-from rollbook._shared.program.text_files import BYTE_ORDER_MARK, detect_encoding, explain_decoding_error
-from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem, bad_value
+from rollbook_common.files.text_files import BYTE_ORDER_MARK, detect_encoding, explain_decoding_error
+from rollbook_common.program.wording import format_count
 from rollbook_registry.records import codec
 from rollbook_registry.records.import_check import check_imported_record
 from rollbook_registry.records.stores.interface import MAX_BATCH_BYTES, KeyChange, measure_batch

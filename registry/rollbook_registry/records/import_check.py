@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from rollbook._shared.model.identifiers import MAX_PORT
-from rollbook._shared.model.limits import MAX_WEIGHT
-from rollbook._shared.program.settings import find_closest_name
 from rollbook.errors import Problem
 from rollbook.model import EntryRef
+from rollbook.model.identifiers import MAX_PORT
+from rollbook.model.limits import MAX_WEIGHT
+from rollbook_common.settings.declarations import find_closest_name
 from rollbook_registry.records.codec import UnreadableRecord, decode_record
 from rollbook_registry.records.kinds import PERSISTENT_INSTANCES, find_kind, kind_of_change
 from rollbook_registry.records.record_kind import UnreadableReason

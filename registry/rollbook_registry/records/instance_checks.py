@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from rollbook._shared.model.identifiers import LeaseId
-from rollbook._shared.model.record_models import Check
+from rollbook.model.identifiers import LeaseId
+from rollbook.model.records import Check
 from rollbook_registry.checks.verdict import VerdictReason
 from rollbook_registry.naming.leases import CHECK_FAILURE_KEY, CHECKER_LEASE_PREFIX, LeaseKind
 from rollbook_registry.naming.merge import group_key, newest_check_result
@@ -23,8 +23,8 @@ from rollbook_registry.records.kinds import PersistentInstanceChange, ServiceSet
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from rollbook._shared.model.record_models import PersistentInstance, ServiceSettings
     from rollbook.model import EntryRef
+    from rollbook.model.records import PersistentInstance, ServiceSettings
     from rollbook_registry.checks.checker import ActiveHealthChecker
     from rollbook_registry.checks.verdict import HealthVerdict
     from rollbook_registry.naming.leases import LeaseEntry

@@ -11,20 +11,19 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from rollbook._shared.model import identifiers
-from rollbook._shared.model.balancing_settings import check_balancing
-from rollbook._shared.model.limits import MAX_DESCRIPTION_LENGTH, MAX_WEIGHT
-from rollbook._shared.model.record_models import (
+from rollbook.errors import Problem, bad_value
+from rollbook.model import Entry, EntryRef, check_entry, check_metadata, identifiers
+from rollbook.model.balancing_settings import check_balancing
+from rollbook.model.limits import MAX_DESCRIPTION_LENGTH, MAX_WEIGHT
+from rollbook.model.records import (
     MIN_CHECK_INTERVAL,
     Check,
     PersistentInstance,
     ServiceSettings,
     check_cluster_settings,
 )
-from rollbook._shared.model.record_models import Namespace as Namespace  # noqa: PLC0414  # re-exported
-from rollbook._shared.model.record_models import Override as Override  # noqa: PLC0414  # re-exported
-from rollbook.errors import Problem, bad_value
-from rollbook.model import Entry, EntryRef, check_entry, check_metadata
+from rollbook.model.records import Namespace as Namespace  # noqa: PLC0414  # re-exported
+from rollbook.model.records import Override as Override  # noqa: PLC0414  # re-exported
 from rollbook_registry.configs.records import CONFIG_HISTORY, CONFIG_TEXTS, CONFIGS
 from rollbook_registry.records.logouts import LOGOUTS
 from rollbook_registry.records.record_kind import (
@@ -37,7 +36,7 @@ from rollbook_registry.records.roles import ROLES
 from rollbook_registry.records.users import SIGNING_KEYS, USERS
 
 if TYPE_CHECKING:
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
 
 MAX_QUOTA: Final = 2**53
 

@@ -15,8 +15,8 @@ import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem
+from rollbook_common.program.wording import format_count
 from rollbook_registry.records.digests import (
     IndexedStore,
     find_equivalent_keys,

@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
-from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem
+from rollbook_common.program.wording import format_count
 from rollbook_registry.configs.records import CONFIG_HISTORY, CONFIG_TEXTS, CONFIGS
 from rollbook_registry.records.stores.generated_records import are_all_generated, is_generated
 from rollbook_registry.records.stores.interface import KeyChange

@@ -15,16 +15,16 @@ from typing import Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 
-from rollbook._shared.configs.models import DATA_ID_REGEX, MAX_DATA_ID_LENGTH
-from rollbook._shared.model.identifiers import (
+from rollbook.errors import bad_size, bad_value
+from rollbook.model.configs import DATA_ID_REGEX, MAX_DATA_ID_LENGTH
+from rollbook.model.identifiers import (
     DEFAULT_NAMESPACE,
     MAX_NAME_LENGTH,
     MAX_NAMESPACE_LENGTH,
     NAMESPACE_REGEX,
     SERVICE_REGEX,
 )
-from rollbook._shared.model.limits import MAX_DESCRIPTION_LENGTH
-from rollbook.errors import bad_size, bad_value
+from rollbook.model.limits import MAX_DESCRIPTION_LENGTH
 from rollbook.patterns import WILDCARD
 from rollbook_registry.records.record_kind import RecordKind
 from rollbook_registry.records.users import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from rollbook._shared.model.record_models import ServiceSettings
 from rollbook.errors import Problem
 from rollbook.model import check_metadata
+from rollbook.model.records import ServiceSettings
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.identity import CURRENT_IDENTITY, Role, format_record_creator
 from rollbook_registry.bulk_writes import split_into_steps
@@ -36,9 +36,9 @@ from rollbook_registry.records.kinds import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from rollbook._shared.model.identifiers import ServiceKey
-    from rollbook._shared.model.record_models import PersistentInstance
     from rollbook.model import Entry, EntryRef, Instance
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook.model.records import PersistentInstance
     from rollbook_registry.naming.quotas import Demand
     from rollbook_registry.records.authorship import CreatedRecord
     from rollbook_registry.records.kinds import Namespace

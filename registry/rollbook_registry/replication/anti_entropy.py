@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
-    from rollbook._shared.model.identifiers import LeaseId
+    from rollbook.model.identifiers import LeaseId
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.leases import LeaseWrite
     from rollbook_registry.replication.distro_config import DistroConfig

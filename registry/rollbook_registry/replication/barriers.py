@@ -15,7 +15,7 @@ from rollbook_registry.replication.messages import BarrierReached, BarrierReques
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.leases import PodRecord
     from rollbook_registry.replication.anti_entropy import AntiEntropy

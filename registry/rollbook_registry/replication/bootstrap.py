@@ -25,7 +25,7 @@ from rollbook_registry.replication.outbox import ClusterEvent
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from rollbook._shared.model.identifiers import LeaseId
+    from rollbook.model.identifiers import LeaseId
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.leases import LeaseWrite, PodRecord
     from rollbook_registry.replication.anti_entropy import AntiEntropy

@@ -10,10 +10,10 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING
 
-from rollbook._shared.configs.models import ConfigKey
-from rollbook._shared.configs.responses import PodDeliveries
-from rollbook._shared.model.identifiers import ServiceKey
-from rollbook._shared.model.rejections import Rejection, RejectionReport
+from rollbook.model.config_responses import PodDeliveries
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.api.rejections import Rejection, RejectionReport
 from rollbook_registry.configs.listening import ListeningReport
 from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.messages import (

@@ -17,7 +17,7 @@ from rollbook_registry.replication.messages import PODS_ORIGIN, PullPart
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from rollbook._shared.model.identifiers import LeaseId
+    from rollbook.model.identifiers import LeaseId
     from rollbook_registry.naming.leases import LeaseWrite, PodRecord
     from rollbook_registry.replication.write_stream import LeaseCopy, ReplicationStream
 

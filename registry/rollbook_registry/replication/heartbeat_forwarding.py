@@ -16,8 +16,8 @@ from rollbook_registry.replication.messages import ForwardedHeartbeats, HttpHear
 from rollbook_registry.replication.outbox import ClusterEvent
 
 if TYPE_CHECKING:
-    from rollbook._shared.model.identifiers import LeaseId
     from rollbook.model import EntryRef
+    from rollbook.model.identifiers import LeaseId
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.replication.membership import Membership
     from rollbook_registry.replication.outbox import Outbox

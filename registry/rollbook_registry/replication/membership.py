@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import xxhash
 
-from rollbook._shared.model.identifiers import LeaseId
+from rollbook.model.identifiers import LeaseId
 from rollbook_registry.replication.messages import ReplicaRank
 
 if TYPE_CHECKING:

@@ -11,12 +11,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from rollbook._shared.configs.responses import PodDeliveries
-from rollbook._shared.model.identifiers import LeaseId, ServiceKey
-from rollbook._shared.model.rejections import RejectionReport
-from rollbook._shared.model.unknown_fields import TolerantDecoder
 from rollbook.errors import Problem, problem_from_validation
 from rollbook.model import EntryRef  # noqa: TC001  # msgspec reads annotations at run time
+from rollbook.model.config_responses import PodDeliveries
+from rollbook.model.identifiers import LeaseId, ServiceKey
+from rollbook.model.unknown_fields import TolerantDecoder
+from rollbook_common.api.rejections import RejectionReport
 from rollbook_registry.configs.listening import ListeningReport
 from rollbook_registry.naming.leases import LeaseWrite, PodRecord
 from rollbook_registry.naming.outages import OutageState

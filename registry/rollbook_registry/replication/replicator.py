@@ -17,10 +17,10 @@ import structlog
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from rollbook._shared.configs.responses import PodDeliveries
-from rollbook._shared.model.cluster_view import ClusterView, MemberView, StreamView
-from rollbook._shared.model.rejections import Rejection, RejectionReport
-from rollbook._shared.program.log_throttle import LogThrottle
+from rollbook.model.config_responses import PodDeliveries
+from rollbook_common.api.cluster_view import ClusterView, MemberView, StreamView
+from rollbook_common.api.rejections import Rejection, RejectionReport
+from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_registry.configs.listening import ListeningReport
 from rollbook_registry.metrics import StaticCounter
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded
@@ -50,9 +50,9 @@ if TYPE_CHECKING:
 
     from prometheus_client import Metric
 
-    from rollbook._shared.configs.models import ConfigKey
-    from rollbook._shared.model.identifiers import LeaseId, ServiceKey
     from rollbook.model import EntryRef
+    from rollbook.model.configs import ConfigKey
+    from rollbook.model.identifiers import LeaseId, ServiceKey
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.events import Event
     from rollbook_registry.naming.leases import LeaseWrite, PodRecord

@@ -24,8 +24,8 @@ from rollbook_registry.replication.messages import StreamDigest, StreamPosition
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from rollbook._shared.model.identifiers import LeaseId
     from rollbook.model import EntryRef
+    from rollbook.model.identifiers import LeaseId
     from rollbook_registry.naming.leases import EntryRecord, LeaseWrite
 
 MAX_TUPLE_ENTRIES: Final = 8

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
-from rollbook._shared.program.heap import trim_heap
+from rollbook_common.program.heap import trim_heap
 
 if TYPE_CHECKING:
     from collections import deque

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 import xxhash
 
-from rollbook._shared.model.identifiers import LeaseId
-from rollbook._shared.model.unknown_fields import TolerantDecoder
 from rollbook.model import EntryRef
+from rollbook.model.identifiers import LeaseId
+from rollbook.model.unknown_fields import TolerantDecoder
 from rollbook_registry.naming.leases import LeaseWrite, PodRecord
 from rollbook_registry.snapshots.snapshot_format import (
     FileFault,

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 import xxhash
 
-from rollbook._shared.model.unknown_fields import TolerantDecoder
+from rollbook.model.unknown_fields import TolerantDecoder
 from rollbook_registry.naming.leases import LeaseWrite, PodRecord
 
 if TYPE_CHECKING:

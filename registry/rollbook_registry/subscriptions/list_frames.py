@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from rollbook._session import protocol
-from rollbook._session.digest import format_digest
+from rollbook import protocol
+from rollbook.model.digest import format_digest
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook._shared.model.identifiers import InstanceKey, ServiceKey
     from rollbook.model import Instance
+    from rollbook.model.identifiers import InstanceKey, ServiceKey
     from rollbook_registry.naming.services import Service
     from rollbook_registry.records.durable_records import SubscriberSettings
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from rollbook._shared.model.identifiers import ServiceKey  # msgspec needs this at runtime
+from rollbook.model.identifiers import ServiceKey  # msgspec needs this at runtime
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -22,10 +22,10 @@ from collections import Counter, deque
 from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
-from rollbook._session import protocol
-from rollbook._session.digest import format_digest
-from rollbook._shared.program.wording import format_count
+from rollbook import protocol
 from rollbook.errors import Problem
+from rollbook.model.digest import format_digest
+from rollbook_common.program.wording import format_count
 from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.records.durable_records import DEFAULT_SUBSCRIBER_SETTINGS
 from rollbook_registry.steps import finish_steps, sort_in_steps
@@ -41,7 +41,7 @@ from rollbook_registry.subscriptions.version_barriers import VersionBarriers
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook.patterns import Pattern
     from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
     from rollbook_registry.naming.service_filter import ServiceFilter

@@ -25,7 +25,7 @@ from rollbook_registry.naming.service_filter import any_service
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.naming.service_filter import ServiceFilter
 
 MAX_DATAGRAM_BYTES: Final = 65_507

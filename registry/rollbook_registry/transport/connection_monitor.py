@@ -15,13 +15,13 @@ import msgspec
 import structlog
 from aiohttp import web
 
-from rollbook._shared.model.limits import MAX_BODY_BYTES
-from rollbook._shared.net.aiohttp_connection import shorten_parser_error
-from rollbook._shared.net.browser_origin import is_allowed_host
-from rollbook._shared.net.http_fast_path import FastPathParser
-from rollbook._shared.program.clock import StallAwareClock
-from rollbook._shared.program.system_resources import raise_descriptor_limit
+from rollbook.clock import StallAwareClock
 from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem
+from rollbook.model.limits import MAX_BODY_BYTES
+from rollbook_common.net.aiohttp_connection import shorten_parser_error
+from rollbook_common.net.browser_origin import is_allowed_host
+from rollbook_common.net.http_fast_path import FastPathParser
+from rollbook_common.program.system_resources import raise_descriptor_limit
 from rollbook_registry.transport.connection_limits import (
     ConnectionCloseReason,
     ConnectionLimiter,
@@ -36,7 +36,7 @@ from rollbook_registry.transport.monitored_connection import LINGER_TIMEOUT
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from rollbook._shared.net.http_fast_path import FastPathRequest
+    from rollbook_common.net.http_fast_path import FastPathRequest
     from rollbook_registry.metrics import RegistryMetrics
     from rollbook_registry.settings import RegistrySettings
     from rollbook_registry.transport.monitored_connection import MonitoredConnection

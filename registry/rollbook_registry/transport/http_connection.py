@@ -15,9 +15,9 @@ import msgspec
 import structlog
 from aiohttp import web
 
-from rollbook._shared.net.aiohttp_connection import AiohttpConnection
-from rollbook._shared.net.http_fast_path import FastPathConnection
 from rollbook.errors import PROBLEM_CONTENT_TYPE
+from rollbook_common.net.aiohttp_connection import AiohttpConnection
+from rollbook_common.net.http_fast_path import FastPathConnection
 from rollbook_registry.transport.long_urls import RequestLineReader
 from rollbook_registry.transport.monitored_connection import LINGER_TIMEOUT, MonitoredConnection
 
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
     from aiohttp.http import RawRequestMessage
 
-    from rollbook._shared.net.http_fast_path import FastPathParser, FastPathRequest
     from rollbook.errors import Problem
+    from rollbook_common.net.http_fast_path import FastPathParser, FastPathRequest
     from rollbook_registry.transport.connection_limits import HttpPortKind
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
 

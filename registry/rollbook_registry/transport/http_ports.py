@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     import socket
     from collections.abc import Awaitable, Callable, Iterator, Sequence
 
-    from rollbook._shared.net.http_fast_path import FastPathRequest
+    from rollbook_common.net.http_fast_path import FastPathRequest
     from rollbook_registry.settings import RegistrySettings
     from rollbook_registry.transport.connection_limits import HttpPortKind
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor

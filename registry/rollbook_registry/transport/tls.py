@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import structlog
 
-from rollbook._shared.net.tls import FileReloader
-from rollbook._shared.program.text_files import check_pem_encoding
 from rollbook.errors import Problem
+from rollbook_common.files.text_files import check_pem_encoding
+from rollbook_common.net.tls import FileReloader
 from rollbook_registry.transport.sockets import detect_tls
 
 if TYPE_CHECKING:

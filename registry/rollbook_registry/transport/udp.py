@@ -17,7 +17,7 @@ from rollbook_registry.subscriptions.udp_push import UdpPushLimits, UdpPushOutco
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.metrics import UdpPushMetrics
     from rollbook_registry.settings import RegistrySettings
 

@@ -25,7 +25,7 @@ import structlog
 from aiohttp import WebSocketError, WSCloseCode, WSMsgType, web
 from aiohttp._websocket.reader import WebSocketDataQueue, WebSocketReader
 
-from rollbook._shared.model.identifiers import unmap_ipv4
+from rollbook.model.identifiers import unmap_ipv4
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -19,9 +19,9 @@ from rollbook.errors import Problem, copy_problem
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from rollbook._shared.configs.models import ConfigKey
     from rollbook.client import Client
     from rollbook.configs import ConfigSubscription, ConfigVersion
+    from rollbook.model.configs import ConfigKey
 
 
 class CachedConfig:

@@ -21,8 +21,8 @@ import msgspec
 import structlog
 import xxhash
 
-from rollbook._shared.configs.models import ConfigKey
 from rollbook.configs import ConfigRef, ConfigVersion
+from rollbook.model.configs import ConfigKey
 from rollbook_sidecar.cache_file import CorruptCacheError, describe_os_error, open_private
 
 if TYPE_CHECKING:

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from rollbook._shared.configs.files import ConfigFile
-    from rollbook._shared.configs.models import ConfigKey
     from rollbook.configs import ConfigVersion
     from rollbook.errors import Problem
+    from rollbook.model.configs import ConfigKey
+    from rollbook_common.configs.mount_options import ConfigFile
 
 
 class KnownConfig(NamedTuple):

@@ -19,9 +19,9 @@ from rollbook_sidecar.configs.file_plan import KnownConfig, plan_files
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook._shared.configs.files import ConfigFile
-    from rollbook._shared.configs.models import ConfigKey
     from rollbook.configs import ConfigRef
+    from rollbook.model.configs import ConfigKey
+    from rollbook_common.configs.mount_options import ConfigFile
     from rollbook_sidecar.configs.cache import ConfigCache
     from rollbook_sidecar.configs.directory import ConfigDirectory
     from rollbook_sidecar.configs.reload import ApplicationReloader

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook._shared.configs.models import (
+from rollbook.errors import Problem
+from rollbook.model.configs import (
     ENCRYPTED_DATA_KEY_HEADER,
     TYPE_HEADER,
     VERSION_HEADER,
@@ -12,8 +13,7 @@ from rollbook._shared.configs.models import (
     get_content_type,
     make_config_key,
 )
-from rollbook._shared.model.identifiers import DEFAULT_GROUP
-from rollbook.errors import Problem
+from rollbook.model.identifiers import DEFAULT_GROUP
 from rollbook_sidecar.http_responses import SidecarResponse, await_response, respond_with_problem
 from rollbook_sidecar.lookups import (
     check_query_parameters,

@@ -15,15 +15,15 @@ from urllib.parse import urlsplit
 
 import structlog
 
-from rollbook._shared.model.identifiers import format_url_host
-from rollbook._shared.net import http_probe
+from rollbook.model.identifiers import format_url_host
+from rollbook_common.net import http_probe
 from rollbook_sidecar.configs.processes import PAUSE_PROCESS, PROCESS_DIRECTORY, ProcessTable, get_uptime
 from rollbook_sidecar.configs.signal_plan import STARTUP_TIME, Process, plan_signal
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from rollbook._shared.configs.files import ReloadTarget
+    from rollbook_common.configs.mount_options import ReloadTarget
 
 log = structlog.get_logger("rollbook.sidecar")
 

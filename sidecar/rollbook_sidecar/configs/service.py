@@ -8,7 +8,7 @@ import time
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
-from rollbook._shared.configs.files import parse_reload_target
+from rollbook_common.configs.mount_options import parse_reload_target
 from rollbook_sidecar.configs.cache import ConfigCache
 from rollbook_sidecar.configs.copies import ConfigCopies
 from rollbook_sidecar.configs.directory import ConfigDirectory

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rollbook._session.protocol import ConfigDelivery
-from rollbook._shared.configs import delivery
+from rollbook.protocol import ConfigDelivery
+from rollbook_common.api import config_delivery as delivery
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook._shared.configs.files import ConfigFile
+    from rollbook_common.configs.mount_options import ConfigFile
     from rollbook_sidecar.configs.cache import CachedConfig, ConfigCache
     from rollbook_sidecar.configs.files import ConfigFiles
     from rollbook_sidecar.configs.reload import ApplicationReloader

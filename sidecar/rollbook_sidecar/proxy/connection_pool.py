@@ -11,15 +11,15 @@ import asyncio
 import ipaddress
 from typing import TYPE_CHECKING, Final
 
-from rollbook._shared.model.identifiers import strip_zone
-from rollbook._shared.net import dns
-from rollbook._shared.net.lag_tolerant_timeout import EventLoopLagError, lag_tolerant_timeout
-from rollbook._shared.program.system_resources import is_local_shortage
+from rollbook.model.identifiers import strip_zone
+from rollbook.net import dns
+from rollbook_common.net.lag_tolerant_timeout import EventLoopLagError, lag_tolerant_timeout
+from rollbook_common.program.system_resources import is_local_shortage
 from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection, UpstreamError
 
 if TYPE_CHECKING:
-    from rollbook._shared.net.address_filter import AddressFilter
     from rollbook.model import Instance
+    from rollbook_common.net.address_filter import AddressFilter
 
 MAX_IDLE_CONNECTIONS: Final = 64
 """Maximum number of idle connections per instance."""

@@ -17,10 +17,10 @@ from urllib.parse import urlsplit
 
 from aiohttp import web
 
-from rollbook._session.registry_address import parse_session_url
-from rollbook._shared.model.identifiers import is_loopback_host
-from rollbook._shared.net.address_filter import AddressFilter
 from rollbook.errors import Problem
+from rollbook.model.identifiers import is_loopback_host
+from rollbook.net.registry_address import parse_session_url
+from rollbook_common.net.address_filter import AddressFilter
 from rollbook_sidecar.aiohttp_server import MalformedBodyError, to_aiohttp_problem
 from rollbook_sidecar.proxy import response_relay
 from rollbook_sidecar.proxy.connection_pool import UpstreamPool
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from aiohttp.http import RawResponseMessage
     from prometheus_client import CollectorRegistry
 
-    from rollbook._shared.model.identifiers import InstanceKey, ServiceKey
     from rollbook.model import Instance
+    from rollbook.model.identifiers import InstanceKey, ServiceKey
     from rollbook_sidecar.cache import CachedService, ServiceCache
     from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection
     from rollbook_sidecar.settings import SidecarSettings

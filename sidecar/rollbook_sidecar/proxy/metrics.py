@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Final
 
 from prometheus_client import Counter, Histogram
 
-from rollbook._shared.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
 
 MAX_SERVICE_LABELS: Final = 100
 

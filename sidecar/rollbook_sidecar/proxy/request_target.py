@@ -16,13 +16,13 @@ import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import unquote
 
-from rollbook._shared.model import identifiers
-from rollbook._shared.net.browser_origin import SERVICE_HOST_SUFFIX
 from rollbook.errors import Problem, bad_value
+from rollbook.model import identifiers
+from rollbook_common.net.browser_origin import SERVICE_HOST_SUFFIX
 from rollbook_sidecar import settings_formats
 
 if TYPE_CHECKING:
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
 
 SERVICE_HOST_FORMAT: Final = (
     "{service}.rollbook, optionally with .{group}.group and .{namespace}.ns before .rollbook"

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from rollbook._shared.model.filters import InstanceFilter
-    from rollbook._shared.model.identifiers import InstanceKey
+    from rollbook.filters import InstanceFilter
     from rollbook.model import Instance
+    from rollbook.model.identifiers import InstanceKey
     from rollbook_sidecar.cache import CachedService
     from rollbook_sidecar.proxy.metrics import ProxyServiceMetrics
 

@@ -6,12 +6,12 @@ import asyncio
 import math
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from rollbook._shared.model.filters import NO_FILTER, InstanceFilter
-from rollbook._shared.model.identifiers import format_url_host, strip_zone
-from rollbook._shared.net.browser_origin import check_browser_origin
-from rollbook._shared.program.parsing import parse_boolean, parse_duration
 from rollbook.errors import bad_value
+from rollbook.filters import NO_FILTER, InstanceFilter
+from rollbook.model.identifiers import format_url_host, strip_zone
 from rollbook.selector import parse_selector
+from rollbook_common.net.browser_origin import check_browser_origin
+from rollbook_common.settings.parsing import parse_boolean, parse_duration
 from rollbook_sidecar.aiohttp_server import MalformedBodyError
 from rollbook_sidecar.proxy import headers, request_target
 from rollbook_sidecar.proxy.upstream_connection import UpstreamError

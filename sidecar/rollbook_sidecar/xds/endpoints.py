@@ -13,23 +13,23 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from rollbook._shared.grpc.xds_bootstrap import GRPC_PORT_KEY
-from rollbook._shared.model.identifiers import (
+from rollbook.balance.weights import compute_local_share
+from rollbook.errors import Problem, bad_value
+from rollbook.model import is_protected
+from rollbook.model.identifiers import (
     MAX_PORT,
     NO_PORT,
     PORT_NAME_KEY,
     match_ipv4_address,
     strip_zone,
 )
-from rollbook.balance.weights import compute_local_share
-from rollbook.errors import Problem, bad_value
-from rollbook.model import is_protected
+from rollbook_common.grpc.xds_bootstrap import GRPC_PORT_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from rollbook._shared.model.identifiers import InstanceKey
     from rollbook.model import Instance
+    from rollbook.model.identifiers import InstanceKey
 
 PORT_KEYS: Final = (GRPC_PORT_KEY, "gRPC_port", "gRPC.port")
 """Metadata keys for the gRPC port, in order of precedence. grpc-spring sets the last two."""

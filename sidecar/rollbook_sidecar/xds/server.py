@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, cast
 
-from rollbook._shared.grpc.framing import (
+from rollbook_common.grpc.framing import (
     CallCancelled,
     CallStarted,
     CallUnblocked,
@@ -13,14 +13,14 @@ from rollbook._shared.grpc.framing import (
     MessageReceived,
     RequestEnded,
 )
-from rollbook._shared.grpc.status import GrpcStatus
-from rollbook._shared.grpc.xds_bootstrap import XDS_HOST
+from rollbook_common.grpc.status import GrpcStatus
+from rollbook_common.grpc.xds_bootstrap import XDS_HOST
 from rollbook_sidecar.http_server import open_listener
 from rollbook_sidecar.xds.messages import decode_request
 from rollbook_sidecar.xds.stream import DiscoveryStream
 
 if TYPE_CHECKING:
-    from rollbook._shared.grpc.framing import GrpcCall, GrpcEvent
+    from rollbook_common.grpc.framing import GrpcCall, GrpcEvent
     from rollbook_sidecar.metrics import SidecarMetrics
     from rollbook_sidecar.xds.watches import TargetWatches
 

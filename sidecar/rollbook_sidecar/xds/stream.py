@@ -13,7 +13,7 @@ from rollbook_sidecar.xds import messages
 from rollbook_sidecar.xds.messages import CLUSTER_TYPE, ENDPOINTS_TYPE, LISTENER_TYPE
 
 if TYPE_CHECKING:
-    from rollbook._shared.grpc.framing import GrpcCall
+    from rollbook_common.grpc.framing import GrpcCall
     from rollbook_sidecar.xds.messages import DiscoveryRequest
     from rollbook_sidecar.xds.watches import TargetWatches
 

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from rollbook._shared.net.browser_origin import SERVICE_HOST_SUFFIX
-from rollbook._shared.program.log_throttle import LogThrottle
 from rollbook.errors import Problem
 from rollbook.events import ListChanged, NotListed
+from rollbook_common.net.browser_origin import SERVICE_HOST_SUFFIX
+from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_sidecar.proxy.request_target import parse_service_host
 from rollbook_sidecar.xds.endpoints import find_grpc_instances, group_into_localities
 from rollbook_sidecar.xds.messages import encode_endpoints
@@ -26,10 +26,10 @@ from rollbook_sidecar.xds.messages import encode_endpoints
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook._session.protocol import Ack
-    from rollbook._shared.model.identifiers import InstanceKey, ServiceKey
     from rollbook.client import Client
     from rollbook.events import Event
+    from rollbook.model.identifiers import InstanceKey, ServiceKey
+    from rollbook.protocol import Ack
     from rollbook_sidecar.cache import CachedService, ListSnapshot, ServiceCache
     from rollbook_sidecar.settings import SidecarSettings
     from rollbook_sidecar.xds.endpoints import Locality

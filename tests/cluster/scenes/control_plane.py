@@ -18,14 +18,14 @@ from typing import TYPE_CHECKING, Any, Self
 import aiohttp
 
 from processkit import LoggedProcess, RegistryProcess
-from rollbook._shared.kubernetes.kubernetes_api import (
+from rollbook.client import Client
+from rollbook_common.kubernetes.kubernetes_api import (
     APPLY_PATCH,
     MERGE_PATCH,
     STRATEGIC_MERGE_PATCH,
     KubeApi,
     KubeError,
 )
-from rollbook.client import Client
 
 if TYPE_CHECKING:
     from collections.abc import Callable

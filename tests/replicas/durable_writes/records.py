@@ -10,7 +10,7 @@ import json
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from linearizability import IMPOSSIBLE
-from rollbook._shared.configs.models import compute_md5
+from rollbook.model.configs import compute_md5
 from rollbook_registry.configs.records import ConfigTextChange
 from rollbook_registry.records import codec
 from rollbook_registry.records.kinds import (

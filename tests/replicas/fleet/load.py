@@ -19,7 +19,7 @@ import aiohttp
 
 from fleet.fleet import PATIENCE, until
 from rollbook import Client, events
-from rollbook._shared.program.clock import StallAwareClock
+from rollbook.clock import StallAwareClock
 from rollbook.model import Entry
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from fleet.fleet import Fleet, Replica
     from fleet.official import Official
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
 
 SCALE = float(os.environ.get("ROLLBOOK_REPLICAS_LOAD", "1"))
 """The size of the load: 1 is 2,000 instances and 200 subscribers."""

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from rollbook._session import protocol
-from rollbook._session.digest import format_digest
-from rollbook._session.service_view import RevisionMismatchError, ServiceView
-from rollbook._shared.model.identifiers import LeaseId, ServiceKey
+from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model import Entry
+from rollbook.model.digest import format_digest
+from rollbook.model.identifiers import LeaseId, ServiceKey
+from rollbook.service_view import RevisionMismatchError, ServiceView
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 from simulation.replica import Unreachable
 from simulation.world import Broken

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from rollbook._shared.program.clock import StallAwareClock
+from rollbook.clock import StallAwareClock
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import LeaseDeadline, LeaseWritten, PodsEnded, ServiceChanged
 from rollbook_registry.naming.expiry import LeaseExpiry, SelfPreservation, SelfPreservationLimits

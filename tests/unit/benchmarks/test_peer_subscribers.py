@@ -5,7 +5,7 @@ import json
 import pytest
 from benchmarks.peer_subscribers import encode_ack
 
-from rollbook._shared.nacos.payload import Payload, decode_payload, encode_payload
+from rollbook_common.nacos.payload import Payload, decode_payload, encode_payload
 
 
 @pytest.mark.parametrize("request_id", ["1", "63", "1797798006315"])

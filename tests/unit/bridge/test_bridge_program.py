@@ -34,7 +34,7 @@ async def register(sides, registry, service, **fields):
 
 
 async def run_cli(url, *arguments):
-    return await run_to_completion(sys.executable, "-m", "rollbook.cli", "--at", url, *arguments)
+    return await run_to_completion(sys.executable, "-m", "rollbook_cli", "--at", url, *arguments)
 
 
 async def find_errors(bridge):

@@ -14,13 +14,13 @@ from fakenacos import FakeNacos
 from loginkit import SECRET, start_with_users
 from ports import free_port
 from registryfixtures import start, tls  # noqa: F401
-from rollbook._shared.configs.models import ConfigKey
-from rollbook._shared.model.identifiers import ServiceKey
-from rollbook._shared.nacos.messages import GrpcInstance
 from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import ServiceKey
 from rollbook_bridge.remote import channel, connection, http_api
 from rollbook_bridge.remote.server import RemoteServer
 from rollbook_bridge.settings import BridgeSettings
+from rollbook_common.nacos.messages import GrpcInstance
 from serverkit import until
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")

@@ -1,7 +1,7 @@
 import pytest
 from click.testing import CliRunner
 
-from rollbook._shared.model.identifiers import ServiceKey
+from rollbook.model.identifiers import ServiceKey
 from rollbook_bridge.cli import main
 from rollbook_bridge.settings import BridgeSettings, parse_remote_address, read_credentials
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from rollbook._shared.program.parsing import parse_duration
-from rollbook._shared.program.settings import list_settings
+from rollbook_common.settings.declarations import list_settings
+from rollbook_common.settings.parsing import parse_duration
 
 CHART = Path(__file__).parents[3] / "charts" / "rollbook"
 VALUES = yaml.safe_load((CHART / "values.yaml").read_text())

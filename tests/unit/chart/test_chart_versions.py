@@ -27,7 +27,7 @@ def test_the_images_are_labelled_with_this_version():
 def test_an_image_has_only_its_own_part(part):
     stage = re.search(rf"^FROM tools AS {part}-build$(.+?)^FROM ", DOCKERFILE, re.MULTILINE | re.DOTALL)[1]
     sources = set(re.findall(r"^COPY (\w+) \./", stage, re.MULTILINE))
-    assert sources == {"client", part} | ({"bridge"} if part == "registry" else set())
+    assert sources == {"sdk", "common", "cli", part} | ({"bridge"} if part == "registry" else set())
     assert f"requirements/{part}.txt" in stage
 
 

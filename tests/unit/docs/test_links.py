@@ -9,7 +9,8 @@ import pytest
 from pageskit import PAGES, ROOT
 
 DIRECTORIES = (
-    ".ci", "benchmarks", "charts", "client", "demo", "examples", "operator", "registry", "sidecar", "tests",
+    ".ci", "benchmarks", "charts", "cli", "common", "demo", "examples", "operator", "registry", "sdk",
+    "sidecar", "tests",
 )  # fmt: skip
 MANUAL_PATH = re.compile(r"(?<![\w/.-])(?:\.\./)*(docs/[\w/.-]*\w)")
 LINK = re.compile(r"\]\(([^)\s]+)\)")

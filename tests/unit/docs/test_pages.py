@@ -26,12 +26,12 @@ from pageskit import (
     installs_example,
     names_other_hosts,
 )
-from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
-from rollbook._shared.model.responses import ExplainedInstance
-from rollbook.cli.commands import main as rollbook
 from rollbook.errors import ProblemDetails
 from rollbook.model import ServiceList
 from rollbook_bridge.cli import main as bridge
+from rollbook_cli.commands import main as rollbook
+from rollbook_common.api.responses import ExplainedInstance
+from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_operator import pod_annotations
 from rollbook_operator.cli import main as operator
 from rollbook_operator.configs.config_maps import parse_config_map

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from rollbook._shared.program.settings import list_settings
 from rollbook_bridge.settings import BridgeSettings
+from rollbook_common.settings.declarations import list_settings
 from rollbook_operator.settings import OperatorSettings
 from rollbook_operator.webhook.settings import WebhookSettings
 from rollbook_registry.settings import RegistrySettings

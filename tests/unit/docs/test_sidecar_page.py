@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from pageskit import ROOT
-from rollbook.cli.commands import main as rollbook
+from rollbook_cli.commands import main as rollbook
 from rollbook_registry.cli import main as registry
 from rollbook_sidecar.cli import main
 

@@ -14,9 +14,9 @@ from aiohttp.test_utils import TestServer
 from kubernetes.aio.client import Configuration
 
 from kubekit import FakeKube, make_pod, until
-from rollbook._session import protocol
-from rollbook._shared.kubernetes.kubernetes_api import KubeApi
+from rollbook import protocol
 from rollbook.errors import Problem
+from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_operator import retry
 from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.pods.controller import PodController

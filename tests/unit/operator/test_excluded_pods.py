@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from rollbook._shared.kubernetes.pods import NOT_LISTED_KEY
 from rollbook.events import Confirmed
+from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_operator.desired_state import (
     REASON_DEBUG_COPY,
     REASON_NO_SERVICE,

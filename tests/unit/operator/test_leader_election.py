@@ -7,7 +7,7 @@ import types
 
 import pytest
 
-from rollbook._shared.kubernetes.kubernetes_api import KubeError
+from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator import leader_election, retry
 from rollbook_operator.leader_election import LeaderElector, LeadershipLostError
 

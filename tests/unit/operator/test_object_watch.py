@@ -3,7 +3,7 @@
 import pytest
 from structlog.testing import CapturingLogger
 
-from rollbook._shared.kubernetes.kubernetes_api import KubeError
+from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator import object_watch, retry
 from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.object_watch import ObjectWatch

@@ -10,9 +10,9 @@ import aiohttp
 import pytest
 from yarl import URL
 
-from rollbook._shared.kubernetes import kubernetes_api as kube_module
-from rollbook._shared.kubernetes.pods import NOT_LISTED_KEY
 from rollbook.errors import Problem
+from rollbook_common.kubernetes import kubernetes_api as kube_module
+from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_operator import retry
 from rollbook_operator.app import OperatorApp
 from rollbook_operator.leader_election import OperatorSuperseded

@@ -8,8 +8,8 @@ import contextlib
 import pytest
 
 from registrykit import ORDERS, an_entry
-from rollbook._shared.configs.models import ConfigKey
 from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
 from rollbook_operator.app import OperatorApp
 from rollbook_operator.settings import OperatorSettings
 from rollbook_registry.configs.write_request import Author

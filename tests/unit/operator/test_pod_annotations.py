@@ -4,7 +4,7 @@ import ipaddress
 
 import pytest
 
-from rollbook._shared.kubernetes.pods import InstancePort
+from rollbook_common.kubernetes.pods import InstancePort
 from rollbook_operator.pod_annotations import (
     KNOWN_ANNOTATIONS,
     AnnotationProblem,

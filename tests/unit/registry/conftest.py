@@ -1,10 +1,6 @@
-"""Registries that start and end with a test, and how much is tried of what hypothesis makes up."""
+"""Provides registries that live for one test."""
 
 from __future__ import annotations
-
-import os
-
-import hypothesis
 
 from registryfixtures import (
     connect,
@@ -23,8 +19,3 @@ __all__ = [
     "start",
     "tls",
 ]
-
-hypothesis.settings.register_profile(
-    "rollbook", max_examples=50, deadline=None, derandomize=bool(os.environ.get("CI"))
-)
-hypothesis.settings.load_profile("rollbook")

@@ -7,10 +7,10 @@ import asyncio
 import pytest
 
 from grpckit import connected
-from rollbook._session import protocol
-from rollbook._shared.model.identifiers import make_service_key
+from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model import Entry
+from rollbook.model.identifiers import make_service_key
 from rollbook_registry.bulk_writes import register_in_steps
 from rollbook_registry.naming.events import LeaseChanged, ServiceChanged
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id

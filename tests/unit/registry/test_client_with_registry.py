@@ -8,7 +8,7 @@ import contextlib
 import pytest
 
 from registrykit import ORDERS, a_ref, an_entry, key_of
-from rollbook._session import protocol
+from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.patterns import Pattern
 from rollbook_registry.server import RegistryServer

@@ -16,11 +16,11 @@ from loginkit import SECRET, start_with_users
 from ports import free_port
 from registrykit import an_entry, key_of
 from replicakit import replicas
-from rollbook._session import protocol
-from rollbook._shared.model.bridge_report import ORIGIN_KEY
-from rollbook._shared.model.record_models import PersistentInstance, ServiceSettings
-from rollbook.cli.commands import main
-from rollbook.cli.diagnose import doctor
+from rollbook import protocol
+from rollbook.model.records import PersistentInstance, ServiceSettings
+from rollbook_cli.commands import main
+from rollbook_cli.diagnose import doctor
+from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_registry.naming import outages
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.naming.outages import OutageRecord, OutageState

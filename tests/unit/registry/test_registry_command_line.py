@@ -16,8 +16,8 @@ from apiserverkit import ApiServer, Key
 from ports import free_port
 from registrykit import an_entry
 from replicakit import replicas
-from rollbook._session import protocol
-from rollbook.cli.commands import main
+from rollbook import protocol
+from rollbook_cli.commands import main
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from serverkit import until
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
-from rollbook._shared.program.settings import list_settings, settings_command
 from rollbook.errors import Problem
+from rollbook_common.settings.declarations import list_settings, settings_command
 from rollbook_registry.settings import RegistrySettings
 
 

@@ -19,9 +19,9 @@ from grpckit import Raw, connected
 from rawkit import counted
 from registrykit import an_entry
 from replicakit import replicas
-from rollbook._session import protocol
-from rollbook.cli.commands import main
+from rollbook import protocol
 from rollbook.errors import Problem, bad_value
+from rollbook_cli.commands import main
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.flags import RegistryFlags
 from rollbook_registry.rejections import FORGET_AFTER, SETTINGS, RejectionLog

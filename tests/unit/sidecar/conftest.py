@@ -12,11 +12,11 @@ from aiohttp import web
 
 import ports
 from registryfixtures import pytest_asyncio_loop_factories
-from rollbook._session import protocol
-from rollbook._session.digest import compute_list_digest, format_digest
-from rollbook._shared.model.balancing_settings import DEFAULT_BALANCING
-from rollbook._shared.model.identifiers import ServiceKey, format_instance_key
+from rollbook import protocol
 from rollbook.model import Instance
+from rollbook.model.balancing_settings import DEFAULT_BALANCING
+from rollbook.model.digest import compute_list_digest, format_digest
+from rollbook.model.identifiers import ServiceKey, format_instance_key
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
 

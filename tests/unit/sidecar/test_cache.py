@@ -5,13 +5,12 @@ import asyncio
 import msgspec
 import pytest
 
-from rollbook import events, selector
-from rollbook._session import protocol
-from rollbook._session.digest import compute_list_digest, format_digest
-from rollbook._session.service_view import InstanceChanges, ServiceView
-from rollbook._shared.model.filters import InstanceFilter
+from rollbook import events, protocol, selector
 from rollbook.errors import Problem
+from rollbook.filters import InstanceFilter
 from rollbook.model import ServiceList
+from rollbook.model.digest import compute_list_digest, format_digest
+from rollbook.service_view import InstanceChanges, ServiceView
 from rollbook_sidecar.cache import MAX_CACHED_FILTERS, ServiceCache
 from rollbook_sidecar.picker import MAX_CACHED_BALANCERS
 

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import aiohttp
 import pytest
 
-from rollbook._shared.model.identifiers import ServiceKey
 from rollbook.errors import Problem
 from rollbook.events import Connected, Disconnected
+from rollbook.model.identifiers import ServiceKey
 from rollbook_sidecar import http_server
 from rollbook_sidecar.drain import RECONNECT_WINDOW, Drain
 from rollbook_sidecar.kubelet_hooks import HookApi

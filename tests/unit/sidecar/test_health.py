@@ -10,7 +10,7 @@ import structlog.testing
 from aiohttp import web
 
 from descriptorkit import no_descriptors
-from rollbook._shared.net.application_health import HealthState, check_http_health, check_tcp_health
+from rollbook_common.net.application_health import HealthState, check_http_health, check_tcp_health
 from rollbook_sidecar import health, registration
 from rollbook_sidecar.settings import SidecarSettings
 

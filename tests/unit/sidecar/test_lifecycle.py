@@ -8,7 +8,7 @@ import ipaddress
 import pytest
 from structlog.testing import capture_logs
 
-from rollbook._session import protocol
+from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook_sidecar import own_address
 

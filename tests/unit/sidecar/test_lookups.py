@@ -9,8 +9,8 @@ import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 from proxykit import connected, port_of
-from rollbook._session import protocol
-from rollbook._shared.model.identifiers import ServiceKey
+from rollbook import protocol
+from rollbook.model.identifiers import ServiceKey
 
 
 async def test_first_lookup_follows_the_service(registry, run, instance, service):

@@ -5,8 +5,8 @@ import socket
 
 import pytest
 
-from rollbook._shared.net import dns
-from rollbook._shared.net.local_address import find_address_facing_registry
+from rollbook.net import dns
+from rollbook_common.net.local_address import find_address_facing_registry
 from rollbook_sidecar.own_address import choose_local_address, is_local_address
 
 

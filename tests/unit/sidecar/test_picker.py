@@ -7,11 +7,11 @@ import collections
 import msgspec
 import pytest
 
-from rollbook._session import protocol
-from rollbook._session.service_view import ServiceView
-from rollbook._shared.model.balancing_settings import Balancing
-from rollbook._shared.model.identifiers import format_instance_key
+from rollbook import protocol
 from rollbook.balance import STRATEGIES, Feedback
+from rollbook.model.balancing_settings import Balancing
+from rollbook.model.identifiers import format_instance_key
+from rollbook.service_view import ServiceView
 from rollbook_sidecar import picker as picker_module
 from rollbook_sidecar.cache import ListSnapshot
 from rollbook_sidecar.picker import InstancePicker, PendingReports

@@ -3,8 +3,8 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
-from rollbook._shared.program.settings import settings_command
 from rollbook.errors import Problem
+from rollbook_common.settings.declarations import settings_command
 from rollbook_sidecar.cli import main
 from rollbook_sidecar.settings import SidecarSettings
 

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from rollbook._shared.model.identifiers import ServiceKey, is_loopback_host
 from rollbook.errors import Problem
+from rollbook.model.identifiers import ServiceKey, is_loopback_host
 from rollbook_sidecar import settings_formats
 
 

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from rollbook._shared.model.cluster_view import ClusterView
-from rollbook._shared.model.identifiers import format_url_host
-from rollbook._shared.model.rejections import RejectionReport
-from rollbook._shared.model.responses import DriftReport, ExplainedInstance, ServiceEvent, ServiceEvents
+from rollbook.model.identifiers import format_url_host
+from rollbook_common.api.cluster_view import ClusterView
+from rollbook_common.api.rejections import RejectionReport
+from rollbook_common.api.responses import DriftReport, ExplainedInstance, ServiceEvent, ServiceEvents
 from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.json_stream import encode_in_parts, make_large_response
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Final, Protocol
 import structlog
 from aiohttp.http import SERVER_SOFTWARE
 
-from rollbook._shared.net.http_fast_path import ResponseEncoder
 from rollbook.errors import Problem
+from rollbook_common.net.http_fast_path import ResponseEncoder
 from rollbook_registry.api.http.requests import Availability, make_problem_reply
 from rollbook_registry.api.http.routes import HttpReply
 from rollbook_registry.auth.identity import ANONYMOUS_CLIENT, UNRESTRICTED_CLIENT
@@ -27,7 +27,7 @@ from rollbook_registry.auth.identity import ANONYMOUS_CLIENT, UNRESTRICTED_CLIEN
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
-    from rollbook._shared.net.http_fast_path import FastPathRequest
+    from rollbook_common.net.http_fast_path import FastPathRequest
     from rollbook_registry.api.http.routes import FastPathReply, ImmediateHandler, Route
     from rollbook_registry.auth.authenticator import Authenticator
     from rollbook_registry.auth.identity import ClientIdentity

@@ -15,7 +15,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import msgspec
 from aiohttp import web
 
-from rollbook._shared.model.identifiers import (
+from rollbook.errors import Problem, bad_value
+from rollbook.model import TIMING_KEYS, Entry, Instance, ServiceCount, ServiceList, ServicePage, check_entry
+from rollbook.model.identifiers import (
     DEFAULT_CLUSTER,
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,
@@ -24,10 +26,8 @@ from rollbook._shared.model.identifiers import (
     LeaseId,
     ServiceKey,
 )
-from rollbook._shared.model.record_models import Check, PersistentInstance, validate_health_check
-from rollbook._shared.model.responses import RegistrationResult
-from rollbook.errors import Problem, bad_value
-from rollbook.model import TIMING_KEYS, Entry, Instance, ServiceCount, ServiceList, ServicePage, check_entry
+from rollbook.model.records import Check, PersistentInstance, validate_health_check
+from rollbook_common.api.responses import RegistrationResult
 from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.dry_run import DRY_RUN, allow_dry_run
 from rollbook_registry.api.http.json_stream import make_large_response
@@ -47,9 +47,9 @@ from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 from rollbook_registry.pacing import select_paced
 
 if TYPE_CHECKING:
-    from rollbook._shared.model.filters import InstanceFilter
-    from rollbook._shared.net.http_fast_path import FastPathRequest
+    from rollbook.filters import InstanceFilter
     from rollbook.model import EntryRef
+    from rollbook_common.net.http_fast_path import FastPathRequest
     from rollbook_registry.api.http.long_polls import LongPolls
     from rollbook_registry.api.http.records import RecordsApi
     from rollbook_registry.api.http.routes import FastPathReply, ImmediateHandler, ParameterValues

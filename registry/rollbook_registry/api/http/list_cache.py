@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from rollbook._shared.model.filters import NO_FILTER, InstanceFilter
+from rollbook.filters import NO_FILTER, InstanceFilter
 from rollbook.model import ServiceList, is_protected
 from rollbook_registry.naming.services import metadata_size
 from rollbook_registry.pacing import paced
@@ -22,8 +22,8 @@ from rollbook_registry.pacing import paced
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Sequence
 
-    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.naming.services import Service
     from rollbook_registry.registry import Registry
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
 
-from rollbook._shared.program.metrics_format import encode_metrics
+from rollbook_common.program.metrics_format import encode_metrics
 from rollbook_registry.api.http.routes import TEXT, ResponseSpec, Route
 
 if TYPE_CHECKING:

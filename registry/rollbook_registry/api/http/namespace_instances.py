@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook._shared.model.filters import InstanceFilter
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.filters import InstanceFilter
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.http.routes import ParameterValues
     from rollbook_registry.registry import Registry
 

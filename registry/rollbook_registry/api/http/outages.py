@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import structlog
 from aiohttp import web
 
-from rollbook._shared.model.outages import OutageReport
+from rollbook_common.api.outages import OutageReport
 from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response
 from rollbook_registry.api.http.routes import ResponseSpec, Route

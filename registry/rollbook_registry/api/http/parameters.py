@@ -6,8 +6,10 @@ import contextlib
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook import selector
-from rollbook._shared.model.filters import MAX_FILTER_CLUSTERS, InstanceFilter, parse_cluster_names
-from rollbook._shared.model.identifiers import (
+from rollbook.errors import bad_value
+from rollbook.filters import MAX_FILTER_CLUSTERS, InstanceFilter, parse_cluster_names
+from rollbook.model import EntryRef
+from rollbook.model.identifiers import (
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,
     MAX_CLUSTER_LENGTH,
@@ -18,16 +20,14 @@ from rollbook._shared.model.identifiers import (
     check_service,
     parse_instance_key,
 )
-from rollbook._shared.model.limits import MAX_SELECTOR_LENGTH
-from rollbook._shared.program.parsing import (
+from rollbook.model.limits import MAX_SELECTOR_LENGTH
+from rollbook_common.settings.parsing import (
     ACCEPTED_DURATION,
     BOOLEAN_PATTERN,
     parse_boolean,
     parse_duration,
     parse_integer,
 )
-from rollbook.errors import bad_value
-from rollbook.model import EntryRef
 from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.routes import RouteParameter
 

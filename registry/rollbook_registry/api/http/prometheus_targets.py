@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from rollbook._shared.model.identifiers import (
+from rollbook.errors import Problem
+from rollbook.model import Instance
+from rollbook.model.identifiers import (
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,
     MAX_NAMESPACE_LENGTH,
@@ -19,8 +21,6 @@ from rollbook._shared.model.identifiers import (
     InstanceKey,
     ServiceKey,
 )
-from rollbook.errors import Problem
-from rollbook.model import Instance
 from rollbook.patterns import WILDCARD, Pattern, check_group_pattern, check_service_pattern
 from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.json_stream import send_json_array
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook._shared.model.filters import InstanceFilter
+    from rollbook.filters import InstanceFilter
     from rollbook_registry.api.http.routes import ParameterValues
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.registry import Registry

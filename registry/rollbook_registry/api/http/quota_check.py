@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 from aiohttp import web
 
-from rollbook._shared.model.identifiers import (
+from rollbook.model import Entry, check_entry
+from rollbook.model.identifiers import (
     DEFAULT_CLUSTER,
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,
     check_namespace,
     make_service_key,
 )
-from rollbook.model import Entry, check_entry
 from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.instances import ClusterField, IpField, MetadataField, PortField
 from rollbook_registry.api.http.requests import authenticate_request, read_json_body
@@ -27,7 +27,7 @@ from rollbook_registry.pacing import paced, run_paced
 from rollbook_registry.records.kinds import MAX_QUOTA, Namespace, check_namespace_limits
 
 if TYPE_CHECKING:
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.http.routes import ParameterValues
     from rollbook_registry.records.writer import RecordWriter
 

@@ -13,9 +13,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import msgspec
 from aiohttp import web
 
-from rollbook._shared.model.balancing_settings import Balancing, check_balancing
-from rollbook._shared.model.limits import MAX_DESCRIPTION_LENGTH
-from rollbook._shared.model.record_models import (
+from rollbook.errors import Problem, bad_value
+from rollbook.model import Instance, check_metadata, check_weight
+from rollbook.model.balancing_settings import Balancing, check_balancing
+from rollbook.model.limits import MAX_DESCRIPTION_LENGTH
+from rollbook.model.records import (
     EPOCH_HEADER,
     KUBERNETES_NAMESPACE_HEADER,
     MAX_CONFIGURED_CLUSTERS,
@@ -28,15 +30,13 @@ from rollbook._shared.model.record_models import (
     check_cluster_settings,
     validate_health_check,
 )
-from rollbook._shared.model.responses import (
+from rollbook_common.api.responses import (
     Namespaces,
     NamespaceShown,
     OverrideListed,
     Overrides,
     OverrideShown,
 )
-from rollbook.errors import Problem, bad_value
-from rollbook.model import Instance, check_metadata, check_weight
 from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.dry_run import allow_dry_run
 from rollbook_registry.api.http.json_stream import make_list_response
@@ -63,8 +63,8 @@ from rollbook_registry.records.kinds import (
 from rollbook_registry.steps import sort_in_steps
 
 if TYPE_CHECKING:
-    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import EntryRef
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.http.routes import ParameterValues, RouteParameter
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter

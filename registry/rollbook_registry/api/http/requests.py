@@ -17,11 +17,11 @@ import msgspec
 import structlog
 from aiohttp import web
 
-from rollbook._shared.model.limits import MAX_BODY_BYTES
-from rollbook._shared.model.record_models import EPOCH_HEADER
-from rollbook._shared.model.rejections import PROBE_HEADER
-from rollbook._shared.net.browser_origin import check_browser_origin, is_allowed_host
 from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem, bad_value, problem_from_validation
+from rollbook.model.limits import MAX_BODY_BYTES
+from rollbook.model.records import EPOCH_HEADER
+from rollbook_common.api.rejections import PROBE_HEADER
+from rollbook_common.net.browser_origin import check_browser_origin, is_allowed_host
 from rollbook_registry.api.http.routes import HttpReply
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.identity import (

@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 import msgspec
 from aiohttp import web
 
-from rollbook._shared.configs.models import MAX_DATA_ID_LENGTH
-from rollbook._shared.model.identifiers import (
+from rollbook.errors import Problem
+from rollbook.model.configs import MAX_DATA_ID_LENGTH
+from rollbook.model.identifiers import (
     DEFAULT_NAMESPACE,
     MAX_NAME_LENGTH,
     MAX_NAMESPACE_LENGTH,
     SERVICE_REGEX,
 )
-from rollbook._shared.model.limits import MAX_DESCRIPTION_LENGTH
-from rollbook.errors import Problem
+from rollbook.model.limits import MAX_DESCRIPTION_LENGTH
 from rollbook.patterns import WILDCARD
 from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.dry_run import allow_dry_run

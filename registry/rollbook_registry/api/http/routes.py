@@ -20,7 +20,7 @@ from rollbook.errors import bad_value, unknown_query_parameter
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-    from rollbook._shared.net.http_fast_path import FastPathRequest
+    from rollbook_common.net.http_fast_path import FastPathRequest
     from rollbook_registry.auth.identity import ClientIdentity
 
 T = TypeVar("T")

@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Any, Final
 
 from rollbook import model
-from rollbook._shared.configs.models import DATA_ID_REGEX, MAX_GROUP_LENGTH
-from rollbook._shared.model import identifiers, limits
+from rollbook.model import identifiers, limits
+from rollbook.model.configs import DATA_ID_REGEX, MAX_GROUP_LENGTH
 
 CLUSTER_PATTERN: Final = f"[0-9A-Za-z-]{{1,{identifiers.MAX_CLUSTER_LENGTH}}}"
 

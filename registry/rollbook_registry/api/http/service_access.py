@@ -22,7 +22,7 @@ from rollbook_registry.pacing import paced
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from rollbook._shared.net.http_fast_path import FastPathRequest
+    from rollbook_common.net.http_fast_path import FastPathRequest
     from rollbook_registry.api.http.routes import FastPathReply, ImmediateHandler, ParameterValues, Route
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.naming.service_filter import ServiceFilter

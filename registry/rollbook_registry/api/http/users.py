@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 from aiohttp import web
 
-from rollbook._shared.model.responses import UserList, UserShown
 from rollbook.errors import Problem
+from rollbook_common.api.responses import UserList, UserShown
 from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response, read_json_body
 from rollbook_registry.api.http.roles import ROLE

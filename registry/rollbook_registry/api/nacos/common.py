@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 
 import msgspec
 
-from rollbook._shared.model.identifiers import DEFAULT_CLUSTER, NO_PORT, format_url_host
-from rollbook._shared.model.limits import MAX_WEIGHT
 from rollbook.model import Entry, check_entry
+from rollbook.model.identifiers import DEFAULT_CLUSTER, NO_PORT, format_url_host
+from rollbook.model.limits import MAX_WEIGHT
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
 from rollbook_registry.api.nacos.service_info import ServiceInfoCache
@@ -22,7 +22,7 @@ from rollbook_registry.api.nacos.service_persistence import ServicePersistence
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from rollbook._shared.model.identifiers import LeaseId, ServiceKey
+    from rollbook.model.identifiers import LeaseId, ServiceKey
     from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.records.writer import RecordWriter
     from rollbook_registry.registry import Registry

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from rollbook._shared.configs.models import (
+from rollbook.errors import Problem, bad_size
+from rollbook.model.configs import (
     BETA,
     CONFIG_TYPES,
     DEFAULT_CONFIG_TYPE,
@@ -15,8 +16,7 @@ from rollbook._shared.configs.models import (
     check_config_tag,
     make_config_key,
 )
-from rollbook._shared.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_ip, unmap_ipv4
-from rollbook.errors import Problem, bad_size
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_ip, unmap_ipv4
 from rollbook_registry.auth.identity import ANONYMOUS_ROLES
 from rollbook_registry.configs.catalog import ConfigClient
 from rollbook_registry.configs.records import FORMAL, GrayRule
@@ -25,7 +25,7 @@ from rollbook_registry.configs.write_request import Author, ConfigDetails
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.configs.catalog import ConfigCatalog, StoredConfig
 

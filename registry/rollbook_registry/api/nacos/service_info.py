@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from rollbook._shared.model.identifiers import DEFAULT_CLUSTER
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
+from rollbook.model.identifiers import DEFAULT_CLUSTER
 from rollbook_registry.api.http.list_cache import EncodedListCache, insert_instances, select_in_parts
 from rollbook_registry.api.nacos import service_names
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
     from rollbook_registry.naming.services import Service
     from rollbook_registry.registry import Registry

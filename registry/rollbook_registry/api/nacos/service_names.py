@@ -12,14 +12,13 @@ from typing import TYPE_CHECKING, Final
 
 import xxhash
 
-from rollbook._shared.model import identifiers
-from rollbook._shared.model.identifiers import DEFAULT_CLUSTER, DEFAULT_GROUP, DEFAULT_NAMESPACE
 from rollbook.errors import Problem, bad_value
-from rollbook.model import MAX_TIMING_MS, REMOVE_AFTER_KEY, TIMING_KEYS, UNHEALTHY_AFTER_KEY
+from rollbook.model import MAX_TIMING_MS, REMOVE_AFTER_KEY, TIMING_KEYS, UNHEALTHY_AFTER_KEY, identifiers
+from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_GROUP, DEFAULT_NAMESPACE
 
 if TYPE_CHECKING:
-    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
+    from rollbook.model.identifiers import ServiceKey
 
 GROUP_SEPARATOR: Final = "@@"
 

@@ -16,7 +16,7 @@ from rollbook_registry.api.nacos.service_names import grouped_service_name
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.registry import Registry
 
 MIN_CLEANUP_SIZE: Final = 10_000

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from rollbook._shared.model.identifiers import format_url_host
 from rollbook.errors import Problem
+from rollbook.model.identifiers import format_url_host
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.common import NacosSubscription
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
@@ -25,7 +25,7 @@ from rollbook_registry.subscriptions.progress import ClientSubscription, Subscri
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.nacos.common import NacosContext
     from rollbook_registry.metrics import RegistryMetrics
     from rollbook_registry.naming.service_filter import ServiceFilter

@@ -2,5 +2,5 @@
 
 ``connections`` manages the sockets, backpressure, and timeouts. ``messages`` and ``configs`` handle the
 messages of one session without performing I/O, and ``config_requests`` batches the store reads that
-configuration subscriptions require. The messages are defined in :mod:`rollbook._session.protocol`.
+configuration subscriptions require. The messages are defined in :mod:`rollbook.protocol`.
 """

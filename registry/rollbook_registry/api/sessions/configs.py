@@ -10,12 +10,12 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from rollbook._session import protocol
-from rollbook._shared.configs.delivery import REPORTED_STATES, clean_reason
-from rollbook._shared.configs.files import MAX_CONFIG_FILES
-from rollbook._shared.configs.models import ConfigKey, check_config_tag, make_config_key
-from rollbook._shared.model.identifiers import check_id
+from rollbook import protocol
 from rollbook.errors import Problem, bad_value
+from rollbook.model.configs import ConfigKey, check_config_tag, make_config_key
+from rollbook.model.identifiers import check_id
+from rollbook_common.api.config_delivery import REPORTED_STATES, clean_reason
+from rollbook_common.configs.mount_options import MAX_CONFIG_FILES
 from rollbook_registry.auth.config_access import READ
 from rollbook_registry.auth.identity import Role
 from rollbook_registry.configs.catalog import ConfigClient

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Final
 import structlog
 from aiohttp import WSCloseCode
 
-from rollbook._session import protocol
-from rollbook._shared.model.limits import MAX_FRAME_BYTES
+from rollbook import protocol
 from rollbook.errors import Problem, bad_value
+from rollbook.model.limits import MAX_FRAME_BYTES
 from rollbook_registry.api.http.requests import authenticate_request
 from rollbook_registry.api.http.routes import ResponseSpec, Route
 from rollbook_registry.api.sessions.config_requests import ConfigRequestQueue
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.http.routes import ParameterValues
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.auth.service_roles import ServiceAccess

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from rollbook._session import protocol
-from rollbook._shared.model.limits import MAX_FRAME_BYTES
+from rollbook import protocol
+from rollbook.model.limits import MAX_FRAME_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

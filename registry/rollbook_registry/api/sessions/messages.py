@@ -14,9 +14,10 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from rollbook import patterns
-from rollbook._session import protocol
-from rollbook._shared.model.identifiers import (
+from rollbook import patterns, protocol
+from rollbook.errors import Problem, bad_value
+from rollbook.model import check_entry, check_entry_ref
+from rollbook.model.identifiers import (
     LeaseId,
     ServiceKey,
     check_group,
@@ -25,9 +26,7 @@ from rollbook._shared.model.identifiers import (
     check_service,
     make_service_key,
 )
-from rollbook._shared.model.limits import MAX_ENTRIES_PER_FRAME, MAX_HELD_PER_FRAME, MAX_SERVICES_PER_BARRIER
-from rollbook.errors import Problem, bad_value
-from rollbook.model import check_entry, check_entry_ref
+from rollbook.model.limits import MAX_ENTRIES_PER_FRAME, MAX_HELD_PER_FRAME, MAX_SERVICES_PER_BARRIER
 from rollbook_registry.api.sessions.configs import SessionConfigs
 from rollbook_registry.api.sessions.frame_size import (
     MAX_UNCHECKED_FRAME_BYTES,

@@ -24,7 +24,7 @@ from rollbook_registry.console.rendering import make_config_url
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter

@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 from aiohttp import web
 
-from rollbook._shared.configs.models import (
+from rollbook.errors import Problem, bad_value
+from rollbook.model.configs import (
     BETA,
     CONFIG_TYPES,
     TAG_PREFIX,
@@ -25,9 +26,8 @@ from rollbook._shared.configs.models import (
     guess_config_type,
     make_config_key,
 )
-from rollbook._shared.configs.syntax import check_syntax
-from rollbook._shared.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
-from rollbook.errors import Problem, bad_value
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
+from rollbook_common.configs.syntax import check_syntax
 from rollbook_registry.api.http.configs.requests import split_names
 from rollbook_registry.auth.config_access import READ, WRITE
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
@@ -53,8 +53,8 @@ from rollbook_registry.console.views.config_text import (
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from rollbook._shared.configs.findings import Finding
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
+    from rollbook.parsers.findings import Finding
     from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.console.api_calls import ApiCaller

@@ -21,11 +21,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 import msgspec
 from aiohttp import web
 
-from rollbook._shared.configs.models import MAX_CONFIG_BYTES, ConfigKey, check_config_content, compute_md5
-from rollbook._shared.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
-from rollbook._shared.program.text_files import convert_to_utf8
-from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem
+from rollbook.model.configs import MAX_CONFIG_BYTES, ConfigKey, check_config_content, compute_md5
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
+from rollbook_common.files.text_files import convert_to_utf8
+from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.http.configs.archives import check_may_import, open_archive, read_upload
 from rollbook_registry.api.nacos.http.configs.exports import describe_gray_releases, pack_configs
 from rollbook_registry.auth.config_access import WRITE
@@ -43,7 +43,7 @@ from rollbook_registry.console.views.config_text import compare_texts
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from rollbook._shared.configs.archive import ArchivedConfig, ConfigArchive
+    from rollbook_common.configs.archive import ArchivedConfig, ConfigArchive
     from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.console.api_calls import ApiCaller

@@ -11,12 +11,12 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from rollbook._shared.configs.models import guess_config_type
+from rollbook.model.configs import guess_config_type
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
 
     Span = tuple[int, int]
 

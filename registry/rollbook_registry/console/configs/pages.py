@@ -8,9 +8,9 @@ from urllib.parse import quote
 
 from aiohttp import web
 
-from rollbook._shared.configs.models import CONFIG_TYPES, check_config_group, check_data_id, make_config_key
-from rollbook._shared.model.identifiers import check_namespace
 from rollbook.errors import Problem, bad_value
+from rollbook.model.configs import CONFIG_TYPES, check_config_group, check_data_id, make_config_key
+from rollbook.model.identifiers import check_namespace
 from rollbook.patterns import WILDCARD, compile_wildcards
 from rollbook_registry.api.http.configs.requests import split_names
 from rollbook_registry.api.http.configs.versions import ConfigVersionsApi
@@ -45,7 +45,7 @@ from rollbook_registry.steps import sort_in_steps
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.configs.records import ConfigRecord

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from rollbook._shared.configs.models import make_config_key
-from rollbook._shared.model.identifiers import check_namespace
-from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem, bad_value
+from rollbook.model.configs import make_config_key
+from rollbook.model.identifiers import check_namespace
+from rollbook_common.program.wording import format_count
 from rollbook_registry.auth.config_access import READ, WRITE
 from rollbook_registry.configs.records import VersionKey
 from rollbook_registry.configs.write_request import MAX_WRITES
@@ -21,7 +21,7 @@ from rollbook_registry.console.page import Page
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter

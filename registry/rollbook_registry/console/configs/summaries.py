@@ -16,7 +16,7 @@ from rollbook_registry.console.rendering import make_config_url, make_query_url
 from rollbook_registry.pacing import paced
 
 if TYPE_CHECKING:
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from rollbook._shared.configs.delivery import DELIVERED
+from rollbook_common.api.config_delivery import DELIVERED
 from rollbook_registry.configs.records import VersionKey
 from rollbook_registry.naming.service_filter import any_service
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from rollbook._shared.configs.models import ConfigKey
-    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
+    from rollbook.model.configs import ConfigKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.configs.catalog import ConfigCatalog
     from rollbook_registry.configs.listening import ConfigClientState
     from rollbook_registry.naming.service_filter import ServiceFilter

@@ -7,11 +7,11 @@ import shlex
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote, urlencode
 
-from rollbook._shared.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
 
 if TYPE_CHECKING:
-    from rollbook._shared.configs.models import ConfigKey
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.configs import ConfigKey
+    from rollbook.model.identifiers import ServiceKey
 
 SIDECAR_URL: Final = "http://localhost:8849"
 

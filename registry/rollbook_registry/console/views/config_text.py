@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from markupsafe import Markup, escape
 
-from rollbook._shared.configs.text_diff import make_unified_diff, match_lines
-from rollbook._shared.program.wording import format_count
+from rollbook_common.configs.text_diff import make_unified_diff, match_lines
+from rollbook_common.program.wording import format_count
 from rollbook_registry.console.configs.highlighting import highlight_lines
 from rollbook_registry.console.configs.masking import find_secrets, mask_secrets, mask_spans
 

@@ -14,7 +14,7 @@ from rollbook_registry.naming.events import EventReason
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.naming.diagnostics import PastEvent
 
 EVENT_TEXTS: Final = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook._shared.model.identifiers import format_url_host
+from rollbook.model.identifiers import format_url_host
 from rollbook_registry.console.views.event_texts import group_events
 from rollbook_registry.console.views.publishers import describe_publisher
 from rollbook_registry.naming.diagnostics import REMOVAL_REASONS, explain_instance
@@ -12,9 +12,9 @@ from rollbook_registry.naming.merge import group_key
 from rollbook_registry.records.authorship import describe_override_creator
 
 if TYPE_CHECKING:
-    from rollbook._shared.model.identifiers import ServiceKey
-    from rollbook._shared.model.responses import InstanceExplanation
     from rollbook.model import EntryRef, Instance
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.api.responses import InstanceExplanation
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.publishers import Publisher
     from rollbook_registry.naming.diagnostics import PastEvent

@@ -16,8 +16,8 @@ from rollbook_registry.naming.service_filter import any_service
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.console.views.service_list import PageNumbers
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.state import CatalogState

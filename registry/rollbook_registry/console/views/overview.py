@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook._shared.program.wording import format_count
+from rollbook_common.program.wording import format_count
 from rollbook_registry.console.views.event_texts import group_events
 from rollbook_registry.console.views.service_list import limit_to_namespace, make_service_row
 from rollbook_registry.naming.diagnostics import find_drifting_pods
@@ -14,10 +14,10 @@ from rollbook_registry.naming.service_filter import any_service
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from rollbook._shared.model.cluster_view import ClusterView
-    from rollbook._shared.model.outages import Outage
-    from rollbook._shared.model.rejections import Rejection
-    from rollbook._shared.model.responses import DriftingPod
+    from rollbook_common.api.cluster_view import ClusterView
+    from rollbook_common.api.outages import Outage
+    from rollbook_common.api.rejections import Rejection
+    from rollbook_common.api.responses import DriftingPod
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.service_list import ServiceRow
     from rollbook_registry.naming.service_filter import ServiceFilter

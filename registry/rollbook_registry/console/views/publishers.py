@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook._shared.model.bridge_report import get_origin
+from rollbook_common.api.bridge_report import get_origin
 from rollbook_registry.naming.leases import LeaseKind
 
 if TYPE_CHECKING:

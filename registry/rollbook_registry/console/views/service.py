@@ -22,9 +22,9 @@ from rollbook_registry.steps import finish_steps
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from rollbook._shared.model.identifiers import InstanceKey, ServiceKey
-    from rollbook._shared.model.outages import Outage
     from rollbook.model import Instance
+    from rollbook.model.identifiers import InstanceKey, ServiceKey
+    from rollbook_common.api.outages import Outage
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.publishers import Publisher
     from rollbook_registry.console.views.service_list import PageNumbers

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
     from typing import Any
 
-    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.state import CatalogState
     from rollbook_registry.records.durable_records import DurableRecords

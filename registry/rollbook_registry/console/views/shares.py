@@ -13,8 +13,8 @@ from rollbook.balance.weights import compute_local_share, compute_zone_factors
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from rollbook._shared.model.identifiers import InstanceKey
     from rollbook.model import Instance
+    from rollbook.model.identifiers import InstanceKey
     from rollbook_registry.records.durable_records import SubscriberSettings
 
 _STRATEGY_TEXTS: Final = {

@@ -11,7 +11,7 @@ from rollbook_registry.subscriptions.progress import CallerCount, subscriber_ord
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.subscriptions.progress import SubscriberProgress, SubscriberReport
 
 MAX_SUBSCRIBERS: Final = 50

@@ -21,7 +21,7 @@ from rollbook.errors import Problem, bad_value
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
 
-    from rollbook._shared.model.store_failures import EtcdSpace
+    from rollbook_common.api.store_failures import EtcdSpace
 
 log = structlog.get_logger("rollbook.registry")
 

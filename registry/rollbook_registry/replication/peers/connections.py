@@ -21,9 +21,9 @@ import aiohttp
 import structlog
 from aiohttp import WSMsgType, web
 
-from rollbook._shared.model.identifiers import format_url_host
-from rollbook._shared.program.log_throttle import LogThrottle
 from rollbook.errors import Problem
+from rollbook.model.identifiers import format_url_host
+from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_registry.replication.messages import RefusalReason
 from rollbook_registry.replication.peers import handshake
 from rollbook_registry.replication.peers.handshake import (

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
-from rollbook._shared.program.text_files import decode_text
 from rollbook.errors import Problem, bad_value
+from rollbook_common.files.text_files import decode_text
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook._shared.grpc.framing import GrpcCall
+    from rollbook_common.grpc.framing import GrpcCall
 
 MAX_UPLOAD_BYTES: Final = 8 * 1024 * 1024
 """Total size of the large requests that are received or handled at a time. One request is always admitted."""

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final, cast
 
 import structlog
 
-from rollbook._shared.grpc.framing import (
+from rollbook.errors import Problem
+from rollbook_common.grpc.framing import (
     CallCancelled,
     CallStarted,
     CallUnblocked,
@@ -21,9 +22,8 @@ from rollbook._shared.grpc.framing import (
     MessageReceived,
     RequestEnded,
 )
-from rollbook._shared.grpc.http2 import DEFAULT_WINDOW
-from rollbook._shared.grpc.status import GrpcStatus
-from rollbook.errors import Problem
+from rollbook_common.grpc.http2 import DEFAULT_WINDOW
+from rollbook_common.grpc.status import GrpcStatus
 from rollbook_registry.transport.connection_limits import HttpPortKind
 from rollbook_registry.transport.grpc.backpressure import ResponseQueue, UploadQueue
 from rollbook_registry.transport.monitored_connection import LINGER_TIMEOUT, MonitoredConnection
@@ -31,7 +31,7 @@ from rollbook_registry.transport.monitored_connection import LINGER_TIMEOUT, Mon
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from rollbook._shared.grpc.framing import GrpcEvent
+    from rollbook_common.grpc.framing import GrpcEvent
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
     from rollbook_registry.transport.grpc.port import GrpcPort
 

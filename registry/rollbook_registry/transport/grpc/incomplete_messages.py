@@ -10,7 +10,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 if TYPE_CHECKING:
-    from rollbook._shared.grpc.framing import GrpcCall
+    from rollbook_common.grpc.framing import GrpcCall
 
     class Sender(Protocol):
         peer: str

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
-    from rollbook._shared.grpc.framing import GrpcCall
+    from rollbook_common.grpc.framing import GrpcCall
     from rollbook_registry.transport.grpc.connection import GrpcServerConnection
 
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rollbook._shared.configs.models import ConfigKey, compute_md5
+from rollbook.model.configs import ConfigKey, compute_md5
 from rollbook_bridge.configs.guards import HANDOVER_TIME, MAX_NODE_LAG, SETTLE_TIME, WriteGuard
 from rollbook_bridge.configs.planner import HANDOVER, Policy, Step, Version, is_mass_deletion, plan_config
 

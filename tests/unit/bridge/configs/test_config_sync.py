@@ -13,7 +13,7 @@ import pytest
 from bridgekit import COMMAND, Sides, run_to_completion
 from fakenacos import FakeNacos
 from partskit import until
-from rollbook._shared.configs.models import ConfigKey
+from rollbook.model.configs import ConfigKey
 
 SOURCE = "remote registry west"
 IMPORT = ("--direction=none", "--configs=public=import")

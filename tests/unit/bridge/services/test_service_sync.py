@@ -12,8 +12,8 @@ from bridgekit import COMMAND, Sides, run_to_completion
 from fakenacos import FakeNacos
 from partskit import until
 from rollbook import Entry, ServiceKey, events
-from rollbook._shared.nacos.messages import GrpcInstance
 from rollbook_bridge.services.sync import MAX_ACK_DELAY
+from rollbook_common.nacos.messages import GrpcInstance
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
 STOCK = ServiceKey("public", "shop", "stock")

@@ -12,16 +12,16 @@ import pytest
 
 from kubekit import until
 from rollbook import events
-from rollbook._shared.configs.models import (
+from rollbook.errors import Problem
+from rollbook.model.configs import (
     MAX_CONFIG_BYTES,
     ConfigKey,
     check_data_id,
     compute_md5,
     make_config_key,
 )
-from rollbook._shared.kubernetes.kubernetes_api import KubeError
-from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
-from rollbook.errors import Problem
+from rollbook_common.kubernetes.kubernetes_api import KubeError
+from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_operator import retry
 from rollbook_operator.configs import publisher as publisher_module
 from rollbook_operator.configs.config_maps import (

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from rollbook._shared.configs.delivery import UNDELIVERED_STATES
-from rollbook._shared.configs.responses import DeliveryProblem, PodDeliveries
+from rollbook.model.config_responses import DeliveryProblem, PodDeliveries
+from rollbook_common.api.config_delivery import UNDELIVERED_STATES
 from rollbook_operator.configs import delivery_events
 from rollbook_operator.configs.delivery_events import DeliveryEvents
 from rollbook_operator.desired_state import PodState

@@ -7,8 +7,8 @@ import random
 
 import pytest
 
-from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
 from rollbook.model import Instance
+from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_operator.endpoint_slices.endpoints import EndpointBuilder
 from rollbook_operator.endpoint_slices.planner import plan_writes
 from rollbook_operator.endpoint_slices.services import ENDPOINTS_FROM, parse_service

@@ -6,9 +6,9 @@ import random
 
 import msgspec
 
-from rollbook._shared.kubernetes.kubernetes_api import KubeError
 from rollbook.errors import Problem
 from rollbook.events import Confirmed, Rejected
+from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator import desired_state, retry
 from rollbook_operator.pods.controller import FENCE_MEMORY, CoalescingQueue
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from rollbook._shared.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH, KubeError
+from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH, KubeError
 from rollbook_operator import retry
 from rollbook_operator.desired_state import compute_desired_state
 from rollbook_operator.metrics import OperatorMetrics

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
-from rollbook._shared.model import identifiers, limits
-from rollbook._shared.model.balancing_settings import MAX_STRATEGY_NAME_LENGTH, Balancing
-from rollbook._shared.model.identifiers import ServiceKey
-from rollbook._shared.model.record_models import (
+from rollbook.errors import Problem
+from rollbook.model import Entry, Instance, identifiers, limits
+from rollbook.model.balancing_settings import MAX_STRATEGY_NAME_LENGTH, Balancing
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.records import (
     MAX_CHECK_PATH_LENGTH,
     MAX_CHECK_THRESHOLD,
     RESOURCE_METADATA_KEY,
@@ -20,8 +20,7 @@ from rollbook._shared.model.record_models import (
     PersistentInstance,
     ServiceSettings,
 )
-from rollbook.errors import Problem
-from rollbook.model import Entry, Instance
+from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_operator import desired_state
 from rollbook_operator.resources import conditions, record_sync, specs
 from rollbook_operator.resources.kinds import ResourceKind, ResourceName

@@ -7,17 +7,17 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from apiserverkit import ApiServer, Key
-from rollbook._shared.configs.models import ConfigKey, compute_md5
-from rollbook._shared.model.balancing_settings import Balancing
-from rollbook._shared.model.identifiers import ServiceKey
-from rollbook._shared.model.record_models import (
+from rollbook.errors import Problem
+from rollbook.model import Entry
+from rollbook.model.balancing_settings import Balancing
+from rollbook.model.configs import ConfigKey, compute_md5
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.records import (
     RESOURCE_METADATA_KEY,
     Check,
     PersistentInstance,
     ServiceSettings,
 )
-from rollbook.errors import Problem
-from rollbook.model import Entry
 from rollbook_operator.configs.config_maps import PublishedConfig
 from rollbook_operator.resources.registry_client import RegistryClient
 from rollbook_registry.auth.api_server_client import ApiServerClient

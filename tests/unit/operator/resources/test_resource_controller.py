@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from rollbook import events
-from rollbook._shared.kubernetes.kubernetes_api import KubeError
+from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator import retry
 from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.resources.controller import ResourceController

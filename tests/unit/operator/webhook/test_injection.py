@@ -6,7 +6,7 @@ import json
 import pytest
 
 from injectionkit import SETTINGS, apply, env_of, fresh, sidecar_of
-from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
+from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_operator.desired_state import sidecar_ports
 from rollbook_operator.webhook.injection import inject_sidecar
 from rollbook_operator.webhook.sidecar_resources import ResourcePolicies

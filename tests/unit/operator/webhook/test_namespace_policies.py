@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from rollbook._shared.kubernetes.kubernetes_api import KubeError
+from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator.webhook.namespace_policies import NamespacePolicies
 
 

@@ -12,8 +12,8 @@ import pytest
 from kubernetes.aio.client import Configuration
 
 from apiserverkit import Key
-from rollbook._shared.kubernetes.kubernetes_api import KubeApi
 from rollbook.errors import Problem
+from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_operator.webhook import app as webhook_app
 from rollbook_operator.webhook import certificate_rotation, certificates
 from rollbook_operator.webhook.app import WebhookApp

@@ -16,8 +16,8 @@ from yarl import URL
 
 from nacoskit import Nacos
 from registrykit import an_entry
-from rollbook._shared.model import identifiers
-from rollbook.cli.commands import main
+from rollbook.model import identifiers
+from rollbook_cli.commands import main
 from rollbook_sidecar import settings_formats
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.proxy import request_target

@@ -8,7 +8,7 @@ import pytest
 
 from budgetcases import ALSO_COVERED, CASES, MEASURED_ELSEWHERE
 from budgetkit import filled_registry, measure_with_tracing
-from rollbook._session import protocol
+from rollbook import protocol
 
 QUICK_CASES = [case for case in CASES if case.quick]
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from registrykit import an_entry
-from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
-from rollbook._shared.model.identifiers import ServiceKey
 from rollbook.errors import Problem
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_registry.auth import permissions
 from rollbook_registry.auth.identity import (
     ANONYMOUS_CLIENT,

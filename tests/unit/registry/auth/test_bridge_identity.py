@@ -6,7 +6,7 @@ import pytest
 
 from apiserverkit import ApiServer, Key
 from registrykit import ORDERS, a_ref, an_entry
-from rollbook._session import protocol
+from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.settings import RegistrySettings

@@ -7,8 +7,8 @@ import pytest
 
 from apiserverkit import ApiServer, Key
 from registrykit import ORDERS, a_ref, an_entry
-from rollbook._session import protocol
-from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
+from rollbook import protocol
+from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from serverkit import until
 

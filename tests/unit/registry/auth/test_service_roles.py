@@ -18,12 +18,12 @@ from apiserverkit import ApiServer, Key
 from grpckit import an_instance, connected, ports
 from loginkit import SECRET, start_with_users
 from manifestkit import Cli
-from rollbook._session import protocol
-from rollbook._shared.model.identifiers import ServiceKey
-from rollbook._shared.model.record_models import PersistentInstance, ServiceSettings
-from rollbook._shared.nacos.payload import Payload, encode_payload
+from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model import Entry
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.records import PersistentInstance, ServiceSettings
+from rollbook_common.nacos.payload import Payload, encode_payload
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT, make_user_identity
 from rollbook_registry.naming.leases import http_lease_id

@@ -8,8 +8,8 @@ import math
 import msgspec
 import pytest
 
-from rollbook._shared.model.record_models import Check, validate_health_check
 from rollbook.errors import Problem
+from rollbook.model.records import Check, validate_health_check
 from rollbook_registry.settings import RegistrySettings
 
 

@@ -13,9 +13,9 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
 from ports import free_port
-from rollbook._shared.model.record_models import Check
-from rollbook._shared.net.address_filter import AddressFilter
 from rollbook.model import Entry
+from rollbook.model.records import Check
+from rollbook_common.net.address_filter import AddressFilter
 from rollbook_registry.checks.checker import ActiveHealthChecker
 from rollbook_registry.checks.probes import Prober
 from rollbook_registry.checks.verdict import ProbeOutcome, ProbeResult, ProbeTarget, VerdictReason

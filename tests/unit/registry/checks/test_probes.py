@@ -14,9 +14,9 @@ import pytest
 
 from descriptorkit import no_descriptors
 from ports import free_port
-from rollbook._shared.net.address_filter import AddressFilter
-from rollbook._shared.net.http_probe import MAX_INTERIM_RESPONSES
-from rollbook._shared.net.lag_tolerant_timeout import EventLoopLagError, lag_tolerant_timeout
+from rollbook_common.net.address_filter import AddressFilter
+from rollbook_common.net.http_probe import MAX_INTERIM_RESPONSES
+from rollbook_common.net.lag_tolerant_timeout import EventLoopLagError, lag_tolerant_timeout
 from rollbook_registry.checks.probes import MAX_LINE, Prober, is_self_connection
 from rollbook_registry.checks.verdict import ProbeOutcome, ProbeResult, ProbeTarget
 from serverkit import until

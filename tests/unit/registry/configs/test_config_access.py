@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from configkit import ALICE, KEY, open_config_center
-from rollbook._shared.configs.models import make_config_key
 from rollbook.errors import Problem
+from rollbook.model.configs import make_config_key
 from rollbook_registry.auth.config_access import READ, WRITE, ConfigAccess
 from rollbook_registry.auth.identity import (
     ANONYMOUS_CLIENT,

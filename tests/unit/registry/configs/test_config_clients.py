@@ -10,8 +10,8 @@ import structlog
 from rawkit import counted
 from registrykit import an_entry
 from replicakit import replicas
-from rollbook._session import protocol
-from rollbook._shared.configs.models import compute_md5, make_config_key
+from rollbook import protocol
+from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_registry.configs.answered_polls import RETURN_TIME
 from rollbook_registry.configs.catalog import ConfigCatalog
 from rollbook_registry.configs.subscriptions import ConfigListener, ConfigSubscriptions

@@ -10,7 +10,7 @@ import structlog.testing
 from click.testing import CliRunner
 
 from configkit import ALICE, KEY
-from rollbook.cli.commands import main
+from rollbook_cli.commands import main
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
 from rollbook_registry.configs.records import VersionKey
 from rollbook_registry.configs.write_request import ConfigDetails, get_details

@@ -9,7 +9,7 @@ import pytest
 
 from configkit import ALICE, RecordingListener
 from loginkit import start_with_users
-from rollbook._shared.configs.models import compute_md5, make_config_key
+from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_registry.api.nacos.http.configs.calls import make_config_calls
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id, get_history_id
 from rollbook_registry.configs.catalog import ConfigClient

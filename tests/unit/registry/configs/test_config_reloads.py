@@ -8,8 +8,8 @@ import time
 import pytest
 
 from configkit import ALICE, KEY, RecordingListener, open_replica
-from rollbook._shared.configs.models import MAX_CONFIG_BYTES, compute_md5
 from rollbook.errors import Problem
+from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5
 from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.configs.search import ConfigFilter
 from rollbook_registry.configs.write_request import ConfigWrite

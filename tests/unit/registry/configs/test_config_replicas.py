@@ -9,8 +9,8 @@ import random
 import pytest
 
 from configkit import ALICE, KEY, RecordingListener, open_replica
-from rollbook._shared.configs.models import compute_md5
 from rollbook.errors import Problem
+from rollbook.model.configs import compute_md5
 from rollbook_registry.auth.config_access import WRITE
 from rollbook_registry.auth.identity import make_user_identity
 from rollbook_registry.configs.records import FORMAL, HistoryKey, VersionKey

@@ -15,7 +15,7 @@ from yarl import URL
 
 from configkit import ALICE
 from loginkit import SECRET, start_with_users
-from rollbook._shared.configs.models import make_config_key
+from rollbook.model.configs import make_config_key
 from rollbook_registry.api.nacos.http.configs import archives
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
 from rollbook_registry.configs.records import GrayRule

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from rollbook._shared.configs.models import compute_md5
-from rollbook._shared.net.http_fast_path import FastPathHead, FastPathRequest
+from rollbook.model.configs import compute_md5
+from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
 from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
 
 APP = "/configs/app.yaml"

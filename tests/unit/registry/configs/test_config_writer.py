@@ -12,8 +12,8 @@ import pytest
 from rich.pretty import pretty_repr
 
 from configkit import ALICE, KEY, RecordingListener, open_config_center
-from rollbook._shared.configs.models import MAX_CONFIG_BYTES, compute_md5
 from rollbook.errors import Problem
+from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5
 from rollbook_registry.api.http.configs.requests import make_config_reply
 from rollbook_registry.configs import catalog
 from rollbook_registry.configs.catalog import MIN_HISTORY_AGE, ConfigClient

@@ -9,8 +9,8 @@ import re
 import aiohttp
 import pytest
 
-from rollbook._shared.configs.models import MAX_CONFIG_BYTES, compute_md5
 from rollbook.errors import Problem
+from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5
 from rollbook_registry.configs.write_request import MAX_WRITES
 from rollbook_registry.server import RegistryServer
 from rollbook_registry.settings import RegistrySettings

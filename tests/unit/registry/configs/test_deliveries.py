@@ -12,13 +12,13 @@ from click.testing import CliRunner
 from configkit import KEY
 from deliverykit import running_application, running_sidecar, wait_for_states
 from replicakit import replicas
-from rollbook._session import protocol
-from rollbook._session.session import SessionState
-from rollbook._shared.configs.delivery import MAX_REASON_LENGTH
-from rollbook._shared.configs.models import compute_md5
-from rollbook.cli.commands import main
+from rollbook import protocol
+from rollbook._session.core.state import SessionState
 from rollbook.configs import ConfigRef
 from rollbook.errors import Problem
+from rollbook.model.configs import compute_md5
+from rollbook_cli.commands import main
+from rollbook_common.api.config_delivery import MAX_REASON_LENGTH
 from rollbook_registry.api.http.configs import clients
 from rollbook_registry.api.sessions.configs import ConfigServices, SessionConfigs
 from rollbook_registry.auth.identity import ClientIdentity, Role

@@ -15,7 +15,7 @@ import aiohttp
 import pytest
 
 from configkit import ALICE
-from rollbook._shared.configs.models import make_config_key
+from rollbook.model.configs import make_config_key
 from rollbook_registry.api.nacos.http.configs import exports
 
 NACOS = "/nacos/v1/cs/configs?exportV2=true"

@@ -18,8 +18,8 @@ from urllib.parse import quote
 import aiohttp
 import yarl
 
-from rollbook._shared.configs.archive import ArchivedConfig, write_config_archive
-from rollbook._shared.configs.models import make_config_key
+from rollbook.model.configs import make_config_key
+from rollbook_common.configs.archive import ArchivedConfig, write_config_archive
 from rollbook_registry.api.nacos.http.configs import listeners as config_listeners
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
 from serverkit import until

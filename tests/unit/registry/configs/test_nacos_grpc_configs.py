@@ -10,8 +10,8 @@ import pytest
 
 from grpckit import Raw
 from loginkit import CHEAP
-from rollbook._shared.configs.models import compute_md5, make_config_key
-from rollbook._shared.nacos.payload import Payload, encode_payload
+from rollbook.model.configs import compute_md5, make_config_key
+from rollbook_common.nacos.payload import Payload, encode_payload
 from rollbook_registry.api.nacos.grpc import config_listener
 from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_check import PasswordHasher

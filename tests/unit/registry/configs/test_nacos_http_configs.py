@@ -13,8 +13,8 @@ import pytest
 
 from configkit import ALICE, open_config_center
 from nacoskit import JAVA, Nacos
-from rollbook._shared.configs.models import MAX_CONFIG_BYTES, compute_md5, make_config_key
 from rollbook.errors import Problem
+from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5, make_config_key
 from rollbook_registry.api.nacos.http.configs import archives
 from rollbook_registry.api.nacos.http.configs import transfer as config_transfer
 from rollbook_registry.api.nacos.http.configs.history import list_history

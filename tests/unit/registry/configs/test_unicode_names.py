@@ -14,9 +14,9 @@ from yarl import URL
 from configkit import ALICE, open_config_center
 from grpckit import Raw
 from loginkit import SECRET, start_with_users
-from rollbook._shared.configs.files import parse_config_files
-from rollbook._shared.configs.models import make_config_key
 from rollbook.errors import Problem
+from rollbook.model.configs import make_config_key
+from rollbook_common.configs.mount_options import parse_config_files
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
 from serverkit import until

@@ -11,8 +11,8 @@ import msgspec
 import pytest
 
 from consolekit import register
-from rollbook._shared.model.identifiers import make_service_key
-from rollbook._shared.model.record_models import ServiceSettings
+from rollbook.model.identifiers import make_service_key
+from rollbook.model.records import ServiceSettings
 from visitorkit import visitor
 
 ORDERS = make_service_key("orders")

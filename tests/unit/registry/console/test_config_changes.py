@@ -6,7 +6,7 @@ import aiohttp
 import msgspec
 import pytest
 
-from rollbook._shared.configs.models import make_config_key
+from rollbook.model.configs import make_config_key
 from rollbook_registry.configs.records import Annotation, ConfigRecord
 from rollbook_registry.console.configs.masking import MASK
 from visitorkit import visitor

@@ -17,8 +17,8 @@ from click.testing import CliRunner
 from configkit import ALICE, KEY
 from contentsamples import EVERYDAY
 from loginkit import start_with_users
-from rollbook._shared.configs.models import MAX_CONFIG_BYTES, make_config_key
-from rollbook.cli.commands import main
+from rollbook.model.configs import MAX_CONFIG_BYTES, make_config_key
+from rollbook_cli.commands import main
 from rollbook_registry.configs.write_request import ConfigWrite
 from rollbook_registry.console.configs import pages
 from rollbook_registry.console.forms import MAX_CONTENT_FORM_BYTES, MAX_DETAIL_BYTES

@@ -12,9 +12,9 @@ from apiserverkit import ApiServer, Key
 from configkit import ALICE, KEY
 from consolekit import fill_with_pods
 from loginkit import SECRET, start_with_users
-from rollbook._shared.model.identifiers import ServiceKey
-from rollbook._shared.model.record_models import Check, PersistentInstance, ServiceSettings
 from rollbook.model import Entry
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.records import Check, PersistentInstance, ServiceSettings
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.identity import make_user_identity
 from rollbook_registry.configs.records import GrayRule

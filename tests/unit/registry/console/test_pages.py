@@ -10,10 +10,10 @@ import pytest
 from consolekit import HTML, fill_with_pods, fill_with_samples, register
 from registrykit import an_entry
 from replicakit import replicas
-from rollbook._session import protocol
-from rollbook._shared.configs.models import make_config_key
-from rollbook._shared.model.identifiers import ServiceKey
+from rollbook import protocol
 from rollbook.errors import Problem
+from rollbook.model.configs import make_config_key
+from rollbook.model.identifiers import ServiceKey
 from rollbook_registry.console.views.code_examples import make_config_examples, make_service_examples
 from rollbook_registry.settings import RegistrySettings
 from serverkit import until

@@ -6,10 +6,10 @@ import pytest
 
 from consolekit import fill_with_pods, register
 from registrykit import ORDERS, key_of
-from rollbook._session.protocol import GonePod
-from rollbook._shared.model.balancing_settings import Balancing
-from rollbook._shared.model.cluster_view import ClusterView, MemberView
 from rollbook.model import EntryRef, Instance
+from rollbook.model.balancing_settings import Balancing
+from rollbook.protocol import GonePod
+from rollbook_common.api.cluster_view import ClusterView, MemberView
 from rollbook_registry.console.views.event_texts import EVENT_TEXTS
 from rollbook_registry.console.views.instance import build_instance_view
 from rollbook_registry.console.views.overview import build_overview

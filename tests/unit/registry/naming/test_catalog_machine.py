@@ -19,8 +19,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 import oracle as oracles
 from oracle import CHECKER, OPERATOR, SESSION, Oracle
 from registrykit import SimulatedCatalog, an_entry, key_of, tried
-from rollbook._session.protocol import GonePod
-from rollbook._shared.model.record_models import PersistentInstance, ServiceSettings
+from rollbook.model.records import PersistentInstance, ServiceSettings
+from rollbook.protocol import GonePod
 from rollbook_registry.naming.events import PodsEnded
 from rollbook_registry.naming.expiry import SelfPreservationLimits
 from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID, LeaseKind, http_lease_id

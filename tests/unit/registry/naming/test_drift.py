@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from registrykit import SimulatedCatalog, a_write, an_entry
-from rollbook._session.protocol import GonePod
 from rollbook.errors import Problem
+from rollbook.protocol import GonePod
 from rollbook_registry.naming.diagnostics import DriftKind, count_drifting_pods, find_drifting_pods
 
 STUCK_AFTER = 300.0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from registrykit import a_ref, key_of
-from rollbook._shared.model.identifiers import LeaseId
+from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.diagnostics import MAX_EVENTS_PER_SERVICE, EventHistory
 from rollbook_registry.naming.events import EntryEvent, EventReason
 

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from registrykit import SimulatedCatalog, a_ref, an_entry
-from rollbook._shared.kubernetes.pods import NOT_LISTED_KEY
+from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_registry.naming.diagnostics import explain_instance
 from rollbook_registry.naming.merge import MergeRule
 

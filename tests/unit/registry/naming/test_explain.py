@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from registrykit import SimulatedCatalog, a_ref, a_write, an_entry
-from rollbook._session.protocol import GonePod
-from rollbook._shared.kubernetes.pods import NOT_LISTED_KEY
-from rollbook._shared.model.record_models import NACOS_OVERRIDE_REASON, PersistentInstance
+from rollbook.model.records import NACOS_OVERRIDE_REASON, PersistentInstance
+from rollbook.protocol import GonePod
+from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_registry.naming.diagnostics import explain_instance
 from rollbook_registry.naming.expiry import SelfPreservationLimits
 from rollbook_registry.naming.leases import LeaseKind

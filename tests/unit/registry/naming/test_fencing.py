@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from registrykit import SimulatedCatalog, a_ref, an_entry
-from rollbook._session.protocol import GonePod
 from rollbook.errors import Problem
+from rollbook.protocol import GonePod
 from rollbook_registry.naming.catalog import FENCE_CLEANUP_INTERVAL
 from rollbook_registry.naming.fencing import FENCE_TTL
 

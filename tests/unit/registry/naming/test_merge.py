@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from registrykit import SimulatedCatalog, a_ref, an_entry
-from rollbook._shared.model.identifiers import parse_instance_key
+from rollbook.model.identifiers import parse_instance_key
 from rollbook_registry.naming.leases import LeaseEntry, LeaseKind
 from rollbook_registry.naming.merge import ListedInstance, apply_merge_rules, merge_entries
 

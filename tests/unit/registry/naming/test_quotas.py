@@ -7,9 +7,9 @@ import sys
 import pytest
 
 from registrykit import SimulatedCatalog, a_ref, an_entry
-from rollbook._shared.model.identifiers import make_service_key
-from rollbook._shared.model.record_models import ClusterSettings, PersistentInstance, ServiceSettings
 from rollbook.errors import Problem
+from rollbook.model.identifiers import make_service_key
+from rollbook.model.records import ClusterSettings, PersistentInstance, ServiceSettings
 from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID, LeaseKind, http_lease_id
 from rollbook_registry.naming.quotas import Quotas
 from rollbook_registry.records.kinds import (

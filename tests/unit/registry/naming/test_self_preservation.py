@@ -7,7 +7,7 @@ import random
 import pytest
 
 from registrykit import TICK, SimulatedCatalog, a_ref, a_write, an_entry
-from rollbook._session.protocol import GonePod
+from rollbook.protocol import GonePod
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.expiry import SelfPreservation, SelfPreservationLimits
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from rollbook._shared.model.identifiers import LeaseId
 from rollbook.model import Entry
+from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.leases import LeaseKind
 from rollbook_registry.naming.state import ExpiryTimings

@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from registrykit import ORDERS, SimulatedCatalog, a_ref, a_write, an_entry, key_of
-from rollbook._shared.model import unknown_fields
-from rollbook._shared.model.balancing_settings import Balancing
-from rollbook._shared.model.record_models import Check, PersistentInstance, ServiceSettings
+from rollbook.model import unknown_fields
+from rollbook.model.balancing_settings import Balancing
+from rollbook.model.records import Check, PersistentInstance, ServiceSettings
 from rollbook_registry.naming.leases import LeaseKind
 from rollbook_registry.records import codec as records
 from rollbook_registry.records.kinds import (

@@ -10,7 +10,7 @@ import time
 import pytest
 
 from registrykit import ORDERS, a_ref, an_entry
-from rollbook._shared.model.record_models import Check, PersistentInstance
+from rollbook.model.records import Check, PersistentInstance
 from rollbook_registry.checks.checker import ActiveHealthChecker
 from rollbook_registry.checks.verdict import ProbeOutcome, ProbeResult
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded

@@ -10,9 +10,9 @@ from aiohttp import web
 
 from ports import free_port
 from registrykit import ORDERS
-from rollbook._shared.model.balancing_settings import Balancing
-from rollbook._shared.model.record_models import ServiceSettings
 from rollbook.errors import Problem
+from rollbook.model.balancing_settings import Balancing
+from rollbook.model.records import ServiceSettings
 from rollbook_registry.records import codec as records
 from rollbook_registry.records.kinds import ServiceSettingsChange
 from rollbook_registry.records.stores.interface import KeyChange, StoreOpenError, StoreState

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from registrykit import SimulatedCatalog, a_ref, an_entry, tried
-from rollbook._session.protocol import GonePod
+from rollbook.protocol import GonePod
 from rollbook_registry.naming.events import PodsEnded
 
 REPLICAS = 3

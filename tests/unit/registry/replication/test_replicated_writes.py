@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from registrykit import ORDERS, TICK, Disk, SimulatedCatalog, a_ref, a_write, an_entry
-from rollbook._session.protocol import GonePod
-from rollbook._shared.model.record_models import PersistentInstance
 from rollbook.errors import Problem
+from rollbook.model.records import PersistentInstance
+from rollbook.protocol import GonePod
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import EntryEvent, LeaseWritten, PodsEnded, ServiceChanged
 from rollbook_registry.naming.leases import EntryRecord, LeaseKind, PodRecord, http_lease_id

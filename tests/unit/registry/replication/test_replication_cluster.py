@@ -13,11 +13,11 @@ import structlog
 
 from registrykit import ORDERS, a_ref, an_entry
 from replicakit import replicas
-from rollbook._session import protocol
-from rollbook._shared.model.cluster_view import ClusterView
-from rollbook._shared.program import log_throttle
-from rollbook._shared.program.log_throttle import LogThrottle
+from rollbook import protocol
 from rollbook.client import Client
+from rollbook_common.api.cluster_view import ClusterView
+from rollbook_common.program import log_throttle
+from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_registry.naming.leases import PodRecord
 from rollbook_registry.replication.outbox import ClusterEvent
 from rollbook_registry.replication.peers import handshake

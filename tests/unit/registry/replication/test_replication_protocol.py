@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from registrykit import a_ref, an_entry
-from rollbook._session.protocol import GonePod
 from rollbook.errors import Problem
+from rollbook.protocol import GonePod
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import LeaseDeadline, LeaseWritten, PodsEnded, ServiceChanged
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id

@@ -32,7 +32,7 @@ def test_one_seed_is_one_run_in_every_process():
     """Nothing may depend on the order in which sets of strings are walked through."""
     program = "from simulation import simulate; print(*(simulate(s).fingerprint for s in range(1, 9)))"
     root = Path(__file__).parents[4]
-    path = os.pathsep.join(str(root / p) for p in ("client", "registry", "tests/simulation"))
+    path = os.pathsep.join(str(root / p) for p in ("sdk", "common", "registry", "tests/simulation"))
     seen = {
         subprocess.run(
             [sys.executable, "-c", program],

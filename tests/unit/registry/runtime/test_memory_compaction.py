@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 
 from registrykit import a_ref, key_of
-from rollbook._shared.model.identifiers import LeaseId
+from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.diagnostics import EventHistory
 from rollbook_registry.naming.events import EntryEvent, EventReason
 from rollbook_registry.runtime.memory_compaction import MIN_DEPARTED, MemoryCompaction

@@ -13,7 +13,7 @@ from grpckit import an_instance, wire
 from loginkit import SECRET, Rig
 from nacoskit import JAVA, Nacos
 from registrykit import an_entry, key_of
-from rollbook._session import protocol
+from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.transport.connection_limits import HttpPortKind

@@ -13,8 +13,8 @@ import structlog.testing
 from processkit import RegistryProcess
 from registrykit import ORDERS, an_entry
 from replicakit import replicas
-from rollbook._session import protocol
-from rollbook._shared.model.record_models import PersistentInstance
+from rollbook import protocol
+from rollbook.model.records import PersistentInstance
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.naming.outages import RECONNECTION_GRACE
 from rollbook_registry.snapshots.files import ReplaceableFile

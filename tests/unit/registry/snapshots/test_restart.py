@@ -9,8 +9,8 @@ import pytest
 
 from registrykit import ORDERS, a_ref, an_entry
 from rollbook import timeouts
-from rollbook._session.protocol import GonePod
 from rollbook.errors import Problem
+from rollbook.protocol import GonePod
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.snapshots.journal_format import decode_journal

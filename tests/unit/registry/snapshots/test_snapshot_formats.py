@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from registrykit import a_ref, an_entry
-from rollbook._shared.model.identifiers import LeaseId
 from rollbook.model import EntryRef
+from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.leases import EntryRecord, LeaseKind, LeaseWrite, PodRecord
 from rollbook_registry.snapshots import journal_format, snapshot_format
 from rollbook_registry.snapshots.journal_format import JournalEntry, LeaseRemoval, Removals

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from killkit import check_life, lives, make_snapshot_manager, save_and_remove
 from registrykit import a_ref, an_entry
-from rollbook._shared.model.identifiers import LeaseId
+from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.leases import LeaseKind, PodRecord
 from rollbook_registry.naming.state import ExpiryTimings

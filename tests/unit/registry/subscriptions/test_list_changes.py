@@ -10,11 +10,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from registrykit import ORDERS, SimulatedCatalog, an_entry
-from rollbook._session import protocol
-from rollbook._session.digest import compute_list_digest, format_digest
-from rollbook._session.session import SessionState
-from rollbook._shared.model.identifiers import LeaseId
+from rollbook import protocol
+from rollbook._session.core.state import SessionState
 from rollbook.events import ListChanged
+from rollbook.model.digest import compute_list_digest, format_digest
+from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
 from rollbook_registry.subscriptions.subscriptions import Subscriber, Subscriptions
 

@@ -13,12 +13,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from registrykit import Patient, SimulatedCatalog, an_entry, key_of
-from rollbook._session import protocol, session
-from rollbook._session.digest import compute_list_digest, format_digest
-from rollbook._session.session import SessionState
-from rollbook._shared.model.identifiers import LeaseId, ServiceKey
+from rollbook import protocol
+from rollbook._session.core import state as session
+from rollbook._session.core.state import SessionState
 from rollbook.errors import Problem
 from rollbook.events import Found, ListChanged, Lost, NotListed, PatternAnswered
+from rollbook.model.digest import compute_list_digest, format_digest
+from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook.patterns import Pattern
 from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
 from rollbook_registry.subscriptions.subscriptions import KnownList, Subscriptions

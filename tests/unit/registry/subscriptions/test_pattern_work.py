@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from registrykit import an_entry
-from rollbook._session import protocol
+from rollbook import protocol
 from rollbook.patterns import Pattern
 from rollbook_registry.api.sessions import held_requests
 from rollbook_registry.naming.leases import http_lease_id

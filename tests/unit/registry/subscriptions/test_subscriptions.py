@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from registrykit import ORDERS, Patient, SimulatedCatalog, an_entry, key_of
-from rollbook._session import protocol
-from rollbook._session.digest import format_digest
+from rollbook import protocol
+from rollbook.model.digest import format_digest
 from rollbook.patterns import Pattern
 from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
 from rollbook_registry.naming.services import MAX_LOGGED_CHANGES

@@ -14,9 +14,9 @@ from aiohttp import web
 
 from rawkit import GET, HEALTH, counted, fill
 from registrykit import ORDERS, an_entry, key_of
-from rollbook._session import protocol
-from rollbook._shared.model.limits import MAX_SERVICES_PER_BARRIER
-from rollbook._shared.program.system_resources import raise_descriptor_limit
+from rollbook import protocol
+from rollbook.model.limits import MAX_SERVICES_PER_BARRIER
+from rollbook_common.program.system_resources import raise_descriptor_limit
 from rollbook_registry.transport import connection_monitor
 from rollbook_registry.transport.http_connection import RegistryHttpConnection
 from serverkit import until

@@ -14,7 +14,7 @@ import time
 import pytest
 
 from rawkit import GET, counted
-from rollbook._session import protocol
+from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook_registry.settings import RegistrySettings
 from rollbook_registry.transport.tls import ServerCertificateFiles, get_served_fingerprint

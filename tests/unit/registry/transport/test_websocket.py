@@ -10,7 +10,7 @@ import structlog
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rollbook._session import protocol
+from rollbook import protocol
 from rollbook_registry.transport import websocket
 from rollbook_registry.transport.websocket import (
     BINARY_OPCODE,

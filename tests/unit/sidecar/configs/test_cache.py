@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from rollbook import events
-from rollbook._shared.configs.models import make_config_key
 from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook.errors import Problem
+from rollbook.model.configs import make_config_key
 from rollbook_sidecar.configs.cache import ConfigCache
 
 

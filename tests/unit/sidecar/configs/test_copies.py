@@ -2,8 +2,8 @@
 
 import pytest
 
-from rollbook._shared.configs.models import make_config_key
 from rollbook.configs import ConfigRef, ConfigVersion
+from rollbook.model.configs import make_config_key
 from rollbook_sidecar.configs.copies import ConfigCopies, decode_copy
 
 SECRET = "password: hunter2"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from rollbook._shared.configs.files import parse_config_files
 from rollbook.configs import ConfigRef, ConfigVersion
+from rollbook_common.configs.mount_options import parse_config_files
 from rollbook_sidecar.configs import files as files_module
 from rollbook_sidecar.configs.cache import CachedConfig
 from rollbook_sidecar.configs.directory import ConfigDirectory

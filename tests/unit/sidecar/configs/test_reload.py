@@ -12,7 +12,7 @@ import struct
 import pytest
 
 from ports import free_port
-from rollbook._shared.configs.files import parse_reload_target
+from rollbook_common.configs.mount_options import parse_reload_target
 from rollbook_sidecar.configs import reload
 from rollbook_sidecar.configs.processes import ProcessTable
 from rollbook_sidecar.configs.reload import (

@@ -15,8 +15,8 @@ import signal
 
 import pytest
 
-from rollbook._shared.configs.files import ReloadTarget, parse_config_files
 from rollbook.configs import ConfigRef, ConfigVersion
+from rollbook_common.configs.mount_options import ReloadTarget, parse_config_files
 from rollbook_sidecar.configs import files as files_module
 from rollbook_sidecar.configs import reload
 from rollbook_sidecar.configs.cache import CachedConfig

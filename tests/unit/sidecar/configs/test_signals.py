@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from rollbook._shared.configs.files import ReloadTarget
+from rollbook_common.configs.mount_options import ReloadTarget
 from rollbook_sidecar.configs import reload
 from rollbook_sidecar.configs.processes import get_uptime
 from rollbook_sidecar.configs.reload import Change, NotReadyError, send_signal

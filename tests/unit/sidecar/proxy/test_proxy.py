@@ -15,8 +15,8 @@ from aiohttp import web
 import proxykit
 from descriptorkit import no_descriptors
 from proxykit import GET, OK, Backend, answer, at, connected, port_of
-from rollbook._shared.net.address_filter import AddressFilter
 from rollbook.errors import Problem
+from rollbook_common.net.address_filter import AddressFilter
 from rollbook_sidecar.proxy import forwarding
 from rollbook_sidecar.proxy.request_target import parse_request_target
 
@@ -114,7 +114,7 @@ async def test_http_proxy_clients_reach_services_by_host(proxy, path):
 
 
 async def test_namespace_and_group_in_path_and_host(proxy, registry):
-    from rollbook._shared.model.identifiers import ServiceKey  # noqa: PLC0415
+    from rollbook.model.identifiers import ServiceKey  # noqa: PLC0415
 
     async with Backend() as backend, proxy() as caller, connected(port_of(caller)) as client:
         registry.lists[ServiceKey("test", "shop", "a.b")] = [backend.instance]
@@ -520,7 +520,7 @@ async def test_at_most_three_attempts(proxy):
 
 
 async def test_failed_connections_are_forgotten(free_port):
-    from rollbook._shared.net.address_filter import AddressFilter  # noqa: PLC0415
+    from rollbook_common.net.address_filter import AddressFilter  # noqa: PLC0415
     from rollbook_sidecar.proxy.connection_pool import UpstreamPool  # noqa: PLC0415
     from rollbook_sidecar.proxy.upstream_connection import UpstreamError  # noqa: PLC0415
 

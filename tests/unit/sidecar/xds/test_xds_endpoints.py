@@ -9,8 +9,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from rollbook import balance
-from rollbook._shared.model.balancing_settings import Balancing
 from rollbook.model import Instance
+from rollbook.model.balancing_settings import Balancing
 from rollbook_sidecar.xds.endpoints import find_grpc_instances, group_into_localities
 
 

@@ -9,10 +9,10 @@ import grpc
 import pytest
 from structlog.testing import capture_logs
 
-from rollbook._session import protocol
-from rollbook._shared.model.balancing_settings import Balancing
-from rollbook._shared.model.identifiers import ServiceKey
+from rollbook import protocol
 from rollbook.errors import Problem
+from rollbook.model.balancing_settings import Balancing
+from rollbook.model.identifiers import ServiceKey
 from rollbook_sidecar.http_server import ListenError
 from rollbook_sidecar.settings import SidecarSettings
 from rollbook_sidecar.xds import server, watches

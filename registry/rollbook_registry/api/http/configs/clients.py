@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
-from rollbook._shared.configs.delivery import DELIVERED
-from rollbook._shared.configs.responses import ConfigClients, ListeningClient, PodDeliveries, VersionClients
+from rollbook.model.config_responses import ConfigClients, ListeningClient, PodDeliveries, VersionClients
+from rollbook_common.api.config_delivery import DELIVERED
 from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.configs.requests import (
     KEY_PARAMETERS,
@@ -26,7 +26,7 @@ from rollbook_registry.replication.client_reports import collect_reports
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.api.http.routes import ParameterValues
     from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.configs.listening import ListeningReport

@@ -13,21 +13,21 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 from aiohttp import web
 
-from rollbook._shared.configs.models import (
+from rollbook.errors import Problem, bad_size, bad_value
+from rollbook.model.config_responses import ConfigInfo, ConfigPage
+from rollbook.model.configs import (
     CONFIG_TYPES,
     ENCRYPTED_DATA_KEY_HEADER,
     MAX_CONFIG_BYTES,
     MAX_DATA_ID_LENGTH,
     make_config_key,
 )
-from rollbook._shared.configs.responses import ConfigInfo, ConfigPage
-from rollbook._shared.model.identifiers import (
+from rollbook.model.identifiers import (
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,
     MAX_NAMESPACE_LENGTH,
     unmap_ipv4,
 )
-from rollbook.errors import Problem, bad_size, bad_value
 from rollbook.patterns import WILDCARD, check_name_pattern
 from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.configs.requests import (
@@ -86,8 +86,8 @@ from rollbook_registry.pacing import run_paced
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from rollbook._shared.configs.models import ConfigKey
-    from rollbook._shared.net.http_fast_path import FastPathRequest
+    from rollbook.model.configs import ConfigKey
+    from rollbook_common.net.http_fast_path import FastPathRequest
     from rollbook_registry.api.http.long_polls import LongPolls
     from rollbook_registry.api.http.routes import ImmediateHandler, ParameterValues
     from rollbook_registry.auth.identity import ClientIdentity

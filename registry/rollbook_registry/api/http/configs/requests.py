@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from aiohttp import web
 
-from rollbook._shared.configs.models import (
+from rollbook.errors import Problem, bad_value
+from rollbook.model.config_responses import ConfigInfo
+from rollbook.model.configs import (
     BRIDGE_SOURCE_PREFIX,
     CONFIG_TYPES,
     DATA_ID_REGEX,
@@ -28,10 +30,8 @@ from rollbook._shared.configs.models import (
     check_data_id,
     get_content_type,
 )
-from rollbook._shared.configs.responses import ConfigInfo
-from rollbook._shared.model.identifiers import DEFAULT_GROUP
-from rollbook._shared.model.record_models import KUBERNETES_NAMESPACE_HEADER
-from rollbook.errors import Problem, bad_value
+from rollbook.model.identifiers import DEFAULT_GROUP
+from rollbook.model.records import KUBERNETES_NAMESPACE_HEADER
 from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.requests import REGISTRY_KEY, authenticate_request, read_request_body
 from rollbook_registry.api.http.routes import TEXT, HttpReply, RequestBody, ResponseSpec, RouteParameter

@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from aiohttp import web
 
-from rollbook._shared.configs.models import (
+from rollbook.errors import Problem, bad_value, missing_value
+from rollbook.model.config_responses import ConfigHistory, ConfigInfo
+from rollbook.model.configs import (
     BETA,
     ENCRYPTED_DATA_KEY_HEADER,
     TAG_PREFIX,
@@ -20,9 +22,7 @@ from rollbook._shared.configs.models import (
     check_config_group,
     check_data_id,
 )
-from rollbook._shared.configs.responses import ConfigHistory, ConfigInfo
-from rollbook._shared.model.identifiers import check_ip, check_namespace, unmap_ipv4
-from rollbook.errors import Problem, bad_value, missing_value
+from rollbook.model.identifiers import check_ip, check_namespace, unmap_ipv4
 from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.configs.requests import (
     DATA_ID,
@@ -351,7 +351,7 @@ class ConfigVersionsApi:
             values[FROM_DATA_ID] or key.data_id,
         )
         await self._authorize_reader(request, key, other)
-        from rollbook._shared.configs.text_diff import make_unified_diff  # noqa: PLC0415  # difflib is rarely needed
+        from rollbook_common.configs.text_diff import make_unified_diff  # noqa: PLC0415  # difflib is rarely needed
 
         async with self._diffs.take_turn():
             old, new = await self.find_sides(other, values[FROM], key, values[TO])

@@ -8,16 +8,16 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Final
 
-from rollbook._shared.configs.models import BETA
-from rollbook._shared.nacos import messages
 from rollbook.errors import Problem
+from rollbook.model.configs import BETA
+from rollbook_common.nacos import messages
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.grpc.config_watches import ConfigWatcher, ConfigWatches
 from rollbook_registry.auth.config_access import READ, WRITE
 from rollbook_registry.pacing import paced
 
 if TYPE_CHECKING:
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.api.nacos.grpc.connection import NacosConnection
     from rollbook_registry.api.nacos.grpc.handlers import RequestHandler
     from rollbook_registry.auth.identity import ClientIdentity

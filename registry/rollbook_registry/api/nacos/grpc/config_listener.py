@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from rollbook._shared.configs.models import ConfigKey
-from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
-from rollbook._shared.nacos.messages import ConfigChangeNotify, encode_message
 from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
+from rollbook_common.nacos.messages import ConfigChangeNotify, encode_message
 from rollbook_registry.configs.subscriptions import ConfigListener
 
 if TYPE_CHECKING:

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import asdict
 
-from rollbook._shared.configs.models import MAX_DATA_ID_LENGTH, ConfigKey
-from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE, MAX_NAMESPACE_LENGTH
-from rollbook._shared.nacos import messages
 from rollbook.errors import Problem
+from rollbook.model.configs import MAX_DATA_ID_LENGTH, ConfigKey
+from rollbook.model.identifiers import DEFAULT_NAMESPACE, MAX_NAMESPACE_LENGTH
 from rollbook.patterns import check_name_pattern, compile_wildcards
+from rollbook_common.nacos import messages
 from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher, FuzzyWatches
 from rollbook_registry.configs.records import VersionKey
 from rollbook_registry.pacing import select_paced

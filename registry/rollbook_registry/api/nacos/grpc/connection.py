@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 import msgspec
 import structlog
 
-from rollbook._session import protocol
-from rollbook._shared.model.identifiers import LeaseId, ServiceKey
-from rollbook._shared.nacos.messages import NotifySubscriber, encode_message
-from rollbook._shared.program.wording import format_count
+from rollbook import protocol
 from rollbook.errors import Problem
+from rollbook.model.identifiers import LeaseId, ServiceKey
+from rollbook_common.nacos.messages import NotifySubscriber, encode_message
+from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.common import NacosSubscription
 from rollbook_registry.api.nacos.grpc.config_listener import GrpcConfigListener
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery

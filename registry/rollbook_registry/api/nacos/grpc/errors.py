@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 import msgspec
 
-from rollbook._shared.nacos.messages import (
+from rollbook_common.nacos.messages import (
     RESULT_FAILED,
     ConfigChangeBatchListenResponse,
     ConfigFuzzyWatchResponse,

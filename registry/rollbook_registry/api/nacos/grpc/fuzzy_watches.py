@@ -10,9 +10,9 @@ import asyncio
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
-from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
-from rollbook._shared.nacos import messages
 from rollbook.errors import Problem, bad_size, bad_value
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
+from rollbook_common.nacos import messages
 from rollbook_registry.pacing import paced, run_slice
 
 if TYPE_CHECKING:

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from rollbook._shared.kubernetes.namespace_rules import NO_NAMESPACE_RULES
-from rollbook._shared.model.record_models import PersistentInstance
-from rollbook._shared.nacos import messages
 from rollbook.errors import Problem, bad_value
+from rollbook.model.records import PersistentInstance
+from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
+from rollbook_common.nacos import messages
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.common import InstanceInput, clamp_weight, page_slice
 from rollbook_registry.api.nacos.grpc.service_watches import ServiceWatches
@@ -25,8 +25,8 @@ from rollbook_registry.steps import sort_in_steps
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import EntryRef
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.nacos.common import NacosContext
     from rollbook_registry.api.nacos.grpc.connection import NacosConnection
     from rollbook_registry.auth.identity import ClientIdentity

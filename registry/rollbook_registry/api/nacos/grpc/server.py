@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import structlog
 
-from rollbook._shared.grpc.status import GrpcStatus
-from rollbook._shared.nacos import messages
-from rollbook._shared.nacos.messages import ErrorCode
-from rollbook._shared.nacos.payload import PROTO_MODULE, InvalidPayload, Payload, decode_payload
 from rollbook.errors import Problem
+from rollbook_common.grpc.status import GrpcStatus
+from rollbook_common.nacos import messages
+from rollbook_common.nacos.messages import ErrorCode
+from rollbook_common.nacos.payload import PROTO_MODULE, InvalidPayload, Payload, decode_payload
 from rollbook_registry.api.json_size import MAX_JSON_VALUES, MAX_UNCHECKED_BYTES
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.common import ConnectedClient
@@ -47,7 +47,7 @@ from rollbook_registry.transport.grpc.port import GrpcPort
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from rollbook._shared.grpc.framing import GrpcCall
+    from rollbook_common.grpc.framing import GrpcCall
     from rollbook_registry.api.nacos.common import NacosContext, NacosSubscription
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor

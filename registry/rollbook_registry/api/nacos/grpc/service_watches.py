@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import asdict
 
-from rollbook._shared.model.identifiers import ServiceKey
-from rollbook._shared.nacos import messages
 from rollbook.errors import bad_value
+from rollbook.model.identifiers import ServiceKey
 from rollbook.patterns import Pattern, make_pattern
+from rollbook_common.nacos import messages
 from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher, FuzzyWatches
 from rollbook_registry.api.nacos.service_names import GROUP_SEPARATOR
 from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved

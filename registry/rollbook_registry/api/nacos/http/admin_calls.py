@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from rollbook._shared.model.identifiers import DEFAULT_CLUSTER
+from rollbook.model.identifiers import DEFAULT_CLUSTER
 from rollbook_registry.api.nacos.http.call_table import NacosCall
 from rollbook_registry.api.nacos.http.configs.pages import make_page, read_page
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook._shared.model.identifiers import ServiceKey
     from rollbook.model import Instance
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.nacos.common import NacosContext
     from rollbook_registry.api.nacos.http.call_table import Handler
     from rollbook_registry.api.nacos.http.codecs import RequestContext

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook._shared.model.identifiers import format_url_host
+from rollbook.model.identifiers import format_url_host
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.naming.leases import HTTP_LEASE_PREFIX
 from rollbook_registry.pacing import paced
@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook._shared.model.identifiers import LeaseId, ServiceKey
     from rollbook.model import EntryRef
+    from rollbook.model.identifiers import LeaseId, ServiceKey
     from rollbook_registry.api.nacos.common import NacosContext, NacosSubscription
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.api.nacos.http.parameters import Parameters

@@ -8,7 +8,7 @@ from __future__ import annotations
 import enum
 from typing import TYPE_CHECKING, Final
 
-from rollbook._shared.model.limits import MAX_BODY_BYTES
+from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_registry.api.nacos import service_names
 
 if TYPE_CHECKING:

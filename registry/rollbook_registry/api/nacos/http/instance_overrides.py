@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import structlog
 
-from rollbook._shared.model.record_models import NACOS_OVERRIDE_REASON
 from rollbook.errors import Problem
 from rollbook.model import check_metadata
+from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.naming.merge import group_key
 from rollbook_registry.pacing import paced

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from rollbook._shared.model.identifiers import (
+from rollbook.model.identifiers import (
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,
     ServiceKey,

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from rollbook._shared.model.identifiers import (
+from rollbook.errors import Problem, bad_size
+from rollbook.model import HEARTBEAT_INTERVAL_KEY, EntryRef
+from rollbook.model.identifiers import (
     NO_PORT,
     ServiceKey,
     format_instance_key,
 )
-from rollbook._shared.model.record_models import PersistentInstance
-from rollbook.errors import Problem, bad_size
-from rollbook.model import HEARTBEAT_INTERVAL_KEY, EntryRef
+from rollbook.model.records import PersistentInstance
 from rollbook_registry.api.http.routes import HttpReply
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.common import InstanceInput, clamp_weight
@@ -42,8 +42,8 @@ from rollbook_registry.naming.services import metadata_size
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from rollbook._shared.model.identifiers import LeaseId
     from rollbook.model import Entry, Instance
+    from rollbook.model.identifiers import LeaseId
     from rollbook_registry.api.nacos.common import NacosContext
     from rollbook_registry.api.nacos.http.call_table import PreparedCall
     from rollbook_registry.api.nacos.http.codecs import RequestContext, V1Codec

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from rollbook._shared.model import identifiers, limits
-from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.errors import Problem
+from rollbook.model import identifiers, limits
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_registry.api.http.service_access import prepare_filter
 from rollbook_registry.api.nacos.http.codecs import V1
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode

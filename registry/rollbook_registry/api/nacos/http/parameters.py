@@ -13,9 +13,9 @@ import re
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from rollbook._shared.model.identifiers import MAX_PORT, NO_PORT
-from rollbook._shared.model.limits import MAX_METADATA_BYTES
 from rollbook.errors import Problem
+from rollbook.model.identifiers import MAX_PORT, NO_PORT
+from rollbook.model.limits import MAX_METADATA_BYTES
 from rollbook_registry.api.nacos import lenient_json, service_names
 from rollbook_registry.api.nacos.common import page_slice
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, illegal_parameter
@@ -23,7 +23,7 @@ from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from rollbook._shared.model.identifiers import ServiceKey
+    from rollbook.model.identifiers import ServiceKey
 
 FORM_CONTENT_TYPE: Final = "application/x-www-form-urlencoded"
 

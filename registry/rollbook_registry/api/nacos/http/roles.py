@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.errors import Problem
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.patterns import WILDCARD, compile_wildcards
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.users import make_page, make_success, translate_login_problems

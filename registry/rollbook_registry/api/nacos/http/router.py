@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
 
-from rollbook._shared.kubernetes.namespace_rules import NO_NAMESPACE_RULES
-from rollbook._shared.model.identifiers import format_url_host
-from rollbook._shared.model.limits import MAX_BODY_BYTES
 from rollbook.errors import Problem
+from rollbook.model.identifiers import format_url_host
+from rollbook.model.limits import MAX_BODY_BYTES
+from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
 from rollbook_registry.api.http.multipart_forms import MULTIPART, read_multipart_form
 from rollbook_registry.api.http.requests import REGISTRY_KEY, read_request_body, record_http_rejection
 from rollbook_registry.api.http.routes import JSON, HttpReply
@@ -55,8 +55,8 @@ from rollbook_registry.configs.center import make_configs_disabled_error
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
-    from rollbook._shared.model.identifiers import ServiceKey
-    from rollbook._shared.net.http_fast_path import FastPathHead, FastPathRequest
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
     from rollbook_registry.api.http.fast_path import FastPathCallable
     from rollbook_registry.api.http.long_polls import LongPolls
     from rollbook_registry.api.http.routes import FastPathReply

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook._shared.model.identifiers import format_url_host
 from rollbook.errors import bad_value
+from rollbook.model.identifiers import format_url_host
 from rollbook_registry.api.http.routes import HttpReply
 from rollbook_registry.api.nacos.http.codecs import TEXT, V1
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode

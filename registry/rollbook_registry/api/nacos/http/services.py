@@ -11,16 +11,15 @@ from urllib.parse import unquote_plus
 
 import msgspec
 
-from rollbook._shared.model import identifiers
-from rollbook._shared.model.identifiers import DEFAULT_CLUSTER, DEFAULT_GROUP, DEFAULT_NAMESPACE, NO_PORT
-from rollbook._shared.model.record_models import (
+from rollbook.errors import Problem
+from rollbook.model import check_metadata, identifiers
+from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_GROUP, DEFAULT_NAMESPACE, NO_PORT
+from rollbook.model.records import (
     ClusterSettings,
     ServiceSettings,
     check_cluster_settings,
     validate_health_check,
 )
-from rollbook.errors import Problem
-from rollbook.model import check_metadata
 from rollbook_registry.api.http.prometheus_targets import TargetGroup, make_metadata_labels
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.http.codecs import V1
@@ -35,9 +34,9 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook._shared.model.identifiers import ServiceKey
-    from rollbook._shared.model.record_models import Check
     from rollbook.model import Instance
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook.model.records import Check
     from rollbook_registry.api.nacos.common import NacosContext
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.api.nacos.http.parameters import Parameters

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from rollbook._shared.net.tls import FileReloader
-from rollbook._shared.program.text_files import BYTE_ORDER_MARK, check_pem_encoding, read_text
+from rollbook_common.files.text_files import BYTE_ORDER_MARK, check_pem_encoding, read_text
+from rollbook_common.net.tls import FileReloader
 from rollbook_registry.records.stores.interface import StoreOpenError, StoreOutcome
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
-from rollbook._shared.model.store_failures import EtcdSpace
 from rollbook.errors import Problem
+from rollbook_common.api.store_failures import EtcdSpace
 from rollbook_registry.essential_tasks import start_essential_task
 from rollbook_registry.records.stores.etcd.client import EtcdError
 from rollbook_registry.records.stores.etcd.maintenance_api import EtcdMaintenanceApi

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from registrykit import ORDERS, a_ref, an_entry
-from rollbook._session import protocol
+from rollbook import protocol
 from rollbook_registry.naming.merge import MergeRule
 from serverkit import until
 

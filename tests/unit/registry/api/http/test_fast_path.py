@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from rawkit import GET, HEALTH, counted, fill
-from rollbook._shared.net.http_fast_path import HEAD_CACHE_SIZE, MAX_HEAD_BYTES, FastPathHead, FastPathParser
 from rollbook.errors import Problem
+from rollbook_common.net.http_fast_path import HEAD_CACHE_SIZE, MAX_HEAD_BYTES, FastPathHead, FastPathParser
 from rollbook_registry.naming.events import ServiceChanged
 
 pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows what a signal raises

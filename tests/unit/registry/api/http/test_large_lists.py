@@ -8,10 +8,10 @@ import json
 import pytest
 
 from grpckit import connected
-from rollbook._shared.model.filters import NO_FILTER
-from rollbook._shared.model.identifiers import make_service_key
-from rollbook._shared.model.record_models import ServiceSettings
+from rollbook.filters import NO_FILTER
 from rollbook.model import Entry
+from rollbook.model.identifiers import make_service_key
+from rollbook.model.records import ServiceSettings
 from rollbook_registry.api.http import list_cache
 from rollbook_registry.naming.leases import http_lease_id
 

@@ -7,8 +7,8 @@ import pytest
 
 from registrykit import ORDERS, an_entry, key_of
 from rollbook import selector
-from rollbook._shared.model.filters import NO_FILTER, InstanceFilter
-from rollbook._shared.model.identifiers import LeaseId
+from rollbook.filters import NO_FILTER, InstanceFilter
+from rollbook.model.identifiers import LeaseId
 from rollbook_registry.api.http import list_cache as module
 from rollbook_registry.api.http.list_cache import ServiceListCache
 from rollbook_registry.registry import Registry

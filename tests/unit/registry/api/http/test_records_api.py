@@ -10,9 +10,9 @@ import pytest
 
 from apiserverkit import ApiServer, Key
 from registrykit import ORDERS, a_ref, an_entry
-from rollbook._session import protocol
-from rollbook._shared.model.record_models import EPOCH_HEADER
+from rollbook import protocol
 from rollbook.model import EntryRef
+from rollbook.model.records import EPOCH_HEADER
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.naming.leases import LeaseKind
 from rollbook_registry.records.service import RecordService

@@ -11,7 +11,7 @@ import pytest
 from apiserverkit import ApiServer, Key
 from loginkit import start_with_users
 from nacoskit import Nacos
-from rollbook._shared.configs.models import make_config_key
+from rollbook.model.configs import make_config_key
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT, make_user_identity
 from rollbook_registry.configs.write_request import Author

@@ -12,15 +12,15 @@ from apiserverkit import ApiServer, Key
 from grpckit import an_instance, connected
 from nacoskit import Nacos
 from registrykit import an_entry
-from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
-from rollbook._shared.model.identifiers import make_service_key
-from rollbook._shared.model.record_models import (
+from rollbook.model.identifiers import make_service_key
+from rollbook.model.records import (
     EPOCH_HEADER,
     RESOURCE_METADATA_KEY,
     Check,
     PersistentInstance,
     ServiceSettings,
 )
+from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.metrics import MAX_NAMESPACES
 from rollbook_registry.records.authorship import is_administrator_record

@@ -12,10 +12,10 @@ from nacoskit import JAVA, Nacos
 from rawkit import fill
 from registrykit import an_entry
 from replicakit import replicas
-from rollbook._shared.model.identifiers import check_ip
-from rollbook._shared.model.limits import MAX_METADATA_BYTES, MAX_METADATA_PAIRS
-from rollbook._shared.net.address_filter import AddressFilter
 from rollbook.errors import Problem
+from rollbook.model.identifiers import check_ip
+from rollbook.model.limits import MAX_METADATA_BYTES, MAX_METADATA_PAIRS
+from rollbook_common.net.address_filter import AddressFilter
 from rollbook_registry.api.nacos.http.configs import archives
 from rollbook_registry.checks.probes import Prober
 from rollbook_registry.checks.verdict import ProbeOutcome, ProbeTarget

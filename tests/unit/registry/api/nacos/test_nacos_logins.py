@@ -9,8 +9,8 @@ import pytest
 
 from loginkit import CHEAP
 from nacoskit import TEXT, Nacos
-from rollbook._shared.configs.models import make_config_key
-from rollbook._shared.net.http_fast_path import FastPathHead, FastPathRequest
+from rollbook.model.configs import make_config_key
+from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
 from rollbook_registry.api.http.routes import HttpReply
 from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_check import PasswordHasher

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from registrykit import ORDERS, a_ref, an_entry, key_of
-from rollbook._shared.model.identifiers import ServiceKey
-from rollbook._shared.model.record_models import PersistentInstance, ServiceSettings
 from rollbook.errors import Problem
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.records import PersistentInstance, ServiceSettings
 from rollbook_registry.api.http import list_cache
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos import service_persistence as kinds_module

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from rollbook._session import protocol
+from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook_registry.api.sessions.frame_size import check_frame_size
 from rollbook_registry.steps import finish_steps

@@ -9,9 +9,9 @@ import time
 import pytest
 
 from configkit import ALICE, KEY, open_config_center
-from rollbook._session import protocol
-from rollbook._shared.configs.models import compute_md5, make_config_key
+from rollbook import protocol
 from rollbook.errors import Problem
+from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_registry.api.sessions.config_requests import ConfigRequestQueue
 from rollbook_registry.api.sessions.configs import ConfigFrames, ConfigServices
 from rollbook_registry.api.sessions.messages import RegistrySession, SessionTransport

@@ -10,12 +10,11 @@ from collections import deque
 import pytest
 
 from configkit import ALICE, open_config_center
-from rollbook import events
-from rollbook._session import protocol
-from rollbook._session.session import SessionState
-from rollbook._shared.configs.models import make_config_key
-from rollbook._shared.model.identifiers import LeaseId
+from rollbook import events, protocol
+from rollbook._session.core.state import SessionState
 from rollbook.configs import ConfigRef
+from rollbook.model.configs import make_config_key
+from rollbook.model.identifiers import LeaseId
 from rollbook_registry.api.sessions.config_requests import ConfigRequestQueue
 from rollbook_registry.api.sessions.configs import ConfigFrames, ConfigServices
 from rollbook_registry.api.sessions.messages import RegistrySession, SessionTransport

@@ -8,7 +8,7 @@ import pytest
 import structlog
 
 from registrykit import an_entry
-from rollbook._session import protocol
+from rollbook import protocol
 from rollbook_registry.api.sessions import connections
 from rollbook_registry.api.sessions.connections import SessionServer
 from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from registrykit import ORDERS, a_ref, an_entry
-from rollbook._session import protocol
+from rollbook import protocol
 from rollbook_registry.api.sessions.messages import RegistrySession
 from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.registry import Registry

@@ -11,10 +11,10 @@ import msgspec
 import pytest
 
 from registrykit import ORDERS, a_ref, an_entry, key_of
-from rollbook._session import protocol
-from rollbook._session.digest import compute_list_digest, format_digest
-from rollbook._shared.kubernetes.namespace_rules import NamespaceRules
-from rollbook._shared.model.limits import MAX_ENTRIES_PER_FRAME, MAX_FRAME_BYTES, MAX_HELD_PER_FRAME
+from rollbook import protocol
+from rollbook.model.digest import compute_list_digest, format_digest
+from rollbook.model.limits import MAX_ENTRIES_PER_FRAME, MAX_FRAME_BYTES, MAX_HELD_PER_FRAME
+from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_registry.api.sessions import connections
 from rollbook_registry.api.sessions.connections import SessionConnection
 from rollbook_registry.api.sessions.messages import RegistrySession

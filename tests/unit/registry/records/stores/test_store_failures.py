@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from ports import free_port
 from processkit import RegistryProcess
-from rollbook.cli.commands import main
+from rollbook_cli.commands import main
 from rollbook_registry.api.http.diagnostics import DiagnosticsApi
 from rollbook_registry.records.cli import main as records_main
 from rollbook_registry.records.stores.interface import StoreOutcome

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from rollbook._shared.configs.models import BETA
-from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.errors import Problem
+from rollbook.model.configs import BETA
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_registry.api.nacos.config_parameters import parse_config_details
 from rollbook_registry.api.nacos.http.configs.content import get_tenant, read_config_key
 from rollbook_registry.api.nacos.http.configs.transfer import NOTHING_SELECTED, CloneItem

@@ -11,8 +11,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook._shared.configs.models import make_config_key
 from rollbook.errors import Problem, bad_size
+from rollbook.model.configs import make_config_key
 from rollbook_registry.api.http.multipart_forms import read_multipart_form
 from rollbook_registry.auth.config_access import WRITE
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook._shared.configs.archive import ConfigArchive, FileSource
+    from rollbook_common.configs.archive import ConfigArchive, FileSource
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
 
@@ -107,7 +107,7 @@ def find_import_obstacle(source: FileSource, zip_bytes: int) -> str:
 
 
 def _open_archive(source: bytes | FileSource, zip_bytes: int, group: str = "") -> ConfigArchive:
-    from rollbook._shared.configs.archive import ArchiveLimits, ConfigArchive  # noqa: PLC0415
+    from rollbook_common.configs.archive import ArchiveLimits, ConfigArchive  # noqa: PLC0415
 
     spare_bytes = MAX_ARCHIVE_BYTES - zip_bytes
     limits = ArchiveLimits(

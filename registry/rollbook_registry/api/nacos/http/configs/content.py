@@ -11,7 +11,7 @@ from email.utils import formatdate
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
-from rollbook._shared.configs.models import (
+from rollbook.model.configs import (
     BETA,
     ENCRYPTED_DATA_KEY_HEADER,
     MAX_CONFIG_BYTES,
@@ -27,7 +27,7 @@ from rollbook_registry.configs.records import FORMAL, VersionKey
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Mapping
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.api.nacos.http.call_table import PreparedCall
     from rollbook_registry.api.nacos.http.codecs import RequestContext, V1Codec
     from rollbook_registry.api.nacos.http.parameters import Parameters

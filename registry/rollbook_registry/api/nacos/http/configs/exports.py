@@ -20,9 +20,9 @@ import msgspec
 import structlog
 from aiohttp import web
 
-from rollbook._shared.configs.models import guess_config_type
-from rollbook._shared.program.wording import format_count
 from rollbook.errors import Problem, bad_value
+from rollbook.model.configs import guess_config_type
+from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.http.configs.archives import find_import_obstacle
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
 from rollbook_registry.configs.gray_releases import check_not_corrupted, search_gray_releases
@@ -32,8 +32,8 @@ from rollbook_registry.pacing import SLICE_SECONDS, paced
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 
-    from rollbook._shared.configs.archive import ArchivedConfig
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
+    from rollbook_common.configs.archive import ArchivedConfig
     from rollbook_registry.auth.identity import ClientIdentity
     from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
@@ -248,8 +248,8 @@ def _limit_working_memory(*, newest: _Download) -> None:
 def _encode(
     contents: Iterable[StoredConfig], configs: Iterable[StoredConfig], *, old_format: bool, comment: str
 ) -> Iterator[bytes]:
-    from rollbook._shared.configs.archive import encode_archive_end  # noqa: PLC0415  # rarely needed
-    from rollbook._shared.configs.zip_writer import ZipWriter  # noqa: PLC0415
+    from rollbook_common.configs.archive import encode_archive_end  # noqa: PLC0415  # rarely needed
+    from rollbook_common.configs.zip_writer import ZipWriter  # noqa: PLC0415
 
     writer = ZipWriter()
     for config in contents:
@@ -283,7 +283,7 @@ async def pack_configs(configs: Sequence[StoredConfig], max_bytes: int) -> bytes
 
 
 def _describe_config(config: StoredConfig) -> ArchivedConfig:
-    from rollbook._shared.configs.archive import ArchivedConfig  # noqa: PLC0415
+    from rollbook_common.configs.archive import ArchivedConfig  # noqa: PLC0415
 
     key = config.key.config
     return ArchivedConfig(key.group, key.data_id, **msgspec.structs.asdict(get_details(config.record)))
@@ -314,7 +314,7 @@ def _check_export(export: Export) -> list[str]:
 
 
 def _find_import_obstacle(export: Export, zip_bytes: int) -> str:
-    from rollbook._shared.configs.archive import PlannedArchive  # noqa: PLC0415
+    from rollbook_common.configs.archive import PlannedArchive  # noqa: PLC0415
 
     def iter_configs() -> Iterator[tuple[ArchivedConfig, int]]:
         return ((_describe_config(config), len(config.content)) for config in export.configs)
@@ -342,7 +342,7 @@ def describe_gray_releases(keys: Sequence[ConfigKey]) -> list[str]:
 
 
 def _describe_old_format_losses(configs: Sequence[StoredConfig]) -> Iterator[str]:
-    from rollbook._shared.configs.archive import METADATA_FILES, find_clutter  # noqa: PLC0415
+    from rollbook_common.configs.archive import METADATA_FILES, find_clutter  # noqa: PLC0415
 
     if names := [_get_name(config.key.config) for config in configs if any(_iter_new_details(config))]:
         yield (

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.configs.catalog import ConfigCatalog
     from rollbook_registry.configs.center import ConfigCenter

@@ -23,7 +23,7 @@ from rollbook_registry.configs.subscriptions import ConfigListener
 from rollbook_registry.pacing import paced
 
 if TYPE_CHECKING:
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.api.http.long_polls import LongPolls
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.auth.identity import ClientIdentity

@@ -14,7 +14,7 @@ import xxhash
 from rollbook_registry.configs.records import VersionKey
 
 if TYPE_CHECKING:
-    from rollbook._shared.configs.models import ConfigKey
+    from rollbook.model.configs import ConfigKey
     from rollbook_registry.configs.records import HistoryKey
 
 # IDs have 19 digits, like those that Nacos generates, and fit in a Java long.

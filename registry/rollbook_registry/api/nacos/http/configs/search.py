@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook._shared.configs.models import BETA, MAX_DATA_ID_LENGTH
-from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE, MAX_NAMESPACE_LENGTH
 from rollbook.errors import Problem, bad_size
+from rollbook.model.configs import BETA, MAX_DATA_ID_LENGTH
+from rollbook.model.identifiers import DEFAULT_NAMESPACE, MAX_NAMESPACE_LENGTH
 from rollbook.patterns import WILDCARD, check_name_pattern, compile_wildcards
 from rollbook_registry.api.http.configs.requests import split_names
 from rollbook_registry.api.nacos.http.codecs import V1, V1_CONFIGS

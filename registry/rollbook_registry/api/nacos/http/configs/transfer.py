@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from rollbook._shared.configs.models import MAX_CONFIG_BYTES, ConfigKey
-from rollbook._shared.model.identifiers import DEFAULT_NAMESPACE, check_namespace
 from rollbook.errors import Problem, bad_value
+from rollbook.model.configs import MAX_CONFIG_BYTES, ConfigKey
+from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_namespace
 from rollbook.patterns import WILDCARD
 from rollbook_registry.api.http.configs.requests import read_limited_body, split_names
 from rollbook_registry.api.http.requests import decode_json_body
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook._shared.configs.archive import ConfigArchive
+    from rollbook_common.configs.archive import ConfigArchive
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.api.nacos.http.configs.search import ConfigSearchHandlers
     from rollbook_registry.configs.catalog import StoredConfig

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from grpckit import Raw, connected, ports, wire
 from nacoskit import Counted
 from registrykit import ORDERS
-from rollbook._shared.model.identifiers import ServiceKey
+from rollbook.model.identifiers import ServiceKey
 from rollbook_registry.api.nacos.grpc.connection import PushId
 from serverkit import until
 

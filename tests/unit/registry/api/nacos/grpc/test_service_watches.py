@@ -8,7 +8,7 @@ import pytest
 
 from grpckit import connected
 from loginkit import SECRET, start_with_users
-from rollbook._shared.nacos.payload import Payload, encode_payload
+from rollbook_common.nacos.payload import Payload, encode_payload
 from rollbook_registry.records.roles import RoleChange, RoleRecord, ServiceGrant
 from serverkit import until
 

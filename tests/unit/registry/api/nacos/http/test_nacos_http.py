@@ -11,8 +11,8 @@ import pytest
 from nacoskit import JAVA, TEXT, Counted, Nacos
 from rawkit import HEALTH
 from registrykit import ORDERS, a_ref, an_entry
-from rollbook._session import protocol
-from rollbook._shared.net.http_fast_path import FastPathHead, FastPathRequest
+from rollbook import protocol
+from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
 from rollbook_registry.api.nacos.http import instance_overrides, namespaces
 from rollbook_registry.api.nacos.http import instances as instance_handlers
 from rollbook_registry.essential_tasks import TaskFailure

@@ -1,0 +1,3 @@
+from rollbook_cli.commands import main
+
+main()

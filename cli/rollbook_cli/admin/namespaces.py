@@ -1,0 +1,104 @@
+"""Implements ``rollbook namespace``, which manages the titles and quotas of Rollbook namespaces."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+from urllib.parse import quote
+
+import click
+import msgspec
+
+from rollbook.model.records import Namespace
+from rollbook_cli import exit_codes
+from rollbook_cli.command import GroupWithGlobalOptions, api_command
+from rollbook_cli.completion import NAMESPACE_NAME
+from rollbook_cli.output.formats import format_table, output_option, print_result
+from rollbook_common.api.responses import Namespaces, NamespaceShown
+
+if TYPE_CHECKING:
+    from rollbook_cli.api_client import ApiClient
+
+
+async def fetch_namespaces(api: ApiClient) -> list[NamespaceShown]:
+    """Return all namespaces without ``made_by``, which the CLI neither prints nor writes back."""
+    found = (await api.fetch_json("/namespaces", Namespaces, scoped=False)).namespaces
+    for each in found:
+        if each.record is not None:
+            each.record = msgspec.structs.replace(each.record, made_by="")
+    return found
+
+
+def namespace_url_path(name: str) -> str:
+    return f"/namespaces/{quote(name, safe='')}"
+
+
+@api_command("get")
+@click.argument("name", type=NAMESPACE_NAME, required=False)
+@output_option
+async def get_namespaces(api: ApiClient, name: str | None, output: str) -> None:
+    """List or show Rollbook namespaces.
+
+    Exits with code 1 if NAME does not exist.
+    """
+    found = [each for each in await fetch_namespaces(api) if name in {None, each.namespace}]
+    rows = [("NAMESPACE", "SERVICES", "INSTANCES", "TITLE", "DESCRIPTION")]
+    for each in found:
+        record = each.record or Namespace()
+        services = _format_share(each.services, record.max_services)
+        instances = _format_share(each.instances, record.max_instances)
+        rows.append((each.namespace, services, instances, record.title, record.description))
+    nothing = f"Namespace {name} not found" if name else "No namespaces found"
+    print_result(
+        output,
+        found,
+        lambda: format_table(rows) if found else nothing,
+        names=lambda: [each.namespace for each in found],
+    )
+    if name and not found:
+        raise click.exceptions.Exit(exit_codes.NOT_FOUND)
+
+
+def _format_share(used: int, quota: int | None) -> str:
+    return str(used) if quota is None else f"{used} of {quota}"
+
+
+@api_command("set")
+@click.argument("name", type=NAMESPACE_NAME)
+@click.option("--title", help="Display name of the namespace.")
+@click.option("--description", help="Free-form description of the namespace.")
+@click.option(
+    "--max-services", type=click.IntRange(min=0), help="Maximum number of services in the namespace."
+)
+@click.option(
+    "--max-instances", type=click.IntRange(min=0), help="Maximum number of instances in the namespace."
+)
+async def set_namespace(api: ApiClient, name: str, **fields: str | int | None) -> None:
+    """Create or update a Rollbook namespace.
+
+    Options that you omit keep their current values.
+    """
+    (present,) = [each.record for each in await fetch_namespaces(api) if each.namespace == name] or [None]
+    given = {field: value for field, value in fields.items() if value is not None}
+    record = msgspec.structs.replace(present or Namespace(), **given)
+    await api.send_json("PUT", namespace_url_path(name), NamespaceShown, record, scoped=False)
+    click.echo(f"Namespace {name} {'created' if present is None else 'updated'}")
+
+
+@api_command("delete")
+@click.argument("name", type=NAMESPACE_NAME)
+async def delete_namespace(api: ApiClient, name: str) -> None:
+    """Delete a namespace's title, description and quotas.
+
+    Services and configurations are not deleted, and the namespace continues to exist until it is empty.
+    """
+    await api.send_json("DELETE", namespace_url_path(name), type(None), scoped=False)
+    click.echo(f"Deleted the title, description and quotas of namespace {name}")
+    if any(each.namespace == name for each in await fetch_namespaces(api)):
+        click.echo(f"Namespace {name} still exists, because it contains services or configurations", err=True)
+
+
+@click.group(
+    "namespace", cls=GroupWithGlobalOptions, commands=[get_namespaces, set_namespace, delete_namespace]
+)
+def namespace_commands() -> None:
+    """Manage Rollbook namespaces and their quotas."""

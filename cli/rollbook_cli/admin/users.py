@@ -1,0 +1,91 @@
+"""Implements ``rollbook user``, which manages the users who log in with a password."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import quote
+
+import click
+
+from rollbook_cli import exit_codes
+from rollbook_cli.command import GroupWithGlobalOptions, api_command
+from rollbook_cli.output.formats import format_table, output_option, print_result
+from rollbook_cli.passwords import read_password
+from rollbook_common.api.responses import UserList, UserShown
+
+if TYPE_CHECKING:
+    from rollbook_cli.api_client import ApiClient
+
+
+@api_command("get")
+@click.argument("name", required=False)
+@output_option
+async def get_users(api: ApiClient, name: str | None, output: str) -> None:
+    """List users, or show a single user.
+
+    Exits with code 1 if NAME does not exist.
+    """
+    users = (await api.fetch_json("/users", UserList, scoped=False)).users
+    found = [user for user in users if name in {None, user.username}]
+    rows = [("USER", "ADMINISTRATOR")]
+    rows += [(user.username, "yes" if user.administrator else "no") for user in found]
+    nothing = f"User {name} not found" if name else "No users found"
+    print_result(
+        output,
+        found,
+        lambda: format_table(rows) if found else nothing,
+        names=lambda: [user.username for user in found],
+    )
+    if name and not found:
+        raise click.exceptions.Exit(exit_codes.NOT_FOUND)
+
+
+@api_command("set")
+@click.argument("name")
+@click.option(
+    "--password-file",
+    type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path),
+    help="File that contains the new password, or `-` to read it from standard input.",
+)
+@click.option(
+    "--administrator/--no-administrator",
+    default=None,
+    help="Grant or revoke administrator privileges, which allow every operation.",
+)
+async def set_user(
+    api: ApiClient, name: str, password_file: Path | None, *, administrator: bool | None
+) -> None:
+    """Create or update a user.
+
+    The command prompts for a new password unless you pass --password-file, --administrator or
+    --no-administrator. Changing a password revokes the user's existing tokens.
+    """
+    body: dict[str, str | bool] = {} if administrator is None else {"administrator": administrator}
+    if password_file is not None or administrator is None:
+        body["password"] = read_password(f"New password for {name}", password_file, confirm=True)
+    await api.send_json("PUT", _user_url_path(name), UserShown, body, scoped=False)
+    click.echo(f"Password set for user {name}" if "password" in body else f"User {name} updated")
+
+
+@api_command("delete")
+@click.argument("name")
+async def delete_user(api: ApiClient, name: str) -> None:
+    """Delete a user.
+
+    This also revokes the user's tokens and removes the user from all roles.
+    """
+    await api.send_json("DELETE", _user_url_path(name), type(None), scoped=False)
+    click.echo(f"User {name} deleted")
+
+
+def _user_url_path(name: str) -> str:
+    return f"/users/{quote(name, safe='')}"
+
+
+@click.group("user", cls=GroupWithGlobalOptions, commands=[get_users, set_user, delete_user])
+def user_commands() -> None:
+    """Manage users and their passwords.
+
+    Managing users requires an administrator's credentials (--token-file).
+    """

@@ -1,0 +1,146 @@
+"""Turns async functions into click subcommands.
+
+Click accepts a group's options only before the subcommand name, whereas kubectl users expect to put them
+anywhere. The command classes in this module therefore add the global options to each subcommand, and
+resolve them only once the whole command line has been parsed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import signal
+import sys
+import threading
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+from click.core import ParameterSource
+
+from rollbook_cli import exit_codes, server_choice
+from rollbook_cli.api_client import ApiClient, UnreachableError, open_http
+from rollbook_cli.server_choice import choose_server, load_client_settings
+from rollbook_common.settings.command_group import CommandGroup
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator
+
+_SYNONYMS: Final = {"list": "get", "get": "list", "ns": "namespace"}
+
+
+class _TakesGlobalOptions(click.Command):
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        *own, help_option = super().get_params(ctx)
+        return [*own, *_global_options(ctx), help_option]
+
+    def invoke(self, ctx: click.Context) -> Any:
+        # Global options after the subcommand name take precedence over those before it.
+        options = {str(p.name): ctx.params.pop(str(p.name)) for p in _global_options(ctx)}
+        given = {
+            n: v for n, v in options.items() if ctx.get_parameter_source(n) is ParameterSource.COMMANDLINE
+        }
+        ctx.find_root().params |= given
+        self._prepare(ctx)
+        return super().invoke(ctx)
+
+    def _prepare(self, ctx: click.Context) -> None:
+        """Run after the global options have been parsed and before the command's function."""
+
+
+class LocalCommand(_TakesGlobalOptions):
+    """A subcommand that accepts the global options, but must work even if they select no usable server."""
+
+
+class CommandWithGlobalOptions(_TakesGlobalOptions):
+    """A subcommand that accepts the global options, as in ``rollbook get orders --namespace shop``."""
+
+    def _prepare(self, ctx: click.Context) -> None:
+        ctx.obj = load_client_settings(ctx)
+
+
+class GroupWithGlobalOptions(_TakesGlobalOptions, CommandGroup):
+    """A command group that accepts the global options, and its subgroups' names in singular or plural."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        name, *rest = args
+        other = name[:-1] if name.endswith("s") else f"{name}s"
+        group = self.commands.get(other)
+        # `overrides` is also a command of its own, which takes no arguments.
+        if isinstance(group, click.Group) and (name not in self.commands or (rest and rest[0][:1] != "-")):
+            name = other
+        elif name not in self.commands and (synonym := _SYNONYMS.get(name, "")) in self.commands:
+            name = synonym
+        return super().resolve_command(ctx, [name, *rest])
+
+
+def _global_options(context: click.Context) -> list[click.Parameter]:
+    if context.parent is None:
+        return []
+    return [p for p in context.find_root().command.params if p.expose_value]
+
+
+def api_command(
+    name: str, *, needs_server: bool = True
+) -> Callable[[Callable[..., Awaitable[None]]], click.Command]:
+    """Turn an async function into a subcommand.
+
+    The function receives an :class:`ApiClient`, followed by its own options as keyword arguments.
+
+    Without ``--at``, the subcommand normally fails if it finds no server on this machine. If ``needs_server``
+    is false, it runs anyway and assumes that a local registry will start later.
+    """
+
+    def decorate(function: Callable[..., Awaitable[None]]) -> click.Command:
+        @functools.wraps(function)
+        def run(**options: Any) -> None:
+            try:
+                bound = functools.partial(function, **options)
+                asyncio.run(run_with_api_client(bound, needs_server=needs_server))
+            except KeyboardInterrupt:
+                sys.exit(exit_codes.INTERRUPTED)
+
+        return click.command(name, cls=CommandWithGlobalOptions)(run)
+
+    return decorate
+
+
+async def run_with_api_client(
+    function: Callable[[ApiClient], Awaitable[None]], *, needs_server: bool = True
+) -> None:
+    settings = dict(click.get_current_context().obj)
+    async with open_http(settings.pop("tls")) as http:
+        address = settings.pop("address")
+        if address is not None:
+            api = ApiClient(address, http, **settings)
+        else:
+            try:
+                api = await choose_server(http, **settings)
+            except UnreachableError:
+                if needs_server:
+                    raise
+                api = ApiClient(server_choice.LOCAL_REGISTRY, http, **settings)
+        await function(api)
+
+
+def is_option_given(name: str) -> bool:
+    """Return whether the user set a global option. This works only for options that default to ``None``."""
+    return click.get_current_context().find_root().params[name] is not None
+
+
+@contextlib.contextmanager
+def handle_interrupts(handler: Callable[[int, Any], Any]) -> Iterator[None]:
+    """Temporarily replace the SIGINT handler.
+
+    The handler that asyncio installs only cancels the main task, so it cannot interrupt a blocking prompt.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    previous = signal.signal(signal.SIGINT, handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, previous)

@@ -1,0 +1,185 @@
+"""Defines the root ``rollbook`` command, its global options and its list of subcommands."""
+
+from __future__ import annotations
+
+import copy
+from pathlib import Path
+
+import click
+
+from rollbook import __version__
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
+from rollbook_cli.admin.cluster import show_cluster
+from rollbook_cli.admin.namespaces import namespace_commands
+from rollbook_cli.admin.roles import role_commands
+from rollbook_cli.admin.users import user_commands
+from rollbook_cli.command import GroupWithGlobalOptions
+from rollbook_cli.completion import NAMESPACE_NAME, complete_context_name, print_completion
+from rollbook_cli.configs.commands import (
+    diff_config,
+    edit_config,
+    get_config,
+    list_config_clients,
+    list_config_history,
+    put_config,
+    roll_back_config,
+)
+from rollbook_cli.configs.delete import delete_config
+from rollbook_cli.configs.detach import detach_configs
+from rollbook_cli.configs.gray import gray_commands
+from rollbook_cli.configs.listing import list_configs
+from rollbook_cli.configs.transfer import export_configs, import_configs
+from rollbook_cli.configs.watch import watch_config
+from rollbook_cli.dev.command import run_dev
+from rollbook_cli.diagnose.diff import compare_with_kubernetes, list_drift
+from rollbook_cli.diagnose.doctor import run_doctor
+from rollbook_cli.diagnose.top import show_top
+from rollbook_cli.login import context_commands, log_in, log_out
+from rollbook_cli.manifests.apply import apply_manifests
+from rollbook_cli.manifests.delete import delete_manifests
+from rollbook_cli.manifests.export import export_manifests
+from rollbook_cli.services.describe import describe_services, dismiss_outage
+from rollbook_cli.services.get import list_instances, list_services, show_instances
+from rollbook_cli.services.instances import explain_instances, list_events
+from rollbook_cli.services.overrides import (
+    disable_instance,
+    enable_instance,
+    list_overrides,
+    override_commands,
+)
+from rollbook_cli.services.registration import deregister_instance, register_instances
+from rollbook_cli.services.settings import settings_commands
+from rollbook_cli.services.wait import wait_for_instances
+from rollbook_cli.services.watch import watch_instances
+from rollbook_cli.version import show_version
+
+
+@click.group(
+    "config",
+    cls=GroupWithGlobalOptions,
+    commands=[
+        get_config,
+        list_configs,
+        gray_commands,
+        put_config,
+        edit_config,
+        diff_config,
+        watch_config,
+        list_config_history,
+        roll_back_config,
+        list_config_clients,
+        delete_config,
+        detach_configs,
+        export_configs,
+        import_configs,
+    ],
+)
+def config_commands() -> None:
+    """Manage configurations.
+
+    Most subcommands require a registry. A sidecar can only return the content of a single configuration.
+    """
+
+
+@click.group(
+    cls=GroupWithGlobalOptions,
+    commands=[
+        list_instances,
+        list_services,
+        show_instances,
+        describe_services,
+        dismiss_outage,
+        watch_instances,
+        wait_for_instances,
+        show_top,
+        explain_instances,
+        list_events,
+        disable_instance,
+        enable_instance,
+        list_overrides,
+        compare_with_kubernetes,
+        list_drift,
+        show_cluster,
+        config_commands,
+        role_commands,
+        run_dev,
+        run_doctor,
+        register_instances,
+        deregister_instance,
+        settings_commands,
+        override_commands,
+        namespace_commands,
+        user_commands,
+        apply_manifests,
+        delete_manifests,
+        export_manifests,
+        log_in,
+        log_out,
+        context_commands,
+        show_version,
+        print_completion,
+    ],
+)
+@click.version_option(__version__)
+@click.option(
+    "--at",
+    envvar="ROLLBOOK_AT",
+    show_envvar=True,
+    metavar="ADDRESS",
+    help="Address of the registry or sidecar to connect to, as HOST, HOST:PORT or a URL. The default port is "
+    "8848; sidecars listen on port 8849. For TLS, use https://HOST:8848. Defaults to the current context. "
+    "Without one, defaults to the registry that the local sidecar uses, or else to the local registry.",
+)
+@click.option(
+    "--context",
+    "context_name",
+    envvar="ROLLBOOK_CONTEXT",
+    show_envvar=True,
+    metavar="NAME",
+    shell_complete=complete_context_name,
+    help="Context to use instead of the current one. `rollbook login` creates contexts.",
+)
+@click.option(
+    "--namespace",
+    "-n",
+    default=DEFAULT_NAMESPACE,
+    show_default=True,
+    type=NAMESPACE_NAME,
+    help="Rollbook namespace of the services or configurations.",
+)
+@click.option(
+    "--group",
+    help=f"Service or configuration group. Defaults to {DEFAULT_GROUP}; list commands show all groups.",
+    metavar="GROUP",
+)
+@click.option(
+    "--token-file",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    envvar="ROLLBOOK_TOKEN_FILE",
+    show_envvar=True,
+    help="File that contains a service account token or a user's credentials as NAME:PASSWORD. Required if "
+    "the registry enforces authentication and you have not logged in.",
+)
+@click.option(
+    "--registry-ca",
+    default="",
+    envvar="ROLLBOOK_REGISTRY_CA",
+    show_envvar=True,
+    help="CA bundle for verifying the registry's TLS certificate, as a file path or as PEM content. Defaults "
+    "to the system trust store.",
+)
+def main(**_: object) -> None:
+    """Inspect and manage Rollbook services, instances and configurations.
+
+    Run `rollbook COMMAND --help` for more information about a command.
+    """
+
+
+# `get` and `override get` supersede these commands, which remain for compatibility with version 0.1.0.
+for command in (list_services, show_instances, list_overrides):
+    command.hidden = True
+
+# A hidden alias of `drift`, for compatibility with version 0.1.0.
+disagreements = copy.copy(list_drift)
+disagreements.hidden = True
+main.add_command(disagreements, "disagreements")

@@ -1,0 +1,200 @@
+"""Reads and writes a directory as an unpacked archive of configurations."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import unicodedata
+from typing import TYPE_CHECKING, Final
+
+from rollbook.errors import Problem
+from rollbook_common.configs.archive import (
+    METADATA_FILE,
+    METADATA_FILES,
+    ArchivedConfig,
+    Loss,
+    SourceFile,
+    is_clutter,
+    iter_metadata_file,
+)
+from rollbook_common.configs.archive_metadata import parse_metadata
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+    from pathlib import Path
+
+    from rollbook_common.configs.archive import ArchiveLimits
+
+MAX_WATCHED_FILES: Final = 20_000
+
+_CHUNK_BYTES: Final = 65_536
+_BAD_NAME_ERRORS: Final = frozenset({errno.ENAMETOOLONG, errno.EINVAL, errno.EILSEQ})
+
+
+class DirectorySource:
+    """The files below a directory.
+
+    Symbolic links to files are followed, and so are top-level links to directories, which act as groups.
+    A mounted ConfigMap consists of both kinds.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._paths: list[str] = []
+
+    def iter_files(self, limits: ArchiveLimits, notes: set[str]) -> Iterator[SourceFile]:
+        del limits, notes
+        pending = [""]
+        while pending:
+            folder = pending.pop()
+            try:
+                names = sorted(path.name for path in (self._directory / folder).iterdir())
+            except OSError as error:
+                if not folder:
+                    raise
+                yield SourceFile(folder.removesuffix("/"), 0, -1, f"{error.strerror}")
+                continue
+            is_volume = "..data" in names
+            for name in names:
+                # Kubernetes keeps the targets of a volume's links in directories that start with "..".
+                if is_volume and name.startswith(".."):
+                    continue
+                file = self._examine(folder + name)
+                if file is not None:
+                    yield file
+                elif not is_clutter(f"{name}/"):
+                    pending.append(f"{folder}{name}/")
+
+    def _examine(self, name: str) -> SourceFile | None:
+        """Describe a file. Return ``None`` for a directory that has to be searched."""
+        path, fault, size = self._directory / name, "", 0
+        try:
+            status = path.stat()
+        except OSError as error:
+            fault = "it is a broken symbolic link" if os.path.islink(path) else f"{error.strerror}"  # noqa: PTH114  # never raises
+        else:
+            if stat.S_ISREG(status.st_mode):
+                size = status.st_size
+            elif not stat.S_ISDIR(status.st_mode):
+                fault = "it is not a regular file"
+            elif "/" in name and path.is_symlink():
+                fault = "it is a symbolic link to a directory; the path must have the form GROUP/DATAID"
+            else:
+                return None
+        self._paths.append(name)
+        is_hidden = "/." in f"/{name}"
+        return SourceFile(_decode_name(name), size, len(self._paths) - 1, fault, is_hidden)
+
+    def read_chunks(self, position: int, name: str) -> Iterator[bytes]:
+        try:
+            with (self._directory / self._paths[position]).open("rb") as file:
+                while chunk := file.read(_CHUNK_BYTES):
+                    yield chunk
+        except OSError as error:
+            raise Problem("bad_value", f"cannot read {name}: {error.strerror}", field="file") from None
+
+
+def _decode_name(name: str) -> str:
+    """Replace bytes that are not valid UTF-8 with escapes, which no data ID can contain."""
+    return os.fsencode(name).decode(errors="backslashreplace")
+
+
+class DirectoryWriter:
+    """Writes configurations to a directory, one at a time. Use it as a context manager.
+
+    Attributes:
+        losses: the configurations whose names the file system cannot store.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._configs: list[ArchivedConfig] = []
+        self._written: dict[tuple[int, int], str] = {}
+        self.losses: list[Loss] = []
+
+    def __enter__(self) -> DirectoryWriter:  # noqa: PYI034
+        self._directory.mkdir(parents=True, exist_ok=True)
+        return self
+
+    def add(self, config: ArchivedConfig, content: bytes) -> None:
+        # The path cannot escape the directory: groups and data IDs never contain a slash or equal "..".
+        path = self._directory / config.name
+        if os.name == "nt" and ":" in config.name:
+            self.losses.append(Loss(config.name, "Windows does not allow colons in file names"))
+            return
+        try:
+            path.parent.mkdir(exist_ok=True)
+            # On Windows and macOS, app.yaml and App.yaml are the same file, and G and g are the same folder.
+            reason = self._claim(path.parent, config.group) or self._claim(path, config.name, is_new=True)
+            if not reason:
+                _replace_file(path, [content])
+                self._claim(path, config.name)
+        except OSError as error:
+            if error.errno not in _BAD_NAME_ERRORS:
+                raise
+            reason = f"this file system cannot store the name ({error.strerror})"
+        if reason:
+            self.losses.append(Loss(config.name, reason))
+        else:
+            self._configs.append(config)
+
+    def _claim(self, path: Path, name: str, *, is_new: bool = False) -> str:
+        """Record that a path belongs to a name. If it belongs to another name, return the reason instead."""
+        try:
+            status = path.lstat()
+        except FileNotFoundError:
+            return ""
+        identity = status.st_dev, status.st_ino
+        owner = self._written.get(identity, name) if is_new else self._written.setdefault(identity, name)
+        # Some network file systems report the same inode number for all files.
+        if owner != name and _fold_name(owner) == _fold_name(name):
+            return f"this file system does not distinguish {name} from {owner}"
+        return ""
+
+    def __exit__(self, error_type: object, *_: object) -> None:
+        if error_type is None:
+            parts = (part.encode() for part in iter_metadata_file(self._configs))
+            _replace_file(self._directory / METADATA_FILE, parts)
+
+    def list_other_files(self, limits: ArchiveLimits) -> list[str]:
+        """Return the files that are not part of this export, but that an import would publish."""
+        exported = {_compose_name(config.name) for config in self._configs}
+        files = DirectorySource(self._directory).iter_files(limits, set())
+        names = (file.name for file in files if not file.is_hidden and not is_clutter(file.name))
+        return sorted(name for name in names if _compose_name(name) not in exported)
+
+
+def _compose_name(name: str) -> str:
+    return unicodedata.normalize("NFC", name)
+
+
+def _fold_name(name: str) -> str:
+    return _compose_name(name).casefold()
+
+
+def _replace_file(path: Path, parts: Iterable[bytes]) -> None:
+    # Overwriting a file in place would keep its old permissions.
+    path.unlink(missing_ok=True)
+    with path.open("xb") as file:
+        file.writelines(parts)
+
+
+def list_config_files(directory: Path) -> dict[Path, str]:
+    """Map each file in a directory tree to its relative name, with accented letters in composed form.
+
+    Hidden files are skipped, except for export metadata and the configurations that it lists.
+    """
+    metadata = directory / METADATA_FILE
+    items = parse_metadata(metadata.read_bytes()) if metadata.is_file() else []
+    exported = {f"{item.get('group')}/{item.get('dataId')}" for item in items}
+    files = {}
+    for path in directory.rglob("*"):
+        name = path.relative_to(directory).as_posix()
+        name = name if name in exported else _compose_name(name)
+        is_hidden = "/." in f"/{name}" and path.name not in METADATA_FILES
+        if path.is_file() and (not is_hidden or name in exported):
+            files[path] = name
+        if len(files) > MAX_WATCHED_FILES:
+            raise Problem("too_large", f"the directory exceeds the limit of {MAX_WATCHED_FILES} files")
+    return files

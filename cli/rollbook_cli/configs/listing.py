@@ -1,0 +1,68 @@
+"""The ``rollbook config list`` command."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from rollbook_cli.api_client import RefusedError, is_unknown_parameter
+from rollbook_cli.command import api_command, is_option_given
+from rollbook_cli.configs.commands import PRINTED_FIELDS, data_id_pattern_argument
+from rollbook_cli.output.formats import format_table, format_time, output_option, print_result, select_fields
+
+if TYPE_CHECKING:
+    from rollbook.model.config_responses import ConfigInfo
+    from rollbook_cli.api_client import ApiClient
+
+
+@api_command("list")
+@data_id_pattern_argument(metavar="[SEARCH]", default="")
+@click.option(
+    "--all-namespaces", "-A", is_flag=True, help="Include configurations from all Rollbook namespaces."
+)
+@output_option
+async def list_configs(api: ApiClient, data_id: str, output: str, *, all_namespaces: bool) -> None:
+    """List configurations.
+
+    Lists all groups unless you set --group. SEARCH is a part of a data ID, or a pattern with the wildcard
+    '*'. A configuration that has only gray releases is listed without a version.
+    """
+    filters = {"search": data_id} if data_id else {}
+    if not all_namespaces:
+        filters["namespace"] = api.scope["namespace"]
+    if is_option_given("group"):
+        filters["group"] = api.scope["group"]
+    regular = _index(await api.list_configs(filters))
+    gray = {}
+    try:
+        gray = _index(await api.list_configs(filters | {"gray": "true"}))
+    except click.ClickException as error:
+        # A single corrupted configuration fails this request, but it must not hide all the others.
+        is_too_old = isinstance(error, RefusedError) and is_unknown_parameter(error)
+        reason = "this registry is too old to list them" if is_too_old else error.message
+        click.echo(f"Warning: gray releases are not shown: {reason}", err=True)
+    rows = [("NAMESPACE", "GROUP", "NAME", "TYPE", "VERSION", "GRAY RELEASE", "CHANGED (UTC)", "BY")]
+    result = []
+    for key, info in sorted((gray | regular).items()):
+        version = info.version if key in regular else None
+        state = "active" if key in gray else "-"
+        rows.append(
+            (*key, info.type, str(version or "-"), state, format_time(info.changed_at), info.changed_by)
+        )
+        result.append(
+            select_fields(info, *PRINTED_FIELDS) | {"version": version, "gray_release": key in gray}
+        )
+    nothing = "No configurations found" + (
+        "." if all_namespaces else f" in namespace {filters['namespace']}."
+    )
+    print_result(
+        output,
+        result,
+        lambda: format_table([row if all_namespaces else row[1:] for row in rows]) if result else nothing,
+        names=lambda: [config["data_id"] for config in result],
+    )
+
+
+def _index(configs: list[ConfigInfo]) -> dict[tuple[str, str, str], ConfigInfo]:
+    return {(config.namespace, config.group, config.data_id): config for config in configs}

@@ -1,0 +1,302 @@
+"""The ``rollbook config export`` and ``rollbook config import`` commands.
+
+Both use the zip format of Nacos exports, and treat a directory as an unpacked archive. They hold the content
+of only one configuration in memory at a time, so they can transfer an installation of any size. An import
+therefore reads a file again for each step: to plan the changes, to check its syntax, and to publish it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import tempfile
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
+
+import click
+
+from rollbook.errors import Problem
+from rollbook.model.configs import compute_md5
+from rollbook_cli.api_client import RefusedError, is_unknown_parameter
+from rollbook_cli.command import api_command
+from rollbook_cli.configs.commands import (
+    change_after_question,
+    check_text,
+    fetch_config_pages,
+    fetch_formal_text,
+    note_option,
+    warn_of_syntax_error,
+    write_config,
+)
+from rollbook_cli.configs.directories import DirectorySource, DirectoryWriter
+from rollbook_cli.output.formats import format_table, no_headers_option
+from rollbook_common.configs.archive import (
+    DETAIL_FIELDS,
+    ArchivedConfig,
+    ArchiveLimits,
+    ArchiveWriter,
+    ConfigArchive,
+    ZipSource,
+)
+from rollbook_common.files.text_files import convert_to_utf8
+from rollbook_common.program.wording import format_count
+from rollbook_common.settings.declarations import option_type
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from rollbook.model.config_responses import ConfigInfo
+    from rollbook_cli.api_client import ApiClient
+
+ALL_GROUPS: Final = "*"
+
+
+class _PlannedImport(NamedTuple):
+    config: ArchivedConfig
+    md5: str
+    size: int
+    present_md5: str = ""
+    present_type: str = ""
+
+
+@api_command("export")
+@click.argument("target", type=option_type(Path))
+@click.option(
+    "--groups",
+    default=ALL_GROUPS,
+    show_default=True,
+    help="Export only configurations whose group matches this pattern. Use '*' as a wildcard.",
+)
+@click.option(
+    "--search",
+    default="",
+    help="Export only configurations whose data ID contains this string. Use '*' as a wildcard.",
+)
+async def export_configs(api: ApiClient, target: Path, groups: str, search: str) -> None:
+    """Export configurations to a directory or zip file.
+
+    Writes each configuration in the namespace to TARGET as GROUP/DATAID. If TARGET ends in .zip, creates a
+    zip file in the Nacos export format. The files are readable only by you.
+
+    Gray releases and history are not exported. Exits with 1 if the file system cannot store a name.
+    """
+    listed = await fetch_config_pages(api, group=groups, search=search)
+    count = 0
+    with _report_file_errors(target), _open_writer(target) as writer:
+        for info in listed:
+            present = await fetch_formal_text(api, info.data_id, group=info.group)
+            if present.text:  # It may have been deleted since it was listed.
+                details: dict[str, Any] = {name: getattr(info, name, "") for name in DETAIL_FIELDS}
+                details["encrypted_data_key"] = present.encrypted_data_key
+                writer.add(ArchivedConfig(info.group, info.data_id, **details), present.text)
+                count += 1
+    await _warn_of_gray_releases(api, group=groups, search=search)
+    losses = []
+    if isinstance(writer, DirectoryWriter):
+        losses = writer.losses
+        if others := writer.list_other_files(ArchiveLimits()):
+            _warn(f"{target} contains files that are not part of this export: {', '.join(others)}")
+    for name, reason in losses:
+        _warn(f"skipping {name}: {reason}")
+    click.echo(f"{format_count(count - len(losses), 'configuration')} exported to {target}")
+    if losses:
+        raise click.ClickException("the export is incomplete; export to a .zip file instead")
+
+
+@contextlib.contextmanager
+def _open_writer(target: Path) -> Iterator[ArchiveWriter | DirectoryWriter]:
+    """Write an export that only the current user can read. A zip file is replaced atomically."""
+    with contextlib.ExitStack() as stack:
+        stack.callback(os.umask, os.umask(0o077))
+        if target.suffix.lower() != ".zip":
+            yield stack.enter_context(DirectoryWriter(target))
+            return
+        temporary = target.with_name(f"{target.name}.tmp")
+        temporary.unlink(missing_ok=True)
+        stack.callback(temporary.unlink, missing_ok=True)
+        with temporary.open("xb") as file, ArchiveWriter(file) as writer:
+            yield writer
+        temporary.replace(target)
+
+
+async def _warn_of_gray_releases(api: ApiClient, **filters: str) -> None:
+    try:
+        found = await fetch_config_pages(api, gray="true", **filters)
+    except RefusedError as error:
+        if not is_unknown_parameter(error):
+            raise
+        _warn("gray releases are not exported, and this registry is too old to list them")
+        return
+    for info in found:
+        _warn(f"the gray releases of {info.group}/{info.data_id} are not exported")
+
+
+@api_command("import")
+@click.argument("source", type=click.Path(exists=True, path_type=Path))
+@click.option(
+    "--skip-existing", is_flag=True, help="Import only configurations that do not exist in the registry yet."
+)
+@click.option(
+    "--skip-unreadable",
+    is_flag=True,
+    help="Skip files that are too large or corrupt instead of aborting the import.",
+)
+@click.option("--yes", "-y", is_flag=True, help="Import without asking for confirmation.")
+@note_option
+@no_headers_option
+async def import_configs(
+    api: ApiClient, source: Path, *, skip_existing: bool, skip_unreadable: bool, yes: bool, note: str | None
+) -> None:
+    """Import configurations from a directory or zip file.
+
+    SOURCE is a directory, or a zip file exported by `rollbook config export` or by Nacos. Files must be named
+    GROUP/DATAID. Files at the top level of a directory, and the files of a zip file without folders, are
+    imported into the group given by --group.
+
+    Lists the new and changed configurations, warns about syntax errors, and asks for confirmation. Exits with
+    1 if any file or metadata cannot be imported, unless an option asks to skip it.
+    """
+    with contextlib.ExitStack() as stack:
+        with _report_file_errors(source):
+            archive = _open_archive(source, api.scope["group"], stack)
+            readable = _examine_files(archive, skip_unreadable=skip_unreadable)
+        if not archive.configs and not archive.losses:
+            _warn(f"{source} contains no configurations")
+        for warning in sorted(archive.notes):
+            _warn(warning)
+        for name, reason in archive.losses:
+            _warn(f"skipping {name}: {reason}")
+        planned = await _plan_imports(api, readable, skip_existing=skip_existing)
+        if planned:
+            await _publish_all(api, archive, planned, yes=yes, note=note)
+        elif readable or not archive.losses:
+            click.echo("No changes to publish.")
+    if archive.losses:
+        raise click.ClickException(
+            f"{format_count(len(archive.losses), 'item')} could not be imported; see the warnings above"
+        )
+
+
+def _open_archive(source: Path, group: str, stack: contextlib.ExitStack) -> ConfigArchive:
+    if source.is_dir():
+        return ConfigArchive(DirectorySource(source), group=group, has_loose_files=True)
+    file: BinaryIO = stack.enter_context(source.open("rb"))
+    if not file.seekable():
+        # The directory of a zip file is at its end, so a pipe has to be copied first.
+        pipe, file = file, stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115  # closed by the stack
+        shutil.copyfileobj(pipe, file)
+    return ConfigArchive(ZipSource(file), group=group)
+
+
+def _read_text(archive: ConfigArchive, config: ArchivedConfig) -> bytes:
+    try:
+        return convert_to_utf8(archive.read_content(config))
+    except ValueError as error:
+        raise Problem("bad_value", f"{config.name}: {error}") from None
+
+
+def _examine_files(archive: ConfigArchive, *, skip_unreadable: bool) -> list[_PlannedImport]:
+    readable, faults = [], []
+    for config in archive.configs:
+        try:
+            text = _read_text(archive, config)
+        except Problem as problem:
+            faults.append(problem.detail)
+        else:
+            readable.append(_PlannedImport(config, compute_md5(text), len(text)))
+    if faults and not skip_unreadable:
+        faults.append("nothing was published; use --skip-unreadable to import the remaining files")
+        raise Problem("bad_value", "\n".join(faults))
+    for fault in faults:
+        _warn(fault)
+    return readable
+
+
+async def _plan_imports(
+    api: ApiClient, readable: list[_PlannedImport], *, skip_existing: bool
+) -> list[_PlannedImport]:
+    present = {(c.group, c.data_id): c for c in await fetch_config_pages(api, group=ALL_GROUPS)}
+    planned = []
+    for item in readable:
+        info = present.get((item.config.group, item.config.data_id))
+        if info is None:
+            planned.append(item)
+        elif not skip_existing and await _differs(api, item, info):
+            planned.append(item._replace(present_md5=info.md5, present_type=info.type))
+    return planned
+
+
+async def _differs(api: ApiClient, item: _PlannedImport, info: ConfigInfo) -> bool:
+    config = item.config
+    if item.md5 != info.md5 or config.find_changed_details(info):
+        return True
+    if not config.encrypted_data_key:
+        return False
+    # Lists do not include data keys.
+    present = await fetch_formal_text(api, config.data_id, group=config.group)
+    return present.encrypted_data_key != config.encrypted_data_key
+
+
+async def _publish_all(
+    api: ApiClient, archive: ConfigArchive, planned: list[_PlannedImport], *, yes: bool, note: str | None
+) -> None:
+    rows = [("CHANGE", "GROUP", "NAME", "BYTES")]
+    rows += [
+        ("changed" if present_md5 else "new", config.group, config.data_id, str(size))
+        for config, _, size, present_md5, _ in planned
+    ]
+    click.echo(format_table(rows))
+    for item in planned:
+        _check_syntax(archive, item)
+    await change_after_question(
+        {item.config.name: partial(_publish, api, archive, item, note) for item in planned},
+        question="" if yes else f"Publish these configurations to namespace {api.scope['namespace']}?",
+        result="published",
+    )
+
+
+def _read_again(archive: ConfigArchive, item: _PlannedImport) -> bytes:
+    try:
+        return _read_text(archive, item.config)
+    except Problem as problem:
+        raise click.ClickException(problem.detail) from None
+
+
+def _check_syntax(archive: ConfigArchive, item: _PlannedImport) -> None:
+    config = item.config
+    if not config.encrypted_data_key:
+        stored_type = config.details.get("type") or item.present_type or config.type
+        with contextlib.suppress(UnicodeDecodeError):  # Publishing reports invalid UTF-8.
+            warn_of_syntax_error(config.name, _read_again(archive, item), stored_type)
+
+
+async def _publish(api: ApiClient, archive: ConfigArchive, item: _PlannedImport, note: str | None) -> None:
+    config, text = item.config, _read_again(archive, item)
+    if compute_md5(text) != item.md5:
+        raise click.ClickException("the file has changed since the import started")
+    await write_config(
+        api,
+        config.data_id,
+        check_text(text, "the content"),
+        expected_md5=item.present_md5,
+        details={"group": config.group, **config.details},
+        note=note,
+    )
+
+
+@contextlib.contextmanager
+def _report_file_errors(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise click.ClickException(f"{error.filename or path}: {error.strerror}") from None
+    except Problem as problem:
+        raise click.ClickException(f"{path}: {problem.detail}") from None
+
+
+def _warn(message: str) -> None:
+    # File names can contain control characters, which a terminal would interpret.
+    shown = "".join(char if char.isprintable() else repr(char)[1:-1] for char in message)
+    click.echo(f"Warning: {shown}", err=True)

@@ -1,0 +1,207 @@
+"""Validates parsed manifests and converts them to records. This module performs no I/O.
+
+Every ``Problem`` names the field as it is spelled in the manifest, so that the caller can find its line.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any, Final
+
+import msgspec
+
+from rollbook.errors import Problem, bad_value, missing_value, prefix_problem_field, problem_from_validation
+from rollbook.model import check_metadata, check_weight
+from rollbook.model.configs import (
+    CONFIG_TYPES,
+    MAX_DATA_ID_LENGTH,
+    check_config_tag,
+    check_data_id,
+    guess_config_type,
+)
+from rollbook.model.identifiers import check_group, check_ip, check_namespace, check_service
+from rollbook_cli.manifests.documents import join_field
+from rollbook_cli.manifests.schema import (
+    API_VERSION,
+    KINDS,
+    NAMED_KINDS,
+    Configuration,
+    ExternalInstance,
+    GrayRelease,
+    InstanceOverride,
+    Namespace,
+    Record,
+    Role,
+    ServicePolicy,
+    make_settings,
+    make_spec,
+)
+from rollbook_common.api.record_specs import parse_instance_spec
+
+_MAX_INTEGER: Final = 2**63 - 1
+
+_ACCEPTED_MANIFEST: Final = "an object with the fields apiVersion, kind and spec"
+
+_REQUIRED_FIELDS: Final = {
+    "apiVersion": API_VERSION,
+    "kind": f"one of {', '.join(KINDS)}",
+    "service": "the name of a service",
+    "ip": "an IP address",
+    "port": "an integer between 1 and 65535",
+    "instance": "an instance key such as 10.0.0.7:5432",
+    "dataId": "the name of a configuration, such as app.yaml",
+    "access": "read, write or write-only",
+}
+"""What each required field accepts, for the error that reports it as missing."""
+
+
+class _Metadata(msgspec.Struct, kw_only=True):
+    name: str = ""
+
+
+class _Manifest(msgspec.Struct, kw_only=True, rename="camel"):
+    """The fields common to all manifests. Unknown fields are ignored, because Kubernetes adds its own."""
+
+    api_version: str
+    kind: str
+    metadata: _Metadata = msgspec.field(default_factory=_Metadata)
+    spec: dict[str, Any] = {}
+
+
+def parse_manifest(document: Any, *, namespace: str, group: str) -> Record:
+    """Validate a manifest and convert it to a record.
+
+    Args:
+        document: the parsed YAML or JSON document.
+        namespace: the Rollbook namespace to use if the spec does not set one.
+        group: the group to use if the spec does not set one.
+
+    Raises:
+        Problem: the manifest is invalid. The error names the offending field.
+    """
+    if not isinstance(document, dict):
+        raise Problem("bad_value", f"invalid manifest: must be {_ACCEPTED_MANIFEST}")
+    _check_values(document)
+    manifest: _Manifest = _convert(document, _Manifest)
+    kind = KINDS.get(manifest.kind)
+    if manifest.api_version != API_VERSION:
+        raise bad_value("apiVersion", manifest.api_version, API_VERSION)
+    if kind is None:
+        accepted = _REQUIRED_FIELDS["kind"]
+        if manifest.kind == "ServiceRegistration":
+            accepted += " (a ServiceRegistration selects pods, so apply it with kubectl)"
+        raise bad_value("kind", manifest.kind, accepted)
+    if kind not in NAMED_KINDS:
+        spec = {"namespace": namespace, "group": group, **manifest.spec}
+    elif manifest.metadata.name:
+        spec = {**manifest.spec, "name": manifest.metadata.name}
+    else:
+        raise missing_value("metadata.name", f"the name of the {kind.__name__}")
+    record: Record = _convert(spec, kind, "spec.")
+    check_record(record)
+    if isinstance(record, Configuration) and record.type == guess_config_type(record.data_id):
+        return msgspec.structs.replace(record, type="")  # so that it equals the record in the registry
+    return record
+
+
+def _convert(value: Any, type_: type[Any], prefix: str = "") -> Any:
+    try:
+        return msgspec.convert(value, type_)
+    except msgspec.ValidationError as error:
+        problem = prefix_problem_field(prefix, problem_from_validation(error, type_))
+    accepted = _REQUIRED_FIELDS.get(problem.field.rpartition(".")[2])
+    if accepted and problem.detail == f"{problem.field} is required":
+        raise Problem("bad_value", f"{problem.detail}: must be {accepted}", field=problem.field)
+    raise problem
+
+
+def _check_values(document: dict[Any, Any]) -> None:
+    """Reject the values that YAML and JSON can express but a request to the registry cannot."""
+    pending: list[tuple[str, Any]] = [("", document)]
+    while pending:
+        field, value = pending.pop()
+        accepted = ""
+        match value:
+            case dict() if not all(isinstance(key, str) and _is_unicode(key) for key in value):
+                accepted = "an object whose keys are strings; put keys such as 1, yes or on in quotes"
+            case dict():
+                items = ((join_field(field, key), item) for key, item in value.items())
+                # Other tools' fields, such as status and metadata.labels, are not sent to the registry.
+                pending += (item for item in items if _is_interpreted(item[0]))
+            case list():
+                pending += ((f"{field}[{n}]", item) for n, item in enumerate(value))
+            case str() if not _is_unicode(value):
+                accepted = "valid Unicode, without unpaired surrogates such as \\ud800"
+            case int() if abs(value) > _MAX_INTEGER:
+                accepted = "a number of at most 18 digits, or a string in quotes"
+            case float() if not math.isfinite(value):
+                accepted = "a finite number, or a string in quotes"
+            case set() | tuple():
+                accepted = "a list or an object, not a YAML set or ordered map"
+        if accepted:
+            raise Problem("bad_value", f"invalid {field or 'manifest'}: must be {accepted}", field=field)
+
+
+def _is_interpreted(field: str) -> bool:
+    return field.startswith("spec.") or field in {"apiVersion", "kind", "metadata", "metadata.name", "spec"}
+
+
+def _is_unicode(text: str) -> bool:
+    try:
+        return text.isascii() or bool(text.encode())
+    except UnicodeEncodeError:
+        return False
+
+
+def check_record(record: Record) -> None:
+    """Validate a record locally, so that errors are found before anything is sent to the registry."""
+    if not isinstance(record, Namespace | Role):
+        check_namespace(record.namespace, "spec.namespace")
+        check_group(record.group, "spec.group")
+    match record:
+        case ExternalInstance():
+            parse_instance_spec(make_spec(record))
+        case ServicePolicy():
+            check_service(record.service, "spec.service")
+            make_settings(record)
+        case InstanceOverride():
+            _check_override(record)
+        case Namespace():
+            check_namespace(record.name, "metadata.name")
+        case Role():
+            if not _is_path_segment(record.name):
+                raise bad_value("metadata.name", record.name, "the name of a role, such as orders-team")
+        case Configuration() | GrayRelease():
+            _check_configuration(record)
+
+
+def _check_override(record: InstanceOverride) -> None:
+    check_service(record.service, "spec.service")
+    check_metadata(record.metadata, "spec.metadata")
+    if record.weight is not None:
+        check_weight(record.weight, "spec.weight")
+    if record.enabled is None and record.weight is None and not record.metadata:
+        raise bad_value("spec", {}, "an object that sets enabled, weight or metadata")
+
+
+def _check_configuration(record: Configuration | GrayRelease) -> None:
+    if not _is_path_segment(record.data_id):
+        check_data_id(record.data_id, "spec.dataId")
+    # The key of a gray release is sent in a header, where the HTTP client rejects other characters.
+    if not (record.encrypted_data_key.isascii() and record.encrypted_data_key.isprintable()):
+        raise bad_value("spec.encryptedDataKey", "(not shown)", "a string of visible ASCII characters")
+    if isinstance(record, Configuration):
+        if record.type and record.type not in CONFIG_TYPES:
+            raise bad_value("spec.type", record.type, f"one of {', '.join(CONFIG_TYPES)}")
+        return
+    if bool(record.ips) == bool(record.tag):
+        raise Problem("bad_value", "spec must set exactly one of ips and tag", field="spec")
+    if record.tag:
+        check_config_tag(record.tag, "spec.tag")
+    for n, ip in enumerate(record.ips):
+        check_ip(ip, f"spec.ips[{n}]")
+
+
+def _is_path_segment(name: str) -> bool:
+    """Return whether a name can be sent in a URL. The registry checks the remaining rules in the dry run."""
+    return name not in {"", ".", ".."} and "/" not in name and len(name) <= MAX_DATA_ID_LENGTH

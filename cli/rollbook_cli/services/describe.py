@@ -1,0 +1,133 @@
+"""Implements ``rollbook describe``, which summarizes a service, and ``rollbook dismiss``."""
+
+from __future__ import annotations
+
+import contextlib
+import textwrap
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote
+
+import click
+import msgspec
+
+from rollbook.model import ServiceList
+from rollbook.model.records import ServiceSettings
+from rollbook.net.http_client import instance_url_path, service_url_path
+from rollbook_cli import exit_codes
+from rollbook_cli.api_client import RefusedError
+from rollbook_cli.command import api_command
+from rollbook_cli.completion import SERVICE_NAME
+from rollbook_cli.output.formats import WIDE, format_table, make_visible, output_option, print_result
+from rollbook_cli.output.yaml_output import format_yaml
+from rollbook_cli.services import nouns
+from rollbook_cli.services.instances import format_events, format_override
+from rollbook_cli.services.listing import (
+    describe_outage,
+    fetch_outages,
+    format_service_state,
+    get_service_key,
+    make_instance_rows,
+)
+from rollbook_cli.services.overrides import fetch_overrides
+from rollbook_cli.services.settings import fetch_settings
+from rollbook_cli.services.suggestions import add_hints, print_hints
+from rollbook_common.api.outages import OutageReport
+from rollbook_common.api.responses import ExplainedInstance, ServiceEvents
+
+if TYPE_CHECKING:
+    from rollbook_cli.api_client import ApiClient
+
+MAX_DETAILS: Final = 10
+"""The number of events to show, and the number of instances whose state is explained."""
+
+
+@api_command("describe")
+@click.argument("service", type=SERVICE_NAME, nargs=-1, required=True)
+@output_option
+async def describe_services(api: ApiClient, service: tuple[str, ...], output: str) -> None:
+    """Show a service's state, instances, settings and recent events.
+
+    The output explains why the service is down and why instances receive no traffic. The command accepts the
+    same types as `rollbook get`, as in `rollbook describe service orders`.
+
+    Exits with code 1 if the registry knows nothing about a service.
+    """
+    noun, names = await nouns.split_noun(api, service)
+    if noun not in {nouns.SERVICES, nouns.INSTANCES}:
+        await nouns.run_list_command(noun, names, output, all_namespaces=False)
+        return
+    if not names:
+        raise click.UsageError("no service specified; run `rollbook describe SERVICE`")
+    found = {name: await _fetch_description(api, name) for name in names}
+    unknown = [name for name, each in found.items() if each is None]
+    known = [each for each in found.values() if each is not None]
+    print_result(output, known, lambda: "\n\n".join(map(_format_description, known)))
+    api.warn_if_stale()
+    if unknown:
+        click.echo(make_visible(f"Service {', '.join(unknown)} not found"), err=True)
+        await print_hints(api, *unknown)
+        raise click.exceptions.Exit(exit_codes.NOT_FOUND)
+
+
+async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None:
+    path = service_url_path(name)
+    listed = await api.fetch_json(path, ServiceList)
+    key = get_service_key(listed)
+    outage = (await fetch_outages(api, listed.namespace)).get(key)
+    more: dict[str, Any] = {"outage": outage, "reasons": {}, "settings": None, "overrides": {}, "events": []}
+    # A sidecar knows only the instances, and a role may permit only some of these requests.
+    with contextlib.suppress(RefusedError):
+        query = {"limit": str(MAX_DETAILS)}
+        more["events"] = (await api.fetch_json(f"{path}/events", ServiceEvents, query=query)).events
+        for each in [i for i in listed.instances if not (i.healthy and i.enabled)][:MAX_DETAILS]:
+            answer = await api.fetch_json(f"{instance_url_path(name, each.key)}/explain", ExplainedInstance)
+            more["reasons"][str(each.key)] = answer.explanation.because
+    with contextlib.suppress(RefusedError):
+        if (settings := await fetch_settings(api, f"{path}/settings")) != ServiceSettings():
+            more["settings"] = settings
+        more["overrides"] = {
+            o.key: o.override for o in await fetch_overrides(api) if get_service_key(o) == key
+        }
+    return msgspec.structs.asdict(listed) | more if listed.instances or any(more.values()) else None
+
+
+def _format_description(found: dict[str, Any]) -> str:
+    instances, outage = found["instances"], found["outage"]
+    healthy, offline = sum(i.healthy for i in instances), sum(not i.enabled for i in instances)
+    state = format_service_state(healthy, len(instances), offline)
+    lines = [f"{title + ':':<11} {found[title.lower()]}" for title in ("Service", "Namespace", "Group")]
+    lines.append(f"State:      {describe_outage(outage) if outage else state}")
+    if outage and outage.instances and not instances:
+        lines.append(f"Last known: {', '.join(outage.instances)}")
+    overrides = [
+        f"{key}: {format_override(each)}{each.reason and f' ({each.reason})'}"
+        for key, each in found["overrides"].items()
+    ]
+    settings = {k: v for k, v in msgspec.to_builtins(found["settings"] or {}).items() if v not in (None, {})}
+    sections = {
+        "Instances": instances and format_table(make_instance_rows(instances, WIDE), width=0),
+        "Not receiving traffic": "\n".join(make_visible(f"{k}: {v}") for k, v in found["reasons"].items()),
+        "Settings": settings and format_yaml(settings).rstrip(),
+        "Overrides": "\n".join(map(make_visible, overrides)),
+        "Events": found["events"] and format_events(found["events"], width=0),
+    }
+    texts = [f"{title}:\n{textwrap.indent(text, '  ')}" for title, text in sections.items() if text]
+    return "\n\n".join(["\n".join(map(make_visible, lines)), *texts])
+
+
+@api_command("dismiss")
+@click.argument("service", type=SERVICE_NAME)
+async def dismiss_outage(api: ApiClient, service: str) -> None:
+    """Stop reporting a service as down.
+
+    Use this command for a service that is not coming back. The service is reported again if a new outage
+    begins. Exits with code 1 if the service is not down.
+    """
+    namespace = api.scope["namespace"]
+    # Avoid fetch_outages, which tolerates errors. If the server is a sidecar or an older registry, the
+    # command must say so instead of claiming that the service is not down.
+    report = await api.get("/outages", OutageReport, {"namespace": namespace})
+    if (namespace, api.scope["group"], service) not in map(get_service_key, report.outages):
+        raise click.ClickException(await add_hints(api, service, f"service {service} is not down."))
+    await api.send_json("DELETE", f"/outages/{quote(service, safe='')}", type(None))
+    click.echo(f"Outage of service {service} dismissed")

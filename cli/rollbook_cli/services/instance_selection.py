@@ -1,0 +1,73 @@
+"""Resolves the INSTANCE argument that several commands share.
+
+The registry identifies an instance by its key, but users rarely have the key at hand. The argument can
+therefore also be a pod name, a pod UID, an address or an instance ID, and it can match several instances.
+"""
+
+from __future__ import annotations
+
+import difflib
+from typing import TYPE_CHECKING
+
+import click
+
+from rollbook.errors import Problem
+from rollbook.model import Instance, ServiceList
+from rollbook.model.identifiers import InstanceKey, format_instance_key, parse_instance_key
+from rollbook.net.http_client import service_url_path
+from rollbook_cli.completion import INSTANCE_NAME
+from rollbook_cli.services.suggestions import add_hints
+
+if TYPE_CHECKING:
+    from rollbook_cli.api_client import ApiClient
+
+
+def _require_instance_argument(_: click.Context, __: click.Parameter, which: str) -> str:
+    # An empty argument usually comes from an unset shell variable. Reject it, or it would match every
+    # instance.
+    if not which:
+        raise click.BadParameter(
+            "must be a pod name, pod UID, address, instance ID or key, not an empty string"
+        )
+    return which
+
+
+instance_argument = click.argument(
+    "which", metavar="INSTANCE", type=INSTANCE_NAME, callback=_require_instance_argument
+)
+
+
+def is_named_instance(which: str, instance: Instance) -> bool:
+    """Return whether the INSTANCE argument matches an instance. An empty argument matches every instance."""
+    names = {instance.key, instance.ip, instance.url_host, instance.owner, instance.instance_id}
+    return (
+        not which
+        or which in names
+        or instance.key.startswith(f"{which}:")
+        # An instance ID ends with the pod name, unless the publisher chose a custom ID.
+        or instance.instance_id.rpartition(":")[2] == which
+    )
+
+
+async def find_present_keys(api: ApiClient, service: str, which: str) -> list[str]:
+    found = (await api.fetch_json(service_url_path(service), ServiceList)).instances
+    try:
+        key = format_instance_key(**parse_instance_key(which)._asdict())
+    except Problem:
+        key = InstanceKey("")
+    return [str(each.key) for each in found if is_named_instance(which, each) or each.key == key]
+
+
+async def describe_missing_instance(api: ApiClient, service: str, which: str) -> str:
+    """Return the error message for an instance that was not found, suggesting similar names if possible."""
+    found = (await api.fetch_json(service_url_path(service), ServiceList)).instances
+    if not found:
+        return await add_hints(api, service, f"service {service} has no instances.")
+    keys = {str(name): str(i.key) for i in found for name in (i.key, i.url_host, i.instance_id)}
+    similar = list(dict.fromkeys(keys[name] for name in difflib.get_close_matches(which, keys)))
+    hint = (
+        f"Did you mean {' or '.join(similar)}?"
+        if similar
+        else f"Run `rollbook get {service}` to list its instances."
+    )
+    return f"instance {which} not found in service {service}. {hint}"

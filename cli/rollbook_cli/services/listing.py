@@ -1,0 +1,193 @@
+"""Fetches and formats services, instances and outages for the commands that list them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import click
+
+from rollbook.model import Instance, ServiceCount, ServiceList, ServicePage
+from rollbook.net.http_client import MAX_PAGE_SIZE, service_url_path
+from rollbook.net.registry_address import guess_http_urls
+from rollbook_cli.admin.namespaces import fetch_namespaces
+from rollbook_cli.api_client import REPLICA_TIMEOUT, ApiClient, RefusedError
+from rollbook_cli.command import is_option_given
+from rollbook_cli.output.formats import (
+    TABLE,
+    WIDE,
+    format_table,
+    format_time,
+)
+from rollbook_cli.server_choice import SidecarHealth
+from rollbook_common.api.outages import Outage, OutageReport
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from rollbook_common.api.responses import OverrideListed
+
+T = TypeVar("T")
+
+MAX_PARALLEL_REQUESTS: Final = 16
+
+MAX_SINGLE_REQUESTS: Final = 50
+"""Above this number of services, fetch each namespace in one request instead of each service separately."""
+
+Outages = dict[tuple[str, str, str], Outage]
+"""The services that are down, by namespace, group and name."""
+
+
+def get_service_key(service: ServiceCount | ServiceList | Outage | OverrideListed) -> tuple[str, str, str]:
+    return service.namespace, service.group, service.service
+
+
+async def is_known_service(api: ApiClient, name: str) -> bool:
+    return bool((await api.fetch_json(service_url_path(name), ServiceList)).instances)
+
+
+async def fetch_outages(api: ApiClient, namespace: str = "") -> Outages:
+    """Fetch the outages in one namespace or in all. Older registries do not track outages."""
+
+    async def fetch(server: ApiClient) -> Outages:
+        report = await server.get("/outages", OutageReport, {"namespace": namespace} if namespace else {})
+        return {get_service_key(each): each for each in report.outages}
+
+    if api.is_sidecar:
+        return {} if api.is_stale else await _ask_registry_of_sidecar(api, fetch) or {}
+    try:
+        return await fetch(api)
+    except click.ClickException as error:
+        if not isinstance(error, RefusedError) or error.code not in {"not_found", "method_not_allowed"}:
+            click.echo(f"Warning: cannot check which services are down: {error.message}", err=True)
+        return {}
+
+
+async def fetch_selected_outages(api: ApiClient, *, all_namespaces: bool = False) -> Outages:
+    found = await fetch_outages(api, "" if all_namespaces else api.scope["namespace"])
+    has_all_groups = all_namespaces or not is_option_given("group")
+    return {key: each for key, each in found.items() if has_all_groups or each.group == api.scope["group"]}
+
+
+async def _ask_registry_of_sidecar(api: ApiClient, fetch: Callable[[ApiClient], Awaitable[T]]) -> T | None:
+    session_url = (await api.fetch_json("/healthz", SidecarHealth, scoped=False)).registry
+    for url in guess_http_urls(session_url) if session_url else []:
+        with contextlib.suppress(click.ClickException, TimeoutError):
+            async with asyncio.timeout(REPLICA_TIMEOUT):
+                return await fetch(api.for_registry(url))
+    return None
+
+
+async def fetch_service_pages(api: ApiClient, scope: dict[str, str] | None = None) -> list[ServiceCount]:
+    """Fetch all pages of a namespace's service list, limited to one group if the scope includes a group."""
+    found: list[ServiceCount] = []
+    for number in itertools.count(1):
+        query = {
+            **(api.scope if scope is None else scope),
+            "size": str(MAX_PAGE_SIZE),
+            "page": str(number),
+        }
+        page = await api.fetch_json("/services", ServicePage, query=query, scoped=False)
+        found += page.services
+        if number * MAX_PAGE_SIZE >= page.total or not page.services:
+            break
+    return found
+
+
+async def fetch_selected_services(api: ApiClient, *, all_namespaces: bool) -> list[ServiceCount]:
+    if all_namespaces:
+        names = sorted(each.namespace for each in await fetch_namespaces(api) if each.services)
+        pages = [await fetch_services(api, {"namespace": name}) for name in names]
+        return list(itertools.chain.from_iterable(pages))
+    scope = api.scope if is_option_given("group") else {"namespace": api.scope["namespace"]}
+    return await fetch_services(api, scope)
+
+
+async def fetch_services(api: ApiClient, scope: dict[str, str]) -> list[ServiceCount]:
+    found = await fetch_service_pages(api, scope)
+    if not api.is_sidecar:
+        return found
+    # A sidecar lists only the services that it subscribes to, so try its registry for the full list.
+    complete = await _ask_registry_of_sidecar(api, lambda registry: fetch_service_pages(registry, scope))
+    if complete is not None:
+        return complete
+    api.warn_if_stale()
+    click.echo(
+        "Warning: showing only the services that this sidecar subscribes to. "
+        "To list all services, connect to a registry with --at HOST:8848.",
+        err=True,
+    )
+    return found
+
+
+async def fetch_lists(
+    api: ApiClient, services: Sequence[ServiceCount], query: dict[str, str]
+) -> list[ServiceList]:
+    """Fetch the instance lists of the given services, filtering the instances by ``query``."""
+    if len(services) > MAX_SINGLE_REQUESTS:
+        wanted = {(each.namespace, each.group, each.service) for each in services}
+        found: list[ServiceList] = []
+        # Sidecars and older registries lack this endpoint, so they need one request per service.
+        with contextlib.suppress(RefusedError):
+            for namespace in sorted({each.namespace for each in services}):
+                in_namespace = query | {"namespace": namespace}
+                found += await api.fetch_json(
+                    "/instances", list[ServiceList], query=in_namespace, scoped=False
+                )
+            return [each for each in found if (each.namespace, each.group, each.service) in wanted]
+    limit = asyncio.Semaphore(MAX_PARALLEL_REQUESTS)
+
+    async def fetch(service: ServiceCount) -> ServiceList:
+        scope = {"namespace": service.namespace, "group": service.group}
+        async with limit:
+            path = service_url_path(service.service)
+            return await api.fetch_json(path, ServiceList, query=scope | query, scoped=False)
+
+    return await asyncio.gather(*map(fetch, services))
+
+
+def format_instances(service_list: ServiceList, output: str = TABLE, *, is_filtered: bool = False) -> str:
+    if not service_list.instances:
+        return f"Service {service_list.service} has no {'matching ' if is_filtered else ''}instances"
+    return format_table(make_instance_rows(service_list.instances, output))
+
+
+def make_instance_rows(instances: Sequence[Instance], output: str) -> list[tuple[str, ...]]:
+    """Return the header row, followed by one row per instance."""
+    is_wide = output == WIDE
+    more = ("KIND", "POD (UID)", "METADATA") if is_wide else ()
+    rows: list[tuple[str, ...]] = [("ADDRESS", "STATE", "WEIGHT", "CLUSTER", "ID", *more)]
+    for i in sorted(instances, key=lambda i: i.key):
+        state = format_instance_state(i)
+        row: tuple[str, ...] = (i.url_host, state, f"{i.weight:g}", i.cluster, i.instance_id)
+        if is_wide:
+            kind = "ephemeral" if i.ephemeral else "persistent"
+            metadata = ",".join(f"{key}={value}" for key, value in sorted(i.metadata.items()))
+            row = (*row, kind, i.owner, metadata)
+        rows.append(row)
+    return rows
+
+
+def format_instance_state(instance: Instance) -> str:
+    """Return the same word as the console."""
+    if not instance.healthy:
+        return "unhealthy"
+    if not instance.enabled:
+        return "offline"
+    return "healthy (unconfirmed)" if instance.unconfirmed else "healthy"
+
+
+def format_service_state(healthy: int, instances: int, offline: int) -> str:
+    """Summarize a service's instances. As in the console, an offline instance can also be healthy."""
+    if offline:
+        health = format_service_state(healthy, instances, 0)
+        return "offline" if offline == instances else f"{health}, {offline} offline"
+    if 0 < healthy < instances:
+        return f"{healthy} of {instances} healthy"
+    return "healthy" if healthy else "unhealthy" if instances else "no instances"
+
+
+def describe_outage(outage: Outage) -> str:
+    return f"down since {format_time(outage.since)} UTC: {outage.because}"

@@ -1,0 +1,87 @@
+"""Recognizes the nouns in commands such as ``rollbook get services`` and ``rollbook describe service NAME``.
+
+Any noun is also a valid service name, so a word counts as a noun only if the registry does not know a service
+by that name. The form ``service/NAME`` is never ambiguous, because names cannot contain a slash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from rollbook_cli.api_client import RefusedError
+from rollbook_cli.services.listing import fetch_selected_outages, fetch_selected_services, is_known_service
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from rollbook_cli.api_client import ApiClient
+
+SERVICES: Final = "services"
+INSTANCES: Final = "instances"
+
+_SINGULAR_NOUNS: Final = {
+    **dict.fromkeys(("service", "svc"), SERVICES),
+    **dict.fromkeys(("instance", "endpoint", "ep", "pod", "all"), INSTANCES),
+    **dict.fromkeys(("config", "configuration", "configmap", "cm"), "config get"),
+    **dict.fromkeys(("namespace", "ns"), "namespace get"),
+    **{noun: f"{noun} get" for noun in ("user", "role", "override", "setting", "context")},
+    "event": "events",
+}
+_NOUNS: Final = _SINGULAR_NOUNS | {f"{noun}s": meaning for noun, meaning in _SINGULAR_NOUNS.items()}
+
+
+async def split_noun(
+    api: ApiClient, words: Sequence[str], *, all_namespaces: bool = False
+) -> tuple[str, Sequence[str]]:
+    """Split the arguments into a noun and the names that follow it.
+
+    The noun is returned as ``SERVICES``, ``INSTANCES``, or the command that lists another kind of object.
+    """
+    noun = SERVICES
+    kind, _, name = words[0].partition("/") if len(words) == 1 else ("", "", "")
+    if name and kind in _NOUNS:
+        return _NOUNS[kind], [name]
+    if words and words[0] in _NOUNS and not await _is_service(api, words[0], all_namespaces=all_namespaces):
+        noun, words = _NOUNS[words[0]], words[1:]
+    parts = [word.partition("/") for word in words]
+    return noun, [
+        name if name and _NOUNS.get(kind) == SERVICES else kind + slash + name for kind, slash, name in parts
+    ]
+
+
+async def _is_service(api: ApiClient, name: str, *, all_namespaces: bool) -> bool:
+    with contextlib.suppress(RefusedError):
+        if not all_namespaces and await is_known_service(api, name):
+            return True
+        # A service that is down or in another group also takes precedence over the noun.
+        if any(name == key[2] for key in await fetch_selected_outages(api, all_namespaces=all_namespaces)):
+            return True
+        if all_namespaces or not api.is_sidecar:
+            return any(
+                name == s.service for s in await fetch_selected_services(api, all_namespaces=all_namespaces)
+            )
+    return False
+
+
+async def run_list_command(path: str, names: Sequence[str], output: str, *, all_namespaces: bool) -> None:
+    """Run the command that lists another kind of object, with the global options of the current command."""
+    path = "config list" if path == "config get" and not names else path
+    context = click.get_current_context()
+    command = context.find_root().command
+    for word in path.split():
+        assert isinstance(command, click.Group)  # noqa: S101  # only groups have subcommands
+        command = command.resolve_command(context, [word])[1] or command
+    # Users, roles, namespaces and contexts belong to no namespace, and overrides always span all of them.
+    is_scoped = path.startswith(("config", "setting", "event"))
+    arguments = ["--output", output, *(["-A"] if all_namespaces and is_scoped else []), "--", *names]
+    try:
+        # The command runs an event loop of its own.
+        await asyncio.to_thread(command.invoke, command.make_context(path, arguments, context))
+    except click.UsageError as error:
+        # Show the usage of `rollbook events`, for example, instead of nesting it in that of `rollbook get`.
+        error.ctx = click.Context(command, context.find_root(), path)
+        raise

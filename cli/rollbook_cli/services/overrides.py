@@ -1,0 +1,229 @@
+"""Implements ``rollbook override``, ``rollbook offline`` and ``rollbook online``.
+
+An override is a durable record that takes precedence over an instance's registered weight, metadata or
+``enabled`` flag. The ``offline`` and ``online`` commands are shortcuts that change only the flag. The
+registry accepts an override for any key, so these commands guard against typos by requiring ``--absent`` to
+override an instance that is not registered.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from rollbook.model.records import Override
+from rollbook.net.http_client import instance_url_path
+from rollbook_cli.command import GroupWithGlobalOptions, api_command
+from rollbook_cli.completion import SERVICE_NAME
+from rollbook_cli.output.formats import format_table, output_option, print_result, select_fields
+from rollbook_cli.services.instance_selection import (
+    describe_missing_instance,
+    find_present_keys,
+    instance_argument,
+)
+from rollbook_cli.services.instances import format_override
+from rollbook_cli.services.record_options import change_metadata, metadata_option
+from rollbook_cli.services.suggestions import print_hints
+from rollbook_common.api.responses import OverrideListed, Overrides, OverrideShown
+
+if TYPE_CHECKING:
+    from rollbook_cli.api_client import ApiClient
+
+absent_option = click.option(
+    "--absent",
+    is_flag=True,
+    help="Allow an instance that has not registered yet. INSTANCE must then be a key of the form "
+    "IP:PORT[:CLUSTER[:OWNER]].",
+)
+
+
+@api_command("offline")
+@click.argument("service", type=SERVICE_NAME)
+@instance_argument
+@click.option(
+    "--reason",
+    default="",
+    help="Reason for taking the instance offline, shown by `explain` and `override get`.",
+)
+@absent_option
+async def disable_instance(api: ApiClient, service: str, which: str, reason: str, *, absent: bool) -> None:
+    """Take an instance offline so that it receives no traffic.
+
+    INSTANCE is a pod name, pod UID, address, instance ID or instance key. A pod name or UID selects all of
+    the pod's ports.
+
+    The instance stays offline until you run `rollbook online`, even if the instance or the registry restarts.
+    This command requires a registry (--at).
+    """
+    for key in await _find_keys_to_override(api, service, which, absent=absent):
+        path = f"{instance_url_path(service, key)}/offline"
+        answer = await api.send_json("POST", path, OverrideShown, {"reason": reason})
+        later = "" if answer.instance is not None else " (takes effect when the instance registers)"
+        click.echo(f"Instance {answer.key} of service {service} marked offline{later}")
+
+
+@api_command("online")
+@click.argument("service", type=SERVICE_NAME)
+@instance_argument
+async def enable_instance(api: ApiClient, service: str, which: str) -> None:
+    """Bring an offline instance back online.
+
+    INSTANCE is a pod name, pod UID, address, instance ID or instance key. The command clears only the offline
+    flag, so an instance that was registered as disabled stays disabled.
+    """
+    keys = await find_present_keys(api, service, which) or await _find_overridden_keys(api, service, which)
+    if not keys:
+        raise click.ClickException(await describe_missing_instance(api, service, which))
+    for key in keys:
+        await api.send_json("POST", f"{instance_url_path(service, key)}/online", type(None))
+        click.echo(f"Instance {key} of service {service} is no longer marked offline")
+
+
+@api_command("overrides")
+@click.option("--absent", is_flag=True, help="Show only overrides that match no registered instance.")
+@output_option
+async def list_overrides(api: ApiClient, *, absent: bool, output: str) -> None:
+    """List the overrides in all namespaces. Use `rollbook override get` instead."""
+    await _print_overrides(api, None, output, absent=absent)
+
+
+@api_command("get")
+@click.argument("service", type=SERVICE_NAME, required=False)
+@click.option("--absent", is_flag=True, help="Show only overrides that match no registered instance.")
+@output_option
+async def get_overrides(api: ApiClient, service: str | None, *, absent: bool, output: str) -> None:
+    """List instance overrides.
+
+    Without SERVICE, the command lists the overrides in all namespaces. If the REGISTERED column shows "no",
+    either the instance has not registered yet or the key in the override is mistyped.
+    """
+    await _print_overrides(api, service, output, absent=absent)
+    if service is not None:
+        await print_hints(api, service)
+
+
+async def _print_overrides(api: ApiClient, service: str | None, output: str, *, absent: bool) -> None:
+    found = await fetch_overrides(api, {"present": "false"} if absent else {})
+    if service is not None:
+        scope = (api.scope["namespace"], api.scope["group"], service)
+        found = [each for each in found if (each.namespace, each.group, each.service) == scope]
+    rows = [("NAMESPACE", "GROUP", "SERVICE", "INSTANCE", "REGISTERED", "OVERRIDE", "REASON")]
+    for each in found:
+        present, values = "yes" if each.present else "no", each.override
+        names = (each.namespace, each.group, each.service, each.key)
+        rows.append((*names, present, format_override(values), values.reason))
+    result = [
+        select_fields(each, "namespace", "group", "service", "key")
+        | {"override": select_fields(each.override, "enabled", "weight", "metadata", "reason")}
+        | {"present": each.present}
+        for each in found
+    ]
+    print_result(
+        output,
+        result,
+        lambda: format_table(rows) if found else "No overrides found",
+        names=lambda: [f"{each.service} {each.key}" for each in found],
+    )
+
+
+async def fetch_overrides(api: ApiClient, filters: dict[str, str] | None = None) -> list[OverrideListed]:
+    """Fetch the overrides in all namespaces."""
+    query = {"all_namespaces": "true", **(filters or {})}
+    found = (await api.fetch_json("/overrides", Overrides, query=query, scoped=False)).overrides
+    return sorted(found, key=lambda o: (o.namespace, o.group, o.service, o.key))
+
+
+@api_command("set")
+@click.argument("service", type=SERVICE_NAME)
+@instance_argument
+@click.option("--weight", type=float, help="Relative share of traffic that the instance receives.")
+@metadata_option("Metadata that takes precedence over the instance's registered metadata.")
+@click.option("--enabled/--disabled", default=None, help="Allow or prevent traffic to the instance.")
+@click.option("--reason", help="Reason for the override, shown by `explain` and `override get`.")
+@absent_option
+async def set_override(
+    api: ApiClient,
+    service: str,
+    which: str,
+    weight: float | None,
+    metadata: tuple[str, ...],
+    reason: str | None,
+    *,
+    enabled: bool | None,
+    absent: bool,
+) -> None:
+    """Override an instance's weight, metadata or enabled state.
+
+    INSTANCE is a pod name, pod UID, address, instance ID or instance key. A pod name or UID selects all of
+    the pod's ports.
+
+    An override takes precedence over the values that the instance registered with. Options that you omit keep
+    their current values.
+    """
+    if weight is None and enabled is None and not metadata:
+        raise click.UsageError("nothing to override: specify --weight, --metadata, --enabled or --disabled")
+    scope = (api.scope["namespace"], api.scope["group"], service)
+    present = {
+        each.key: each.override
+        for each in await fetch_overrides(api)
+        if (each.namespace, each.group, each.service) == scope
+    }
+    for key in await _find_keys_to_override(api, service, which, absent=absent):
+        before = present.get(key, Override())
+        changed = Override(
+            enabled=before.enabled if enabled is None else enabled,
+            weight=before.weight if weight is None else weight,
+            metadata=change_metadata(before.metadata, metadata),
+            reason=before.reason if reason is None else reason,
+        )
+        path = f"{instance_url_path(service, key)}/override"
+        answer = await api.send_json("PUT", path, OverrideShown, changed)
+        click.echo(f"Override set for instance {answer.key} of service {service}: {format_override(changed)}")
+
+
+@api_command("delete")
+@click.argument("service", type=SERVICE_NAME)
+@instance_argument
+async def delete_override(api: ApiClient, service: str, which: str) -> None:
+    """Delete an override and restore the registered values.
+
+    INSTANCE is a pod name, pod UID, address, instance ID or instance key.
+    """
+    keys = await _find_overridden_keys(api, service, which)
+    if not keys:
+        await print_hints(api, service)
+        raise click.ClickException(
+            f"no override found for instance {which} of service {service}. "
+            "Run `rollbook override get` to list all overrides."
+        )
+    for key in keys:
+        await api.send_json("DELETE", f"{instance_url_path(service, key)}/override", type(None))
+        click.echo(f"Override deleted for instance {key} of service {service}")
+
+
+@click.group("override", cls=GroupWithGlobalOptions, commands=[get_overrides, set_override, delete_override])
+def override_commands() -> None:
+    """Override an instance's weight, metadata or enabled state."""
+
+
+async def _find_keys_to_override(api: ApiClient, service: str, which: str, *, absent: bool) -> list[str]:
+    keys = await find_present_keys(api, service, which)
+    if not keys and not absent:
+        missing = await describe_missing_instance(api, service, which)
+        raise click.ClickException(f"{missing} If the instance has not registered yet, add --absent.")
+    if not keys:
+        await print_hints(api, service)
+    return keys or [which]
+
+
+async def _find_overridden_keys(api: ApiClient, service: str, which: str) -> list[str]:
+    """Return the keys of the overrides that match ``which``, even if their instances are not registered."""
+    present = await find_present_keys(api, service, which)
+    scope = (api.scope["namespace"], api.scope["group"], service)
+    return [
+        each.key
+        for each in await fetch_overrides(api)
+        if (each.namespace, each.group, each.service) == scope
+        and (each.key in present or f"{each.key}:".startswith(f"{which}:"))
+    ]

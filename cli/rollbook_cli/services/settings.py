@@ -1,0 +1,163 @@
+"""Implements ``rollbook settings``, which manages the settings that apply to a whole service.
+
+The API replaces a service's settings as a whole, so ``settings set`` reads the current settings, applies the
+options, and writes the result back.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+import msgspec
+
+from rollbook.model.balancing_settings import Balancing
+from rollbook.model.records import AllSettings, ServiceSettings, SettingsListed
+from rollbook.net.http_client import service_url_path
+from rollbook_cli import exit_codes
+from rollbook_cli.api_client import RefusedError
+from rollbook_cli.command import GroupWithGlobalOptions, api_command, is_option_given
+from rollbook_cli.completion import SERVICE_NAME
+from rollbook_cli.output.formats import format_table, output_option, print_result
+from rollbook_cli.services.record_options import (
+    change_check,
+    change_metadata,
+    check_options,
+    format_check,
+    format_metadata,
+    metadata_option,
+)
+from rollbook_cli.services.strategy_names import describe_unknown_strategy
+from rollbook_cli.services.suggestions import print_hints
+from rollbook_common.settings.declarations import option_type
+
+if TYPE_CHECKING:
+    from rollbook_cli.api_client import ApiClient
+
+
+@api_command("get")
+@click.argument("service", type=SERVICE_NAME, required=False)
+@output_option
+async def get_settings(api: ApiClient, service: str | None, output: str) -> None:
+    """Show the settings of one service or of all services.
+
+    Services that use only the defaults are not listed. Exits with code 1 if SERVICE has no settings.
+    """
+    query = {"namespace": api.scope["namespace"]}
+    found = (await api.fetch_json("/settings", AllSettings, query=query, scoped=False)).services
+    if service or is_option_given("group"):
+        found = [s for s in found if s.group == api.scope["group"] and service in {None, s.service}]
+    rows: list[tuple[str, ...]] = [
+        ("GROUP", "SERVICE", "STRATEGY", "ZONE", "SLOW START", "PROTECT AT", "CHECK", "METADATA")
+    ]
+    rows += [_format_settings(each) for each in found]
+    nothing = f"No settings found for service {service}" if service else "No service settings found"
+    print_result(
+        output,
+        found,
+        lambda: format_table(rows) if found else nothing,
+        names=lambda: [each.service for each in found],
+    )
+    if service and not found:
+        await print_hints(api, service)
+        raise click.exceptions.Exit(exit_codes.NOT_FOUND)
+
+
+def _format_settings(listed: SettingsListed) -> tuple[str, ...]:
+    settings = listed.settings
+    balancing = settings.balancing or Balancing()
+    return (
+        listed.group,
+        listed.service,
+        balancing.strategy or "",
+        "" if balancing.prefer_zone is None else f"{balancing.prefer_zone:g}",
+        "" if balancing.slow_start is None else f"{balancing.slow_start:g}s",
+        "" if settings.protect_threshold is None else f"{settings.protect_threshold:g}",
+        format_check(settings.check),
+        format_metadata(settings.metadata),
+    )
+
+
+@api_command("set")
+@click.argument("service", type=SERVICE_NAME)
+@click.option("--strategy", help="Load-balancing strategy that callers use, such as least-connections.")
+@click.option(
+    "--prefer-zone",
+    type=float,
+    help="Keep all traffic in the caller's zone while at least this fraction (0 to 1) of the zone's total "
+    "weight can receive traffic. Set to 0 to ignore zones.",
+)
+@click.option(
+    "--slow-start",
+    type=option_type(float, unit="s"),
+    help="Time over which a new instance ramps up to its full weight, such as 30s.",
+)
+@click.option(
+    "--protect-threshold",
+    type=float,
+    help="Send traffic to unhealthy instances as well when the fraction of healthy instances is at or below "
+    "this value (0 to 1).",
+)
+@metadata_option("Service-level metadata.")
+@check_options
+@click.option("--replace", is_flag=True, help="Reset all settings that you omit to their defaults.")
+async def set_settings(
+    api: ApiClient,
+    service: str,
+    strategy: str | None,
+    prefer_zone: float | None,
+    slow_start: float | None,
+    metadata: tuple[str, ...],
+    *,
+    protect_threshold: float | None,
+    replace: bool,
+    **options: Any,
+) -> None:
+    """Update a service's settings.
+
+    Settings that you omit keep their current values unless you pass --replace. Changes are pushed to callers
+    immediately. The --check options set the default health check for the service's persistent instances.
+    """
+    path = f"{service_url_path(service)}/settings"
+    present = ServiceSettings() if replace else await fetch_settings(api, path)
+    balancing = Balancing(strategy=strategy, prefer_zone=prefer_zone, slow_start=slow_start)
+    balancing = balancing.over(present.balancing or Balancing())
+    changed = msgspec.structs.replace(
+        present,
+        balancing=balancing if balancing != Balancing() else None,
+        protect_threshold=present.protect_threshold if protect_threshold is None else protect_threshold,
+        metadata=change_metadata(present.metadata, metadata),
+        check=change_check(present.check, options),
+    )
+    if changed == present and not replace:
+        raise click.UsageError(
+            "nothing to change: run `rollbook settings set --help` to see the available settings"
+        )
+    await api.send_json("PUT", path, ServiceSettings, changed)
+    if warning := describe_unknown_strategy(strategy):
+        click.echo(f"Warning: {warning}", err=True)
+    click.echo(f"Settings updated for service {service}")
+    await print_hints(api, service)
+
+
+async def fetch_settings(api: ApiClient, path: str) -> ServiceSettings:
+    try:
+        return await api.fetch_json(path, ServiceSettings)
+    except RefusedError as error:
+        if error.code != "not_found":
+            raise
+        return ServiceSettings()
+
+
+@api_command("delete")
+@click.argument("service", type=SERVICE_NAME)
+async def delete_settings(api: ApiClient, service: str) -> None:
+    """Delete a service's settings and restore the defaults."""
+    await print_hints(api, service)
+    await api.send_json("DELETE", f"{service_url_path(service)}/settings", type(None))
+    click.echo(f"Settings deleted for service {service}")
+
+
+@click.group("settings", cls=GroupWithGlobalOptions, commands=[get_settings, set_settings, delete_settings])
+def settings_commands() -> None:
+    """Manage a service's load balancing and health check settings."""

@@ -1,0 +1,92 @@
+"""Explains why a service has no instances: it is down, in another namespace or group, or misspelled."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import difflib
+import shlex
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from rollbook_cli.admin.namespaces import fetch_namespaces
+from rollbook_cli.api_client import RefusedError
+from rollbook_cli.output.formats import make_visible
+from rollbook_cli.services.listing import (
+    describe_outage,
+    fetch_outages,
+    fetch_service_pages,
+    get_service_key,
+    is_known_service,
+)
+
+if TYPE_CHECKING:
+    from rollbook_cli.api_client import ApiClient
+
+TIMEOUT: Final = 5.0
+"""Seconds to spend on hints, which must not hold up the command's result."""
+
+MAX_SUGGESTIONS: Final = 3
+
+
+async def print_hints(api: ApiClient, *services: str) -> None:
+    for hint in await _find_hints(api, *services):
+        click.echo(hint, err=True)
+
+
+async def add_hints(api: ApiClient, service: str, message: str) -> str:
+    """Append the hints for a service to an error message that ends with a period."""
+    hints = await _find_hints(api, service)
+    return " ".join([message, *(hint if hint.endswith("?") else f"{hint}." for hint in hints)])
+
+
+async def _find_hints(api: ApiClient, *services: str) -> list[str]:
+    """Return hints for the services that are down or unknown, omitting any that cannot be fetched."""
+    hints: list[str] = []
+    if not services:
+        return hints
+    namespace, group = api.scope["namespace"], api.scope["group"]
+    known: set[tuple[str, str, str]] = set()
+    unknown: list[str] = []
+    with contextlib.suppress(click.ClickException, TimeoutError):
+        async with asyncio.timeout(TIMEOUT):
+            outages = await fetch_outages(api)
+            known |= outages.keys()
+            for name in services:
+                if outage := outages.get((namespace, group, name)):
+                    hints.append(f"Service {name} has been {describe_outage(outage)}")
+                elif not await is_known_service(api, name):
+                    unknown.append(name)
+            namespaces = [namespace] if unknown else []
+            for each in namespaces:
+                with contextlib.suppress(RefusedError):
+                    found = await fetch_service_pages(api, {"namespace": each})
+                    known |= {get_service_key(service) for service in found if service.instances}
+                if each == namespace:
+                    namespaces += [
+                        n.namespace for n in await fetch_namespaces(api) if n.services and n.namespace != each
+                    ]
+    for name in unknown:
+        hints += _suggest(name, namespace, group, known - {(namespace, group, name)})
+    return [make_visible(hint) for hint in hints]
+
+
+def _suggest(name: str, namespace: str, group: str, known: set[tuple[str, str, str]]) -> list[str]:
+    def rank(key: tuple[str, str, str]) -> tuple[object, ...]:
+        return similar.index(key[2].lower()), key[2] != name, key[0] != namespace, key[1] != group, key
+
+    similar = difflib.get_close_matches(name.lower(), {key[2].lower() for key in known}, MAX_SUGGESTIONS)
+    hints: list[str] = []
+    nearby: list[str] = []
+    for key in sorted((key for key in known if key[2].lower() in similar), key=rank)[:MAX_SUGGESTIONS]:
+        other = [
+            (k, v) for k, v, own in (("namespace", key[0], namespace), ("group", key[1], group)) if v != own
+        ]
+        flags = " ".join(f"--{kind} {shlex.quote(value)}" for kind, value in other)
+        if key[2] == name:
+            place = ", ".join(f"{kind} {value}" for kind, value in other)
+            hints.append(f"Service {name} exists in {place}; try {flags}")
+        elif not any(each.partition(" ")[0] == key[2] for each in nearby):
+            nearby.append(f"{key[2]} {flags}".strip())
+    return hints or ([f"Did you mean {' or '.join(nearby)}?"] if nearby else [])

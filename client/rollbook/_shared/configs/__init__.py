@@ -1,1 +1,0 @@
-"""Configuration handling that needs no server: naming rules, content formats, zip archives and diffs."""

@@ -1,1 +1,0 @@
-"""Identifiers, limits and record types that all components share."""

@@ -1,1 +1,0 @@
-"""Building blocks for HTTP, TLS and DNS."""

@@ -1,1 +1,0 @@
-"""Infrastructure that all Rollbook programs use, including settings, logging, metrics and parsing."""

@@ -1,3 +1,0 @@
-from rollbook.cli.commands import main
-
-main()

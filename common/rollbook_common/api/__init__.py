@@ -1,0 +1,1 @@
+"""Types that programs exchange through the HTTP API, but that the SDK does not need."""

@@ -1,0 +1,177 @@
+"""Response bodies of the HTTP API, shared by the registry and its clients.
+
+The registry encodes these types and generates ``/openapi.json`` from them, so their names and docstrings are
+public. Clients decode them from both older and newer registries. A new field therefore needs a default, and
+no type may forbid unknown fields.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from rollbook.model import Instance
+from rollbook.model.records import Namespace, Override
+
+
+class RegistrationResult(msgspec.Struct, kw_only=True):
+    """The instance as it appears in the instance list, and the term to send with its heartbeats.
+
+    The term is 0 for a persistent instance.
+    """
+
+    instance: Instance
+    term: int
+
+
+class OverrideShown(msgspec.Struct, kw_only=True):
+    """An override and its instance. `instance` is null if the instance is not currently registered."""
+
+    key: str
+    override: Override
+    instance: Instance | None
+
+
+class OverrideListed(msgspec.Struct, kw_only=True):
+    """An override in a listing. `present` indicates whether its instance is currently registered."""
+
+    namespace: str
+    group: str
+    service: str
+    key: str
+    present: bool
+    override: Override
+
+
+class Overrides(msgspec.Struct, kw_only=True):
+    overrides: list[OverrideListed]
+
+
+class NamespaceShown(msgspec.Struct, kw_only=True):
+    """A Rollbook namespace with its service and instance counts.
+
+    `record` is null if the namespace exists only because it contains services, overrides or configurations.
+    """
+
+    namespace: str
+    services: int
+    instances: int
+    record: Namespace | None
+
+
+class Namespaces(msgspec.Struct, kw_only=True):
+    namespaces: list[NamespaceShown]
+
+
+class UserShown(msgspec.Struct, kw_only=True):
+    username: str
+    administrator: bool
+
+
+class UserList(msgspec.Struct, kw_only=True):
+    users: list[UserShown]
+
+
+class EntryExplanation(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
+    """One publisher's entry for an instance, and the merge rule that applied to it.
+
+    `lease` contains a digest of the lease ID, because the ID itself is a secret. Durations are in seconds.
+    """
+
+    publisher: str
+    lease: str
+    replica: int
+    term: int
+    rule: str
+    because: str
+    shown: bool
+    cluster: str
+    service: str
+    silent_for: float | None = None
+    unhealthy_after: float | None = None
+    remove_after: float | None = None
+    silent: bool = False
+    down: bool = False
+    proven: bool = True
+    ready: bool | None = None
+    probed: bool = False
+    beats_required: bool = False
+    orphan: bool = False
+    protected: bool = False
+    reason: str = ""
+
+
+class OverrideExplanation(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
+    """An override that an administrator or a Nacos client has set on the instance."""
+
+    enabled: bool | None = None
+    weight: float | None = None
+    reason: str = ""
+    at: float = 0.0
+
+
+class InstanceExplanation(msgspec.Struct, kw_only=True, frozen=True):
+    """The reasons for an instance's current state, or for its absence from the instance list.
+
+    `pod` is `closed` for a terminating pod, `fenced` for a pod that is confirmed gone, and otherwise empty.
+    """
+
+    instance: Instance | None
+    because: str
+    pod: str
+    entries: list[EntryExplanation]
+    override: OverrideExplanation | None = None
+
+
+class DriftingPod(msgspec.Struct, kw_only=True, frozen=True):
+    """A pod whose state in the registry disagrees with Kubernetes.
+
+    `owner` is the pod UID. `seconds` is how long the pod has been silent or terminating. For a zombie, it is
+    the time since the last rejected request.
+    """
+
+    kind: str
+    owner: str
+    seconds: float
+    services: list[str]
+    addresses: list[str]
+    because: str
+
+
+class ServiceEvent(msgspec.Struct, kw_only=True):
+    """A change to an instance.
+
+    `at` is a Unix timestamp, and `revision` is the revision of the instance list after the change.
+    """
+
+    at: float
+    key: str
+    reason: str
+    revision: str
+
+
+class ServiceEvents(msgspec.Struct, kw_only=True):
+    """A service's recent instance events, newest first."""
+
+    namespace: str
+    group: str
+    service: str
+    events: list[ServiceEvent]
+
+
+class ExplainedInstance(msgspec.Struct, kw_only=True):
+    """An explanation of an instance's state, together with its recent events."""
+
+    key: str
+    explanation: InstanceExplanation
+    events: list[ServiceEvent]
+
+
+class DriftReport(msgspec.Struct, kw_only=True):
+    """The pods whose state in the registry disagrees with Kubernetes.
+
+    If `operator_connected` is false, the registry has no current view of Kubernetes, so an empty list does
+    not mean that the two agree. Older registries omit the field.
+    """
+
+    disagreements: list[DriftingPod]
+    operator_connected: bool | None = None

@@ -1,0 +1,132 @@
+"""Checks YAML without building its value, so custom tags are accepted and aliases are never expanded.
+
+Besides syntax errors, the check reports two mistakes that most parsers accept: duplicate keys, which stop
+Spring Boot from starting, and indentation with false spaces, which silently changes the structure.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from typing import TYPE_CHECKING, Any, Final
+
+import yaml
+
+from rollbook.parsers.findings import (
+    FALSE_SPACES,
+    IDEOGRAPHIC_SPACE,
+    ContentError,
+    describe_false_space,
+    find_false_spaces,
+    make_finding,
+    report_duplicate,
+)
+from rollbook.parsers.yaml_events import (
+    INVALID_MERGE,
+    convert_scalar,
+    get_offset,
+    is_merge_key,
+    make_yaml_error,
+    read_events,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from rollbook.parsers.findings import Finding
+
+_LINE_PREFIX: Final = re.compile(r"""[ \t-]*+(?:(?P<key>[\w.\[\]/"'-]++) *+(?P<colon>:[ \t]*+)?)?""")
+_COLON_FOLLOWS: Final = re.compile(rf"[ {FALSE_SPACES}]*+:[ \n]")
+
+
+@dataclasses.dataclass(slots=True)
+class _Mapping:
+    """A mapping that is still being read. ``key`` is the event of the key that is waiting for its value."""
+
+    key_offsets: dict[object, int] = dataclasses.field(default_factory=dict)
+    key: Any = None
+
+
+def check_yaml(text: str) -> Iterator[Finding]:
+    structure = _StructureCheck(text)
+    spaces = _find_misplaced_spaces(text)
+    space = next(spaces, None)
+    try:
+        for event in read_events(text):
+            while space is not None and space < event.end_mark.index:
+                # In a quoted or block scalar, any character is ordinary content.
+                if not (isinstance(event, yaml.ScalarEvent) and event.style and space > get_offset(event)):
+                    yield _report_space(text, space)
+                space = next(spaces, None)
+            if (finding := structure.check_event(event)) is not None:
+                yield finding
+    except ContentError as error:
+        # The parser produces no events for the lines just before an error, which often contain its cause.
+        cause = _report_space(text, space) if space is not None else None
+        if cause is not None and cause.line <= error.finding.line:
+            yield cause
+        if cause is None or cause.line != error.finding.line:
+            raise
+
+
+def _find_misplaced_spaces(text: str) -> Iterator[int]:
+    """Yield the offsets of false spaces in indentation, after a dash, or next to the colon of a key."""
+    for offset, prefix in find_false_spaces(text):
+        found = _LINE_PREFIX.fullmatch(prefix)
+        if found is None:
+            continue
+        if found["key"] and not found["colon"]:
+            is_misplaced = _COLON_FOLLOWS.match(text, offset) is not None
+        else:
+            # Chinese and Japanese paragraphs are indented with ideographic spaces, so a value may start
+            # with one.
+            starts_value = prefix.endswith((": ", "- "))
+            is_misplaced = not (starts_value and text[offset] == IDEOGRAPHIC_SPACE)
+        if is_misplaced:
+            yield offset
+
+
+def _report_space(text: str, offset: int) -> Finding:
+    return make_finding(text, offset, describe_false_space(text[offset]))
+
+
+class _StructureCheck:
+    """Finds duplicate keys, invalid merges, and values that do not match their standard tag."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+        self._opened: list[_Mapping | None] = [None]
+
+    def check_event(self, event: Any) -> Finding | None:
+        if isinstance(event, yaml.CollectionEndEvent):
+            self._opened.pop()
+        if not isinstance(event, yaml.NodeEvent):
+            return None
+        parent = self._opened[-1]
+        is_scalar = isinstance(event, yaml.ScalarEvent)
+        if isinstance(event, yaml.CollectionStartEvent):
+            self._opened.append(_Mapping() if isinstance(event, yaml.MappingStartEvent) else None)
+        elif isinstance(event, yaml.ScalarEvent) and event.tag:
+            convert_scalar(self._text, event)
+        if parent is None:
+            return None
+        if parent.key is None:
+            parent.key = event
+            return self._check_key(parent, event) if is_scalar and not is_merge_key(event) else None
+        key, parent.key = parent.key, None
+        if is_scalar and is_merge_key(key):
+            return make_yaml_error(self._text, event, INVALID_MERGE).finding
+        return None
+
+    def _check_key(self, mapping: _Mapping, event: Any) -> Finding | None:
+        # Compare values, because `port` and `"port"` are the same key while `1` and `"1"` are not. Numbers
+        # are compared by their representation, since their hashes can be made to collide.
+        value, offset = convert_scalar(self._text, event), get_offset(event)
+        if isinstance(value, str):
+            identity: object = f"{event.tag} {value}" if (event.tag or "").startswith("!") else value
+        else:
+            identity = (hex(value) if type(value) is int else repr(value)).encode()
+        first = mapping.key_offsets.setdefault(identity, offset)
+        if first == offset:
+            return None
+        return report_duplicate(self._text, event.value, offset=offset, first_offset=first)

@@ -1,0 +1,142 @@
+"""Rules that restrict which services each Kubernetes namespace can register instances in.
+
+Without these rules, anyone who can annotate pods in one Kubernetes namespace could add them to another team's
+service. The rules apply to both pods and custom resources.
+
+The registry's administrator defines the rules. The registry enforces them, taking the Kubernetes namespace
+from the pod's token or from the operator's request. The operator and the webhook use the same rules to choose
+a pod's default Rollbook namespace.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final, NamedTuple, Self
+
+from rollbook import patterns
+from rollbook.errors import Problem, bad_value
+from rollbook.model.identifiers import DEFAULT_NAMESPACE, MAX_NAMESPACE_LENGTH, ServiceKey
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from rollbook.model.configs import ConfigKey
+
+SAME_NAMESPACE: Final = "."
+"""Placeholder for the Rollbook namespace that has the same name as the Kubernetes namespace."""
+
+NAMESPACE_RULE_FORMAT: Final = (
+    "a comma-separated list of KUBERNETES=NAMESPACE/SERVICE rules, where * matches anything, orders-* "
+    "matches a service name prefix, and . is the Rollbook namespace named after the Kubernetes namespace"
+)
+_RULE_REGEX: Final = re.compile(
+    rf"([a-z0-9-]{{1,63}}|\*)=([0-9A-Za-z_-]{{1,{MAX_NAMESPACE_LENGTH}}}|\*|\.)/([^/,=]+)"
+)
+
+_KUBERNETES_NAMESPACE_REGEX: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+
+
+class NamespaceRule(NamedTuple):
+    kubernetes_namespace: str
+    namespace: str
+    service: str
+
+    def applies_to(self, kubernetes_namespace: str) -> bool:
+        return self.kubernetes_namespace in {patterns.WILDCARD, kubernetes_namespace}
+
+    def registry_namespace(self, kubernetes_namespace: str) -> str:
+        return kubernetes_namespace if self.namespace == SAME_NAMESPACE else self.namespace
+
+    def allows_service(self, kubernetes_namespace: str, key: ServiceKey) -> bool:
+        return (
+            self.applies_to(kubernetes_namespace)
+            and self.registry_namespace(kubernetes_namespace) in {patterns.WILDCARD, key.namespace}
+            and patterns.matches_wildcards(self.service, key.name)
+        )
+
+
+class NamespaceRules(NamedTuple):
+    """A list of namespace rules. If the list is empty, any pod can register in any service."""
+
+    rules: tuple[NamespaceRule, ...] = ()
+
+    @classmethod
+    def parse_rules(cls, texts: Iterable[str], flag: str) -> Self:
+        rules = []
+        for text in texts:
+            found = _RULE_REGEX.fullmatch(text)
+            if found is None:
+                raise bad_value(flag, text, NAMESPACE_RULE_FORMAT)
+            rules.append(NamespaceRule(*found.groups()))
+        return cls(tuple(rules))
+
+    def default_registry_namespace(self, kubernetes_namespace: str) -> str:
+        """Return the Rollbook namespace of the first matching rule, or ``public`` if no rule matches."""
+        first = next(
+            (
+                rule.registry_namespace(kubernetes_namespace)
+                for rule in self.rules
+                if rule.applies_to(kubernetes_namespace)
+            ),
+            "",
+        )
+        return DEFAULT_NAMESPACE if first in {"", patterns.WILDCARD} else first
+
+    def allows_registration(self, kubernetes_namespace: str, key: ServiceKey) -> bool:
+        return not self.rules or any(rule.allows_service(kubernetes_namespace, key) for rule in self.rules)
+
+    def is_service_reserved(self, key: ServiceKey) -> bool:
+        """Return whether a service is reserved for pods from specific Kubernetes namespaces.
+
+        The rule ``*=./*`` reserves every Rollbook namespace whose name is also a valid Kubernetes namespace
+        name. The exception is ``public``, because clients use it by default.
+        """
+        reserved = False
+        for rule in self.rules:
+            if not patterns.matches_wildcards(rule.service, key.name):
+                continue
+            if rule.kubernetes_namespace != patterns.WILDCARD:
+                namespace = rule.registry_namespace(rule.kubernetes_namespace)
+                reserved |= namespace in {patterns.WILDCARD, key.namespace}
+            elif rule.namespace == SAME_NAMESPACE:
+                is_possible = _KUBERNETES_NAMESPACE_REGEX.fullmatch(key.namespace) is not None
+                reserved |= is_possible and key.namespace != DEFAULT_NAMESPACE
+            elif rule.namespace in {patterns.WILDCARD, key.namespace}:
+                return False
+        return reserved
+
+    def check_anonymous_registration(self, key: ServiceKey) -> None:
+        if self.is_service_reserved(key):
+            raise Problem(
+                "forbidden",
+                f"anonymous clients cannot register in {key}, because --kubernetes-namespaces reserves it "
+                "for specific Kubernetes namespaces",
+                field="service",
+                accepted="a service that is not reserved, or an authenticated request (see --nacos-auth)",
+            )
+
+    def check_registration(self, kubernetes_namespace: str, key: ServiceKey) -> None:
+        self._check_allowed(kubernetes_namespace, key, f"register in {key}", "service")
+
+    def check_publication(self, kubernetes_namespace: str, key: ConfigKey) -> None:
+        self._check_allowed(kubernetes_namespace, ServiceKey(*key), f"publish {key}", "configuration")
+
+    def _check_allowed(self, kubernetes_namespace: str, key: ServiceKey, action: str, noun: str) -> None:
+        if self.allows_registration(kubernetes_namespace, key):
+            return
+        allowed = ", ".join(
+            f"{rule.registry_namespace(kubernetes_namespace)}/{rule.service}"
+            for rule in self.rules
+            if rule.applies_to(kubernetes_namespace)
+        )
+        raise Problem(
+            "forbidden",
+            f"Kubernetes namespace {kubernetes_namespace or '(unknown)'} is not allowed to {action} "
+            "(--kubernetes-namespaces)",
+            field="service",
+            accepted=allowed
+            or f"a {noun} allowed by --kubernetes-namespaces, which has no rule for this namespace",
+        )
+
+
+NO_NAMESPACE_RULES: Final = NamespaceRules()

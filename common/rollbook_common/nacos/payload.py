@@ -1,0 +1,70 @@
+"""Encoding and decoding of the protobuf envelope around every Nacos gRPC message (see ``nacos.proto``)."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+PROTO_MODULE: Final = "rollbook_common.nacos.proto"
+"""Imported lazily, because protobuf adds 2 MiB to the memory footprint."""
+
+MAX_ENVELOPE_BYTES: Final = 64 * 1024
+"""Size limit for everything but the body. Decoding a message that consists of headers would take seconds."""
+
+
+class InvalidPayload(ValueError):  # noqa: N818  # named after the input that it rejects
+    pass
+
+
+class Payload(msgspec.Struct, frozen=True):
+    """A decoded envelope.
+
+    Attributes:
+        type: The Java class name of the message, such as ``InstanceRequest``.
+        body: The message, encoded as JSON.
+        client_ip: The address that the client reports for itself. The Go client leaves it empty.
+    """
+
+    type: str
+    body: bytes
+    headers: Mapping[str, str] = {}
+    client_ip: str = ""
+
+
+@functools.cache
+def _load_proto() -> Any:
+    return importlib.import_module(PROTO_MODULE)
+
+
+def decode_payload(data: bytes) -> Payload:
+    proto = _load_proto()
+    try:
+        if len(data) > MAX_ENVELOPE_BYTES and (
+            len(data) - len(proto.PayloadBodyMessage.FromString(data).body.value) > MAX_ENVELOPE_BYTES
+        ):
+            raise InvalidPayload(
+                f"metadata must be at most {MAX_ENVELOPE_BYTES} bytes, including the headers"
+            )
+        message = proto.PayloadMessage.FromString(data)
+    except proto.DecodeError:
+        raise InvalidPayload("the message is not a valid protobuf Payload") from None
+    if not message.metadata.type:
+        raise InvalidPayload("metadata.type is required and must be the class name of a request")
+    metadata = message.metadata
+    headers = dict(metadata.headers) if metadata.headers else {}
+    return Payload(metadata.type, message.body.value, headers, metadata.clientIp)
+
+
+def encode_payload(payload: Payload) -> bytes:
+    message = _load_proto().PayloadMessage()
+    message.metadata.type = payload.type
+    message.metadata.clientIp = payload.client_ip
+    if payload.headers:
+        message.metadata.headers.update(payload.headers)
+    message.body.value = payload.body
+    data: bytes = message.SerializeToString()
+    return data

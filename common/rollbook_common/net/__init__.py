@@ -1,0 +1,1 @@
+"""Building blocks for HTTP servers, health checks, and TLS."""

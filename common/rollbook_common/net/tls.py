@@ -1,0 +1,146 @@
+"""Builds the TLS contexts that clients use to verify a registry, and reloads rotated certificate files."""
+
+from __future__ import annotations
+
+import logging
+import re
+import ssl
+import threading
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+from rollbook.errors import Problem
+from rollbook_common.files.text_files import detect_encoding
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+T = TypeVar("T")
+
+log = logging.getLogger("rollbook.client")
+
+MAX_READ_ATTEMPTS: Final = 3
+"""Maximum number of attempts to load files that keep changing while they are being read."""
+
+ACCEPTED_CA: Final = "the path to a PEM certificate file, or PEM-encoded certificates"
+
+_CERTIFICATE_REGEX: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
+
+
+def make_tls_context_factory(ca: str, field: str) -> Callable[[], ssl.SSLContext] | None:
+    """Return a function that provides the TLS context for each new connection.
+
+    ``ca`` is either the path to a PEM file or PEM data. If it is empty, the result is ``None``, which means
+    that the system's trusted CAs should be used.
+    """
+    if not ca:
+        return None
+    inline = _CERTIFICATE_REGEX.findall(ca)
+    if inline:
+        try:
+            context = ssl.create_default_context(cadata="\n".join(inline))
+        except OSError as error:
+            raise _unusable_ca_problem(field, "the inline PEM data", str(error)) from None
+        return lambda: context
+    path = Path(ca)
+    return load_certificate_file(
+        path, field, load=lambda: ssl.create_default_context(cadata=read_certificates(path))
+    ).load_current
+
+
+def read_certificates(path: Path) -> str:
+    """Extract the certificates from a PEM file. Raises ``ValueError`` if there are none."""
+    data = path.read_bytes()
+    # Decode leniently, because comments between the certificates can be in any encoding.
+    found = _CERTIFICATE_REGEX.findall(data.decode(detect_encoding(data), "replace"))
+    if not found:
+        raise ValueError("the file contains no certificates")
+    return "".join(f"{one}\n" for one in found)
+
+
+def load_certificate_file(path: Path, field: str, *, load: Callable[[], T]) -> FileReloader[T]:
+    """Load a certificate file, and return a reloader that calls ``load`` again when the file changes."""
+    made = FileReloader(
+        path,
+        load=load,
+        on_failure=lambda error: log.warning(
+            "cannot reload %s (%s): %s; continuing with the previous certificates", path, field, error
+        ),
+    )
+    try:
+        made.load_current()
+    except (OSError, ValueError) as error:
+        reason = (error.strerror if isinstance(error, OSError) else "") or str(error)
+        raise _unusable_ca_problem(field, str(path), reason) from None
+    return made
+
+
+def _unusable_ca_problem(field: str, what: str, reason: str) -> Problem:
+    detail = f"{field}: cannot load {what}: {reason}; the value must be {ACCEPTED_CA}"
+    return Problem("bad_value", detail, field=field, accepted=ACCEPTED_CA)
+
+
+class FileReloader(Generic[T]):
+    """A thread-safe cache for a value that is loaded from files.
+
+    Certificates are rotated in place, so every call to :meth:`load_current` uses ``stat`` to check for
+    changes.
+
+    Args:
+        files: the files to monitor.
+        load: returns the value, or raises ``OSError``, ``ValueError`` or ``Problem`` if the files are
+            invalid.
+        on_failure: called once each time the files change to an invalid state. The previous value remains in
+            use.
+    """
+
+    def __init__(self, *files: Path, load: Callable[[], T], on_failure: Callable[[Exception], None]) -> None:
+        self._files = files
+        self._load = load
+        self._on_failure = on_failure
+        self._file_versions: list[tuple[int, ...]] | None = None
+        self._value: T | None = None
+        self._lock = threading.Lock()
+
+    def load_current(self) -> T:
+        """Return the value, reloading it first if the files have changed.
+
+        Raises:
+            OSError, ValueError, Problem: the files are invalid, and there is no earlier value to fall back
+                on.
+        """
+        with self._lock:
+            if self._value is None or self._read_file_versions() != self._file_versions:
+                self._value = self._reload_files(self._value)
+            return self._value
+
+    def _read_file_versions(self) -> list[tuple[int, ...]]:
+        return [_read_file_version(file) for file in self._files]
+
+    def _reload_files(self, previous: T | None) -> T:
+        for _ in range(MAX_READ_ATTEMPTS):
+            self._file_versions = self._read_file_versions()
+            found = self._load_or_error()
+            if self._read_file_versions() == self._file_versions:
+                break  # a change during the read could have produced a mismatched certificate and key
+        if not isinstance(found, Exception):
+            return found
+        if previous is None:
+            raise found
+        self._on_failure(found)
+        return previous
+
+    def _load_or_error(self) -> T | Exception:
+        try:
+            return self._load()
+        except (OSError, ValueError, Problem) as error:
+            return error
+
+
+def _read_file_version(file: Path) -> tuple[int, ...]:
+    try:
+        status = file.stat()
+    except OSError:
+        return ()
+    # Include the ctime so that fixing a file's permissions also triggers a reload.
+    return status.st_mtime_ns, status.st_ctime_ns, status.st_ino, status.st_size

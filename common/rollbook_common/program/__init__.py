@@ -1,0 +1,1 @@
+"""Infrastructure that all Rollbook programs use, such as logging and metrics."""

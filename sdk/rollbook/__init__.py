@@ -1,0 +1,73 @@
+"""The Python SDK for Rollbook, a service discovery and configuration server for Kubernetes.
+
+Most applications need only two names::
+
+    from rollbook import Client, Entry
+
+Rollbook's own programs also use this package for the data model and the session protocol. To keep that import
+cheap, :class:`Client` and the subscription classes are loaded on first use.
+"""
+
+from __future__ import annotations
+
+import importlib
+from typing import TYPE_CHECKING, Any, Final
+
+from rollbook._released_modules import add_released_modules
+from rollbook.errors import Problem
+from rollbook.model import Entry, EntryRef, Instance, ServiceCount
+from rollbook.model.balancing_settings import Balancing
+from rollbook.model.identifiers import ServiceKey
+from rollbook.patterns import Pattern
+
+if TYPE_CHECKING:
+    from rollbook._session.change_tracker import Update
+    from rollbook.client import Client
+    from rollbook.configs import ConfigSubscription, ConfigUpdate, ConfigVersion
+    from rollbook.subscription import Matching, Selection, Subscription
+
+__all__ = [
+    "Balancing",
+    "Client",
+    "ConfigSubscription",
+    "ConfigUpdate",
+    "ConfigVersion",
+    "Entry",
+    "EntryRef",
+    "Instance",
+    "Matching",
+    "Pattern",
+    "Problem",
+    "Selection",
+    "ServiceCount",
+    "ServiceKey",
+    "Subscription",
+    "Update",
+    "__version__",
+]
+
+__version__ = "0.1.0"
+
+
+_LAZY_EXPORTS: Final = {
+    "Client": "client",
+    "ConfigSubscription": "configs",
+    "ConfigUpdate": "configs",
+    "ConfigVersion": "configs",
+    "Matching": "subscription",
+    "Selection": "subscription",
+    "Subscription": "subscription",
+    "Update": "_session.change_tracker",
+}
+
+
+_RELEASED_MODULES: Final = add_released_modules()
+
+
+def __getattr__(name: str) -> Any:
+    if name in _RELEASED_MODULES:
+        return _RELEASED_MODULES[name]
+    if name not in _LAZY_EXPORTS:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    # Importing asyncio and ssl takes tens of milliseconds, and the data model needs neither.
+    return getattr(importlib.import_module(f"{__name__}.{_LAZY_EXPORTS[name]}"), name)

@@ -1,0 +1,1 @@
+"""The state machine of a session, which performs no I/O."""

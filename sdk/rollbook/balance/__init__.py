@@ -1,0 +1,77 @@
+"""Client-side load balancing, shared by the SDK and the sidecar. See ``docs/concepts/load-balancing.md``.
+
+A pick has three stages. First, :func:`eligible` selects the instances that can receive traffic. A
+:class:`Balancer` then excludes ejected instances and adjusts the weights for zone preference and slow start.
+Finally, a :class:`Strategy` chooses one instance.
+
+Picks are far more frequent than changes to the instance list, so balancers and strategies precompute what
+they need once per list. Lists are immutable tuples, which means that an identity check is enough to detect a
+change.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook.balance.balancer import Balancer
+from rollbook.balance.consistent_hash import ConsistentHash
+from rollbook.balance.feedback import Feedback
+from rollbook.balance.least_connections import LeastConnections
+from rollbook.balance.outlier_detection import Outliers, Rules
+from rollbook.balance.random_choice import PowerOfTwoChoices, Random, ResponseTime, WeightedRandom
+from rollbook.balance.round_robin import RoundRobin, SmoothWeightedRoundRobin
+from rollbook.balance.strategies import (
+    DEFAULT_STRATEGY,
+    STRATEGIES,
+    Strategy,
+    Surroundings,
+    check_strategy,
+    strategy,
+)
+from rollbook.balance.weights import Weighed
+from rollbook.model import is_protected
+from rollbook.model.identifiers import NO_PORT
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from rollbook.model import Instance
+
+__all__ = [
+    "DEFAULT_STRATEGY",
+    "STRATEGIES",
+    "Balancer",
+    "ConsistentHash",
+    "Feedback",
+    "LeastConnections",
+    "Outliers",
+    "PowerOfTwoChoices",
+    "Random",
+    "ResponseTime",
+    "RoundRobin",
+    "Rules",
+    "SmoothWeightedRoundRobin",
+    "Strategy",
+    "Surroundings",
+    "Weighed",
+    "WeightedRandom",
+    "check_strategy",
+    "eligible",
+    "strategy",
+]
+
+
+def eligible(instances: Sequence[Instance], protect_threshold: float | None = None) -> tuple[Instance, ...]:
+    """Return the instances that are healthy and enabled and have a nonzero weight and port.
+
+    If the protect threshold has been reached, unhealthy instances are included too. They may still work, and
+    sending all traffic to the few healthy instances would overload them.
+    """
+    protected = is_protected(instances, protect_threshold)
+    return tuple(
+        [
+            i
+            for i in instances
+            if (i.healthy or protected) and i.enabled and i.weight > 0 and i.port != NO_PORT
+        ]
+    )

@@ -1,0 +1,5 @@
+"""Runs the ``rollbook`` command as ``python -m rollbook.cli``."""
+
+from rollbook.cli.commands import main
+
+main()

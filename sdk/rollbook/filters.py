@@ -1,0 +1,64 @@
+"""Filters an instance list by the ``cluster``, ``healthy`` and ``selector`` query parameters."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from rollbook.errors import Problem
+from rollbook.model import is_protected
+from rollbook.model.identifiers import MAX_CLUSTER_LENGTH, check_cluster
+from rollbook.selector import MATCH_ALL, Selector
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from rollbook.model import Instance
+
+MAX_FILTER_CLUSTERS: Final = 32
+
+
+class InstanceFilter(NamedTuple):
+    """Conditions that an instance must all meet. A condition of ``None`` matches every instance.
+
+    Filters are hashable so that they can be used as cache keys.
+    """
+
+    clusters: frozenset[str] | None = None
+    healthy: bool | None = None
+    selector: Selector = MATCH_ALL
+
+    def filter_instances(self, instances: Iterable[Instance]) -> list[Instance]:
+        clusters, healthy, selector = self
+        return [
+            i
+            for i in instances
+            if (clusters is None or i.cluster in clusters)
+            and (healthy is None or i.healthy is healthy)
+            and (not selector.terms or selector.matches_metadata(i.metadata))
+        ]
+
+    def is_protection_reached(self, instances: Iterable[Instance], threshold: float | None) -> bool:
+        """Return whether the healthy fraction of matching instances is at or below the protect threshold.
+
+        The filter's ``healthy`` condition is ignored, because it would distort that fraction.
+        """
+        if threshold is None:
+            return False
+        return is_protected(self._replace(healthy=None).filter_instances(instances), threshold)
+
+
+NO_FILTER: Final = InstanceFilter()
+
+
+def parse_cluster_names(text: str, field: str = "cluster") -> frozenset[str]:
+    """Parse a comma-separated list of instance cluster names."""
+    # Skip splitting if the input is too long to be a valid list.
+    parts = (
+        text.split(",", MAX_FILTER_CLUSTERS)
+        if len(text) <= MAX_FILTER_CLUSTERS * (MAX_CLUSTER_LENGTH + 1)
+        else []
+    )
+    if not 1 <= len(parts) <= MAX_FILTER_CLUSTERS:
+        accepted = f"a comma-separated list of up to {MAX_FILTER_CLUSTERS} clusters"
+        raise Problem("bad_value", f"{field} is too long: must be {accepted}", field=field, accepted=accepted)
+    return frozenset(check_cluster(part, field) for part in parts)

@@ -1,0 +1,169 @@
+"""Configuration keys, limits and validation rules shared by the registry, SDK, sidecar and operator."""
+
+from __future__ import annotations
+
+import codecs
+import functools
+import hashlib
+import re
+import unicodedata
+from typing import Final, NamedTuple
+
+from rollbook.errors import Problem, bad_value
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
+
+MAX_CONFIG_BYTES: Final = 1024 * 1024
+"""Maximum size of a configuration's content, encoded as UTF-8."""
+
+MAX_DATA_ID_LENGTH: Final = 256
+MAX_GROUP_LENGTH: Final = 128
+DATA_ID_REGEX: Final = r"[\w.:-]+"
+"""Matches a data ID or a configuration's group. As in Nacos, letters and digits can be from any script."""
+_DATA_ID: Final = re.compile(DATA_ID_REGEX)
+
+MAX_TAG_LENGTH: Final = 16
+ACCEPTED_CONFIG_TAG: Final = f"1 to {MAX_TAG_LENGTH} letters, digits, '-', '_', '.' or ':'"
+TAG_REGEX: Final = r"[0-9A-Za-z_.:-]+"
+_TAG: Final = re.compile(TAG_REGEX)
+
+BETA: Final = "beta"
+"""The name of the gray release that selects clients by IP address."""
+TAG_PREFIX: Final = "tag_"
+"""Precedes the tag in the name of a gray release that selects clients by tag."""
+
+TYPE_HEADER: Final = "Config-Type"
+"""Response header that carries the configuration type. The registry, the sidecar and Nacos all use it."""
+VERSION_HEADER: Final = "Config-Version"
+GRAY_HEADER: Final = "Config-Gray"
+"""Response header that names the gray release, if the client was served one."""
+ENCRYPTED_DATA_KEY_HEADER: Final = "Encrypted-Data-Key"
+SOURCE_HEADER: Final = "Rollbook-Source"
+"""Identifies the source of a synced configuration, such as ``configmap shop/orders``.
+
+The operator and the bridge send this header, and neither can replace what the other has published.
+"""
+BRIDGE_SOURCE_PREFIX: Final = "remote registry "
+"""Starts the source of a copy that a bridge has imported. The name of the remote side follows."""
+IF_VERSION_HEADER: Final = "If-Config-Version"
+"""Makes a write conditional on the version number. Unlike the hash, it changes with every write."""
+
+CONFIG_TYPES: Final = ("text", "json", "yaml", "properties", "toml", "xml", "html", "unset")
+DEFAULT_CONFIG_TYPE: Final = "text"
+
+_TYPES_BY_EXTENSION: Final = {
+    "json": "json",
+    "yaml": "yaml",
+    "yml": "yaml",
+    "properties": "properties",
+    "toml": "toml",
+    "xml": "xml",
+    "html": "html",
+    "htm": "html",
+}
+
+
+class ConfigKey(NamedTuple):
+    """Identifies a configuration by its namespace, group and data ID."""
+
+    namespace: str
+    group: str
+    data_id: str
+
+    def __str__(self) -> str:
+        return "/".join(self)
+
+
+@functools.lru_cache(maxsize=16_384)
+def check_data_id(value: str, field: str = "dataId") -> str:
+    return _check_name(value, field, MAX_DATA_ID_LENGTH)
+
+
+@functools.lru_cache(maxsize=1024)
+def check_config_group(value: str, field: str = "group") -> str:
+    """Validate the group of a configuration, which unlike the group of a service is not limited to ASCII."""
+    return _check_name(value, field, MAX_GROUP_LENGTH)
+
+
+def _check_name(value: str, field: str, max_length: int) -> str:
+    # "." and ".." cannot be used in URLs, because clients and proxies remove them when they normalize paths.
+    # Exports also use both names as file names.
+    if len(value) <= max_length and value not in {".", ".."} and _DATA_ID.fullmatch(value):
+        return value
+    accepted = f"1 to {max_length} letters, digits, '-', '_', '.' or ':', and not '.' or '..'"
+    if not unicodedata.is_normalized("NFC", value[:max_length]):
+        # Such a name looks valid, and is easily copied from a file name on macOS.
+        accepted += ", with accented letters in composed form (Unicode NFC)"
+    raise bad_value(field, value, accepted)
+
+
+@functools.lru_cache(maxsize=16_384)
+def make_config_key(
+    data_id: str, *, namespace: str = DEFAULT_NAMESPACE, group: str = DEFAULT_GROUP
+) -> ConfigKey:
+    """Validate the names and return a key. Keys are cached so that the many objects holding one share it."""
+    return ConfigKey(check_namespace(namespace), check_config_group(group), check_data_id(data_id))
+
+
+def check_config_tag(value: str, field: str = "tag") -> str:
+    if len(value) > MAX_TAG_LENGTH or not _TAG.fullmatch(value):
+        raise bad_value(field, value, ACCEPTED_CONFIG_TAG)
+    return value
+
+
+def make_precondition(expected_md5: str | None) -> dict[str, str]:
+    """Return the headers for a write that succeeds only if the current content has the given MD5 hash.
+
+    An empty hash requires that the configuration does not exist. ``None`` makes the write unconditional.
+    """
+    if expected_md5 is None:
+        return {}
+    return {"If-Match": f'"{expected_md5}"'} if expected_md5 else {"If-None-Match": "*"}
+
+
+def get_content_type(config_type: str) -> str:
+    """Return the media type for serving content. It is never HTML or XML, so browsers cannot run scripts."""
+    return "application/json" if config_type == "json" else "text/plain; charset=utf-8"
+
+
+def guess_config_type(data_id: str) -> str:
+    """Infer the configuration type from the data ID's file extension, defaulting to ``text``."""
+    return _TYPES_BY_EXTENSION.get(data_id.rpartition(".")[2].lower(), DEFAULT_CONFIG_TYPE)
+
+
+def compute_md5(content: bytes) -> str:
+    """Return the hash that Nacos clients use to detect changes. A missing configuration has an empty hash."""
+    return hashlib.md5(content, usedforsecurity=False).hexdigest()
+
+
+def check_config_content(content: bytes, field: str = "content") -> bytes:
+    """Reject content that is too large, is not valid UTF-8, or is blank.
+
+    Errors never quote the content, which may contain passwords.
+    """
+    if len(content) > MAX_CONFIG_BYTES:
+        raise Problem(
+            "too_large",
+            f"{field} is {len(content)} bytes, which exceeds the limit of {MAX_CONFIG_BYTES} bytes",
+            field=field,
+            accepted=f"at most {MAX_CONFIG_BYTES} bytes of UTF-8",
+        )
+    try:
+        text = content.decode()
+    except UnicodeDecodeError as error:
+        is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        encoding = "UTF-16" if is_utf16 else "another encoding, such as a Windows code page"
+        line = content.count(b"\n", 0, error.start) + 1
+        raise Problem(
+            "bad_value",
+            f"{field} is not valid UTF-8 at line {line}: it was saved in {encoding}; save it as UTF-8",
+            field=field,
+            accepted="UTF-8 text",
+        ) from None
+    if not text.strip():
+        raise Problem(
+            "bad_value",
+            f"{field} must not be blank, because Nacos clients treat a blank configuration as missing",
+            field=field,
+            accepted="a string with at least one non-whitespace character",
+        )
+    return content

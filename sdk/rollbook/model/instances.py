@@ -1,0 +1,337 @@
+"""The data model for service discovery, and its validation rules.
+
+An :class:`Entry` is one publisher's description of an instance. The registry merges all entries for the same
+endpoint into an :class:`Instance`, which is what subscribers receive. The SDK and the registry share the
+validation functions, so the SDK can reject an invalid entry before sending it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from rollbook.errors import Problem, bad_size, bad_value, prefix_problem_field, problem_from_validation
+from rollbook.model import identifiers, limits
+from rollbook.model.identifiers import (
+    DEFAULT_CLUSTER,
+    DEFAULT_GROUP,
+    DEFAULT_NAMESPACE,
+    InstanceKey,
+    ServiceKey,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+# Per-instance timeouts are stored in the metadata, in milliseconds, under the keys that Nacos clients use
+# (com.alibaba.nacos.api.naming.PreservedMetadataKeys).
+HEARTBEAT_INTERVAL_KEY: Final = "preserved.heart.beat.interval"
+UNHEALTHY_AFTER_KEY: Final = "preserved.heart.beat.timeout"
+REMOVE_AFTER_KEY: Final = "preserved.ip.delete.timeout"
+TIMING_KEYS: Final = (HEARTBEAT_INTERVAL_KEY, UNHEALTHY_AFTER_KEY, REMOVE_AFTER_KEY)
+
+_TIMING_KEY_SET: Final = frozenset(TIMING_KEYS)
+
+_MAX_UTF8_BYTES: Final = 4
+
+MAX_TIMING_MS: Final = 24 * 3600 * 1000
+"""Upper limit for a per-instance heartbeat interval or timeout (24 hours)."""
+
+MAX_KUBERNETES_LENGTH: Final = 63 + 1 + 253
+"""Maximum length of ``namespace/node``, derived from the Kubernetes limits for both names."""
+
+
+class EntryRef(
+    msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True, forbid_unknown_fields=True
+):
+    """A reference that identifies an entry within its lease."""
+
+    service: str
+    ip: str
+    port: int
+    namespace: str = DEFAULT_NAMESPACE
+    group: str = DEFAULT_GROUP
+    cluster: str = DEFAULT_CLUSTER
+    owner: str = ""
+
+    @property
+    def service_key(self) -> ServiceKey:
+        """The key of the service that the entry belongs to."""
+        return identifiers.intern_service_key(self.namespace, self.group, self.service)
+
+    @property
+    def key(self) -> InstanceKey:
+        """The key of the instance that the entry describes."""
+        return identifiers.format_instance_key(
+            ip=self.ip, port=self.port, cluster=self.cluster, owner=self.owner
+        )
+
+
+class Entry(
+    msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True, forbid_unknown_fields=True
+):
+    """One publisher's description of an instance.
+
+    Attributes:
+        service: Service name.
+        ip: IP address or host name.
+        port: Port number, from 1 to 65535.
+        cluster: Instance cluster, usually an availability zone.
+        weight: Relative share of traffic, from 0 to 10000. An instance with weight 0 receives no traffic.
+        enabled: Whether the instance is allowed to receive traffic.
+        metadata: Arbitrary key-value pairs. As in Nacos, the ``preserved.*`` keys set the instance's timeouts
+            in milliseconds.
+        instance_id: Human-readable label. It is not part of the instance key.
+        owner: UID of the instance's pod, if any.
+        ready: Pod readiness, or ``None`` if unknown. Only the operator sets this field.
+        probed: Whether ``ready`` is based on the application's readiness probe. Set by the operator.
+        alive: Result of the publisher's health check, or ``None`` if no check has passed since the publisher
+            started. In that case, the instance can be healthy only if its readiness probe passes.
+        beats_required: Whether the pod has a sidecar and must therefore send heartbeats. Set by the operator.
+        ephemeral: Whether the instance expires when its heartbeats stop.
+        kubernetes: The pod's Kubernetes namespace and node, as ``namespace/node``. Set by the operator.
+    """
+
+    service: str
+    ip: str
+    port: int
+    namespace: str = DEFAULT_NAMESPACE
+    group: str = DEFAULT_GROUP
+    cluster: str = DEFAULT_CLUSTER
+    weight: float = 1.0
+    enabled: bool = True
+    metadata: dict[str, str] = {}
+    instance_id: str = ""
+    owner: str = ""
+    ready: bool | None = None
+    probed: bool = False
+    alive: bool | None = True
+    beats_required: bool = False
+    ephemeral: bool = True
+    kubernetes: str = ""
+
+    @property
+    def service_key(self) -> ServiceKey:
+        """The key of the service that the entry belongs to."""
+        return identifiers.intern_service_key(self.namespace, self.group, self.service)
+
+    @property
+    def ref(self) -> EntryRef:
+        """The reference that identifies this entry within its lease."""
+        return EntryRef(
+            service=self.service,
+            ip=self.ip,
+            port=self.port,
+            namespace=self.namespace,
+            group=self.group,
+            cluster=self.cluster,
+            owner=self.owner,
+        )
+
+    @property
+    def kubernetes_namespace(self) -> str:
+        """The pod's Kubernetes namespace, or an empty string if the operator has not reported it."""
+        return self.kubernetes.partition("/")[0]
+
+    @property
+    def node(self) -> str:
+        """The pod's node, or an empty string if the operator has not reported it."""
+        return self.kubernetes.partition("/")[2]
+
+
+class Instance(msgspec.Struct, frozen=True, gc=False, kw_only=True):
+    """One endpoint of a service, merged from all entries that describe it.
+
+    Attributes:
+        key: Unique identifier within the service, in the form ``ip:port:cluster[:owner]``.
+        healthy: Whether the instance is both ready and alive. Load balancers skip unhealthy instances.
+        ready: Whether Kubernetes considers the pod ready. True if readiness is unknown.
+        alive: Whether heartbeats are arriving and health checks are passing.
+        unconfirmed: Whether the publisher has stopped reporting, so that this is only the last known state.
+    """
+
+    key: InstanceKey
+    ip: str
+    port: int
+    cluster: str = DEFAULT_CLUSTER
+    weight: float = 1.0
+    enabled: bool = True
+    healthy: bool = True
+    ready: bool = True
+    alive: bool = True
+    unconfirmed: bool = False
+    ephemeral: bool = True
+    instance_id: str = ""
+    owner: str = ""
+    metadata: dict[str, str] = {}
+
+    @property
+    def url_host(self) -> str:
+        """The address as ``ip:port`` for use in a URL. IPv6 addresses are enclosed in brackets."""
+        return f"{identifiers.format_url_host(self.ip)}:{self.port}"
+
+
+class ServiceList(msgspec.Struct, kw_only=True):
+    """The response to ``GET /services/{service}``, from either the registry or a sidecar.
+
+    Attributes:
+        revision: Opaque version of the instance list, also used as the ETag.
+        settled: Whether the registry has completed its initial sync. Until then, an instance that is missing
+            from the list may still exist.
+        protect_threshold: The protect threshold from the service settings.
+        protected: Whether so few instances are healthy that callers should also use unhealthy instances.
+    """
+
+    namespace: str
+    group: str
+    service: str
+    revision: str
+    settled: bool
+    instances: list[Instance]
+    protect_threshold: float | None = None
+    protected: bool = False
+
+
+def is_protected(instances: Iterable[Instance], threshold: float | None) -> bool:
+    """Return whether the fraction of enabled instances that are healthy is at or below the threshold.
+
+    This implements ``protectThreshold`` from Nacos. Pass only the instances that match the caller's filters.
+    Instances with port 0 are ignored.
+    """
+    if threshold is None:
+        return False
+    healthy = [i.healthy for i in instances if i.enabled and i.port != identifiers.NO_PORT]
+    return bool(healthy) and sum(healthy) <= threshold * len(healthy)
+
+
+class ServiceCount(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """A service and its instance counts, as listed by ``GET /services``."""
+
+    namespace: str
+    group: str
+    service: str
+    instances: int
+    healthy: int
+    offline: int = 0
+    """The number of disabled instances, whether or not they are healthy."""
+
+
+class ServicePage(msgspec.Struct, kw_only=True):
+    """One page of the response to ``GET /services``."""
+
+    total: int
+    page: int
+    size: int
+    services: list[ServiceCount]
+
+
+def check_metadata(metadata: dict[str, str], field: str = "metadata") -> None:
+    """Raise ``bad_value`` if the metadata is too large or contains invalid Nacos timeouts."""
+    if len(metadata) > limits.MAX_METADATA_PAIRS:
+        raise bad_size(
+            field, f"{len(metadata)} pairs", f"at most {limits.MAX_METADATA_PAIRS} key-value pairs"
+        )
+    characters = sum(map(len, metadata)) + sum(map(len, metadata.values()))
+    if characters * _MAX_UTF8_BYTES > limits.MAX_METADATA_BYTES:
+        size = sum(len(k.encode()) + len(v.encode()) for k, v in metadata.items())
+        if size > limits.MAX_METADATA_BYTES:
+            raise bad_size(field, f"{size} bytes", f"at most {limits.MAX_METADATA_BYTES} bytes")
+    if _TIMING_KEY_SET.isdisjoint(metadata):
+        return
+    for key in TIMING_KEYS:
+        if key in metadata:
+            read_timing_ms(metadata, key, field)
+    unhealthy, remove = metadata.get(UNHEALTHY_AFTER_KEY), metadata.get(REMOVE_AFTER_KEY)
+    if unhealthy is not None and remove is not None and int(unhealthy) > int(remove):
+        raise bad_value(
+            f"{field}.{UNHEALTHY_AFTER_KEY}", unhealthy, f"at most the value of {REMOVE_AFTER_KEY} ({remove})"
+        )
+
+
+def read_timing_ms(metadata: dict[str, str], key: str, field: str = "metadata") -> int | None:
+    """Return the value of a Nacos ``preserved.*`` timeout in milliseconds, or ``None`` if it is not set."""
+    text = metadata.get(key)
+    if text is None:
+        return None
+    digits = text.isascii() and text.isdigit() and len(text) <= len(str(MAX_TIMING_MS))
+    if not digits or not 1 <= int(text) <= MAX_TIMING_MS:
+        raise bad_value(f"{field}.{key}", text, f"an integer between 1 and {MAX_TIMING_MS} (milliseconds)")
+    return int(text)
+
+
+def check_weight(weight: float, field: str = "weight") -> float:
+    """Return the weight if it is valid, or raise ``bad_value``."""
+    if not 0 <= weight <= limits.MAX_WEIGHT:  # This comparison also rejects NaN.
+        raise bad_value(field, weight, f"a number between 0 and {limits.MAX_WEIGHT:g}")
+    return weight
+
+
+def check_entry(entry: Entry, field: str = "", *, least_port: int = 1) -> Entry:
+    """Validate an entry and return it with its address in canonical form, or raise ``bad_value``.
+
+    ``field`` is prepended to field names in errors, as in ``entries[3].``. Set ``least_port`` to 0 to allow
+    instances that do not listen on a port.
+    """
+    try:
+        ip = _check_entry_fields(entry, least_port)
+    except Problem as problem:
+        raise prefix_problem_field(field, problem) from None
+    return entry if ip == entry.ip else msgspec.structs.replace(entry, ip=ip)
+
+
+def _check_entry_fields(entry: Entry, least_port: int) -> str:
+    identifiers.check_namespace(entry.namespace)
+    identifiers.check_group(entry.group)
+    identifiers.check_service(entry.service)
+    identifiers.check_cluster(entry.cluster)
+    identifiers.check_port(entry.port, least=least_port)
+    ip = identifiers.check_ip(entry.ip)
+    check_weight(entry.weight)
+    if entry.owner:
+        identifiers.check_owner(entry.owner)
+    if len(entry.instance_id) > identifiers.MAX_ID_LENGTH:
+        raise bad_value("instance_id", entry.instance_id, f"at most {identifiers.MAX_ID_LENGTH} characters")
+    if len(entry.kubernetes) > MAX_KUBERNETES_LENGTH:
+        raise bad_value("kubernetes", entry.kubernetes, f"at most {MAX_KUBERNETES_LENGTH} characters")
+    if entry.metadata:
+        check_metadata(entry.metadata)
+    return ip
+
+
+def check_local_entry(entry: Entry, field: str = "") -> Entry:
+    """Validate an entry that was constructed in Python and return it, or raise ``bad_value``.
+
+    Unlike a decoded entry, it may have fields of the wrong type. A single such field would prevent the
+    registry from decoding the entire message.
+    """
+    try:
+        msgspec.msgpack.decode(msgspec.msgpack.encode(entry), type=Entry)
+    except msgspec.ValidationError as error:
+        raise prefix_problem_field(field, problem_from_validation(error, Entry)) from None
+    except (UnicodeEncodeError, OverflowError, TypeError) as error:
+        # The encoder does not report which field failed, so try each field separately.
+        name = next(name for name in entry.__struct_fields__ if not _is_encodable(getattr(entry, name)))
+        accepted = (
+            "a string that can be encoded as UTF-8"
+            if isinstance(error, UnicodeEncodeError)
+            else "a value of the field's declared type"
+        )
+        raise bad_value(f"{field}{name}", getattr(entry, name), accepted) from None
+    check_entry(entry, field)
+    return entry
+
+
+def _is_encodable(value: object) -> bool:
+    try:
+        msgspec.msgpack.encode(value)
+    except (UnicodeEncodeError, OverflowError, TypeError):
+        return False
+    return True
+
+
+def check_entry_ref(ref: EntryRef, field: str = "") -> EntryRef:
+    """Validate a reference and return it with its address in canonical form, or raise ``bad_value``."""
+    ip = identifiers.check_ip(ref.ip, f"{field}ip")
+    identifiers.check_port(ref.port, f"{field}port", least=identifiers.NO_PORT)
+    return ref if ip == ref.ip else msgspec.structs.replace(ref, ip=ip)

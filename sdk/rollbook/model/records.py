@@ -1,0 +1,215 @@
+"""Data models for the durable records that the registry exchanges with the operator and the CLI."""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import TYPE_CHECKING, Annotated, Final, Literal
+
+import msgspec
+
+from rollbook.errors import bad_size, bad_value
+from rollbook.model import Entry, check_metadata, identifiers
+from rollbook.model.balancing_settings import Balancing
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+EPOCH_HEADER: Final = "Rollbook-Epoch"
+"""Carries the operator's epoch, which lets the registry reject requests from a superseded operator."""
+
+KUBERNETES_NAMESPACE_HEADER: Final = "Rollbook-Kubernetes-Namespace"
+"""Carries the Kubernetes namespace of the custom resource that the operator is acting on."""
+
+RESOURCE_METADATA_KEY: Final = "rollbook.io/resource"
+"""Metadata key that marks a record as created by the operator from a custom resource."""
+
+NACOS_OVERRIDE_REASON: Final = "changed over Nacos' API"
+"""Marks overrides made by Nacos clients, which are deleted together with their instance.
+
+This string is stored in records and compared verbatim, so it must not be reworded.
+"""
+
+MIN_CHECK_INTERVAL: Final = 0.5
+MAX_CHECK_INTERVAL: Final = 3600.0
+MAX_CHECK_THRESHOLD: Final = 100
+MAX_CONFIGURED_CLUSTERS: Final = 100
+MAX_CHECK_PATH_LENGTH: Final = 1024
+
+# The path is copied into a request line, so allow only printable ASCII without spaces or a fragment.
+CHECK_PATH_PATTERN: Final = r"/[!-\"$-~]*"
+_CHECK_PATH_REGEX = re.compile(CHECK_PATH_PATTERN)
+
+_Threshold = Annotated[int, msgspec.Meta(extra_json_schema={"minimum": 1, "maximum": MAX_CHECK_THRESHOLD})]
+
+
+class Check(
+    msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True, forbid_unknown_fields=True
+):
+    """The health check that the registry runs against a persistent instance.
+
+    Attributes:
+        type: ``tcp`` passes if the port accepts a connection. ``http`` and ``https`` pass if the response
+            status is between 200 and 399. ``none`` disables checks and uses the health stored in the record.
+        port: the port to check. Defaults to the instance's port.
+        interval: the number of seconds between checks.
+        timeout: the maximum duration of a check, in seconds.
+        failures: the number of consecutive failures that make the instance unhealthy.
+        successes: the number of consecutive successes that make the instance healthy again.
+    """
+
+    type: Literal["tcp", "http", "https", "none"] = "tcp"
+    path: Annotated[
+        str,
+        msgspec.Meta(
+            extra_json_schema={"pattern": f"^{CHECK_PATH_PATTERN}$", "maxLength": MAX_CHECK_PATH_LENGTH}
+        ),
+    ] = "/"
+    port: (
+        Annotated[int, msgspec.Meta(extra_json_schema={"minimum": 1, "maximum": identifiers.MAX_PORT})] | None
+    ) = None
+    interval: Annotated[
+        float, msgspec.Meta(extra_json_schema={"minimum": MIN_CHECK_INTERVAL, "maximum": MAX_CHECK_INTERVAL})
+    ] = 5.0
+    timeout: Annotated[
+        float, msgspec.Meta(extra_json_schema={"exclusiveMinimum": 0, "maximum": MAX_CHECK_INTERVAL})
+    ] = 1.0
+    failures: _Threshold = 3
+    successes: _Threshold = 1
+
+
+def validate_health_check(check: Check, field: str = "check") -> Check:
+    if check.type not in {"tcp", "http", "https", "none"}:
+        raise bad_value(f"{field}.type", check.type, "tcp, http, https or none")
+    if not MIN_CHECK_INTERVAL <= check.interval <= MAX_CHECK_INTERVAL:
+        raise bad_value(
+            f"{field}.interval",
+            check.interval,
+            f"a number of seconds between {MIN_CHECK_INTERVAL:g} and {MAX_CHECK_INTERVAL:g}",
+        )
+    if not (math.isfinite(check.timeout) and 0 < check.timeout <= check.interval):
+        raise bad_value(
+            f"{field}.timeout",
+            check.timeout,
+            f"a positive number of seconds no greater than the interval ({check.interval:g})",
+        )
+    for name, value in (("failures", check.failures), ("successes", check.successes)):
+        if not 1 <= value <= MAX_CHECK_THRESHOLD:
+            raise bad_value(f"{field}.{name}", value, f"an integer between 1 and {MAX_CHECK_THRESHOLD}")
+    if len(check.path) > MAX_CHECK_PATH_LENGTH or not _CHECK_PATH_REGEX.fullmatch(check.path):
+        raise bad_value(
+            f"{field}.path",
+            check.path,
+            f"a path of up to {MAX_CHECK_PATH_LENGTH} printable ASCII characters that starts with '/'; "
+            "percent-encode spaces, '#' and any other characters",
+        )
+    if check.port is not None:
+        identifiers.check_port(check.port, f"{field}.port")
+    return check
+
+
+class PersistentInstance(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
+    """An instance that stays registered until it is deleted.
+
+    Attributes:
+        check: the instance's health check. Defaults to the service's check, and then to the registry's
+            default.
+        made_by: the role and name of the creator, such as ``administrator:ops/admin`` or
+            ``anonymous:10.0.0.7``. Empty if the registry does not require authentication, or if the record
+            was written by version 0.1.0.
+    """
+
+    entry: Entry
+    check: Check | None = None
+    made_by: str = ""
+
+
+class ClusterSettings(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
+    """Settings for one instance cluster. If ``check`` is not set, the service's health check applies."""
+
+    check: Check | None = None
+    metadata: dict[str, str] = {}
+
+
+def check_cluster_settings(clusters: Mapping[str, ClusterSettings], field: str = "clusters") -> None:
+    if len(clusters) > MAX_CONFIGURED_CLUSTERS:
+        raise bad_size(field, f"{len(clusters)} clusters", f"at most {MAX_CONFIGURED_CLUSTERS} clusters")
+    for name, cluster in clusters.items():
+        identifiers.check_cluster(name, field)
+        if cluster.check is not None:
+            validate_health_check(cluster.check, f"{field}.{name}.check")
+        check_metadata(cluster.metadata, f"{field}.{name}.metadata")
+
+
+class ServiceSettings(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
+    """Settings that apply to a whole service. A service that has settings exists even without instances.
+
+    Attributes:
+        protect_threshold: the instance list is marked ``protected`` when the fraction of healthy instances is
+            at or below this value. If not set, the list is never protected.
+        check: the default health check for the service's persistent instances.
+        clusters: settings for individual instance clusters, which take precedence over the service's
+            settings.
+        ephemeral: the service type that a Nacos client declared. The registry accepts both ephemeral and
+            persistent instances regardless of this value.
+        balancing: the default load balancing settings for callers.
+        made_by: the role and name of the creator, such as ``administrator:ops/admin``.
+    """
+
+    protect_threshold: float | None = None
+    metadata: dict[str, str] = {}
+    check: Check | None = None
+    clusters: dict[str, ClusterSettings] = {}
+    ephemeral: bool | None = None
+    balancing: Balancing | None = None
+    made_by: str = ""
+
+
+class Override(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
+    """An administrator's changes to an instance, which take precedence over the registered values.
+
+    Attributes:
+        metadata: metadata to merge into the instance's own metadata.
+        reason: a human-readable explanation of the override.
+        at: the time of the last change, in Unix seconds.
+    """
+
+    enabled: bool | None = None
+    weight: float | None = None
+    metadata: dict[str, str] = {}
+    reason: str = ""
+    at: float = 0.0
+
+
+class Namespace(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
+    """The description and quotas of a Rollbook namespace.
+
+    A namespace does not need a record: it exists implicitly as long as it contains services.
+
+    Attributes:
+        title: the display name.
+        max_services: the service quota. If not set, the registry's default applies.
+        max_instances: the instance quota. If not set, the registry's default applies.
+        made_by: the role and name of the creator, such as ``administrator:ops/admin``.
+    """
+
+    title: str = ""
+    description: str = ""
+    max_services: int | None = None
+    max_instances: int | None = None
+    made_by: str = ""
+
+
+class PersistentInstanceList(msgspec.Struct, kw_only=True):
+    definitions: list[PersistentInstance]
+
+
+class SettingsListed(msgspec.Struct, kw_only=True):
+    namespace: str
+    group: str
+    service: str
+    settings: ServiceSettings
+
+
+class AllSettings(msgspec.Struct, kw_only=True):
+    services: list[SettingsListed]

@@ -1,0 +1,1 @@
+"""Registry addresses, DNS lookups, and the HTTP and WebSocket clients."""

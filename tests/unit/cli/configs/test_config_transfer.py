@@ -1,0 +1,189 @@
+"""``rollbook config import`` and ``export`` transfer everything, or name what they leave out and fail."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pathlib
+import tracemalloc
+import unicodedata
+
+import pytest
+import structlog.testing
+from click.testing import CliRunner
+
+from configkit import ALICE
+from rollbook.model.configs import make_config_key
+from rollbook_cli.commands import main
+from rollbook_cli.configs.directories import DirectoryWriter
+from rollbook_common.configs.archive import ArchivedConfig
+from rollbook_registry.configs.records import GrayRule
+from rollbook_registry.configs.write_request import ConfigDetails, get_details
+from zipkit import make_entry, make_zip
+
+
+@pytest.fixture
+def run(registry):
+    async def run(*arguments):
+        arguments = ("--at", registry.url, "config", *map(str, arguments))
+        result = await asyncio.to_thread(CliRunner().invoke, main, arguments)
+        assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
+        return result.exit_code, result.stderr
+
+    with structlog.testing.capture_logs():
+        yield run
+
+
+async def publish(registry, name, content=b"a: 1", namespace="public", **options):
+    group, data_id = name.split("/")
+    key = make_config_key(data_id, group=group, namespace=namespace)
+    await registry.server.configs.writer.publish(key, content, author=ALICE, **options)
+
+
+def stored(registry, namespace="public"):
+    configs = registry.server.configs.catalog.iter_configs(namespace)
+    return {"/".join(c.key.config[1:]): (c.content, get_details(c.record)) for c in configs}
+
+
+@pytest.mark.parametrize("target", ["all.zip", "all"])
+async def test_a_round_trip_keeps_all_names_and_metadata(registry, run, tmp_path, target):
+    details = ConfigDetails(
+        type="toml",
+        description="d",
+        tags=("甲", "b"),
+        app="商店",
+        use="u",
+        effect="e",
+        schema="{\n}",
+        encrypted_data_key="k==",
+    )
+    await publish(registry, "订单组/cipher-aes-订单.yaml", details=details)
+    await publish(registry, "G/described", details=ConfigDetails(description="说明" * 512))
+    for name in ("G/.metadata.yml", "G/Thumbs.db", ".hidden/a", "G/café", "G/\uf900", "G/\u1112\u1161"):
+        await publish(registry, name, name.encode())
+    assert await run("export", tmp_path / target) == (0, "")
+    assert await run("import", tmp_path / target, "-n", "copy", "--yes") == (0, "")
+    assert stored(registry, "copy") == stored(registry)
+
+
+async def test_changes_to_only_the_type_or_the_data_key_are_imported(registry, run, tmp_path):
+    await publish(registry, "G/a.yaml")
+    await publish(registry, "G/cipher-b", details=ConfigDetails(encrypted_data_key="new"))
+    await publish(registry, "G/a.yaml", namespace="copy", details=ConfigDetails(type="text"))
+    await publish(registry, "G/cipher-b", namespace="copy")
+    await run("export", tmp_path / "all.zip")
+    assert await run("import", tmp_path / "all.zip", "-n", "copy", "--yes") == (0, "")
+    assert stored(registry, "copy") == stored(registry)
+
+
+async def test_a_zip_file_without_folders_is_imported_into_the_given_group(registry, run, tmp_path):
+    source = tmp_path / "flat.zip"
+    source.write_bytes(make_zip([(make_entry("订单.yaml", "gbk"), "a: 1"), ("__MACOSX/._a", "x")]))
+    status, errors = await run("import", source, "--yes", "--group", "商店")
+    assert (status, list(stored(registry))) == (0, ["商店/订单.yaml"])
+    assert "read as GBK" in errors
+
+
+async def test_skipped_files_fail_the_import_even_if_nothing_else_has_changed(registry, run, tmp_path):
+    source = tmp_path / "some.zip"
+    source.write_bytes(make_zip({"G/a": "1", "G/deep/b": "2", "G/\x1b[2J": "3"}))
+    for _ in range(2):
+        status, errors = await run("import", source, "--yes", "--skip-existing", "--skip-unreadable")
+        assert (status, list(stored(registry))) == (1, ["G/a"])
+        assert "skipping G/deep/b: it is in a nested folder" in errors
+        assert "\x1b" not in errors
+
+
+async def test_every_file_in_a_directory_is_imported_or_named(registry, run, tmp_path):
+    source, elsewhere = tmp_path / "source", tmp_path / "elsewhere"
+    for folder in (source / "G", source / ".git", elsewhere):
+        folder.mkdir(parents=True)
+    decomposed = unicodedata.normalize("NFD", "G/café")
+    for name in (decomposed, "G/.env", "G/.DS_Store", ".git/config", ".gitignore", "../elsewhere/a"):
+        (source / name).write_text("1")
+    (source / os.fsdecode(b"G/\xb6\xa9")).write_text("1")
+    (source / "G/empty").touch()
+    (source / "G/link").symlink_to(elsewhere / "a")
+    (source / "G/broken").symlink_to("nowhere")
+    (source / "G/loop").symlink_to(source)
+    (source / "H").symlink_to(elsewhere)
+    os.mkfifo(source / "G/pipe")
+    status, errors = await run("import", source, "--yes")
+    assert (status, sorted(stored(registry))) == (1, ["G/café", "G/link", "H/a"])
+    named = {line.removeprefix("Warning: skipping ").split(":")[0] for line in errors.splitlines()}
+    assert named == {"G/.env", "G/empty", "G/broken", "G/loop", "G/pipe", r"G/\xb6\xa9"}
+
+
+async def test_an_export_names_the_gray_releases_that_it_leaves_out(registry, run, tmp_path):
+    await publish(registry, "G/both")
+    await publish(registry, "G/plain")
+    for name in ("G/both", "G/only-gray"):
+        await publish(registry, name, gray="tag_a", rule=GrayRule(tag="a"))
+    warnings = [
+        f"Warning: the gray releases of G/{name} are not exported\n" for name in ("both", "only-gray")
+    ]
+    assert await run("export", tmp_path / "all.zip") == (0, "".join(warnings))
+
+
+async def test_an_export_fails_if_a_configuration_is_corrupted(registry, run, tmp_path):
+    registry.server.configs.catalog.unreadable = frozenset({make_config_key("broken")})
+    status, errors = await run("export", tmp_path / "all.zip")
+    assert (status, "DEFAULT_GROUP/broken" in errors) == (1, True)
+    assert await run("export", tmp_path / "all.zip", "--search", "other") == (0, "")
+
+
+async def test_an_import_checks_syntax_by_the_type_that_will_be_stored(registry, run, tmp_path):
+    await publish(registry, "G/typed", b"{}", details=ConfigDetails(type="json"))
+    await publish(registry, "G/text.json", details=ConfigDetails(type="text"))
+    source = tmp_path / "some.zip"
+    source.write_bytes(make_zip({"G/new.json": "{", "G/typed": "{", "G/text.json": "{", "G/good.json": "{}"}))
+    status, errors = await run("import", source, "--yes")
+    assert (status, [line.split(": ")[1] for line in errors.splitlines()]) == (0, ["G/new.json", "G/typed"])
+    assert await run("import", source, "--yes") == (0, "")
+
+
+@pytest.mark.parametrize("arguments", [("export", ""), ("import", ""), ("put", "a", "")])
+async def test_an_empty_path_is_not_the_current_directory(registry, run, tmp_path, monkeypatch, arguments):
+    await publish(registry, "G/a")
+    (tmp_path / "current").mkdir()
+    monkeypatch.chdir(tmp_path / "current")
+    status, errors = await run(*arguments)
+    assert (status, "''" in errors, list((tmp_path / "current").iterdir())) == (2, True, [])
+
+
+async def test_a_name_that_is_too_long_for_a_file_needs_a_zip_file(registry, run, tmp_path):
+    await publish(registry, "G/" + "订" * 256)
+    await publish(registry, "H/a")
+    status, errors = await run("export", tmp_path / "all")
+    assert (status, (tmp_path / "all/H/a").exists()) == (1, True)
+    assert "cannot store the name" in errors
+    assert "export to a .zip file instead" in errors
+    await run("export", tmp_path / "all.zip")
+    assert await run("import", tmp_path / "all.zip", "-n", "copy", "--yes") == (0, "")
+    assert stored(registry, "copy") == stored(registry)
+
+
+def test_names_that_a_file_system_does_not_distinguish_are_not_overwritten(tmp_path):
+    class CaseInsensitivePath(pathlib.PosixPath):
+        def __truediv__(self, name):
+            return super().__truediv__(name.lower())
+
+    with DirectoryWriter(CaseInsensitivePath(tmp_path)) as writer:
+        for name in ("g/app", "g/App", "G/other"):
+            writer.add(ArchivedConfig(*name.split("/")), name.encode())
+    assert [loss.name for loss in writer.losses] == ["g/App", "G/other"]
+    assert (tmp_path / "g/app").read_text() == "g/app"
+
+
+@pytest.mark.parametrize("target", ["all.zip", "all"])
+async def test_memory_does_not_grow_with_the_content(registry, run, tmp_path, target):
+    for number in range(40):
+        await publish(registry, f"G/{number}", b"x" * 500_000)
+    await run("export", tmp_path / "warm-up.zip", "--search", "39")
+    tracemalloc.start()
+    try:
+        assert await run("export", tmp_path / target) == (0, "")
+        assert await run("import", tmp_path / target, "--yes") == (0, "")
+        assert tracemalloc.get_traced_memory()[1] < 8_000_000
+    finally:
+        tracemalloc.stop()

@@ -1,0 +1,83 @@
+"""``rollbook config list``, ``rollbook config gray``, and change notes, with a real registry."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shlex
+
+import pytest
+import structlog.testing
+from click.testing import CliRunner
+
+from rollbook_cli.commands import main
+
+
+@pytest.fixture
+def run(registry):
+    async def run(command, text=None, *, status=0):
+        arguments = ["--at", registry.url, "config", *shlex.split(command)]
+        result = await asyncio.to_thread(CliRunner().invoke, main, arguments, input=text)
+        assert result.exit_code == status, (result.output, result.exception)
+        return result.stderr if status else result.stdout
+
+    with structlog.testing.capture_logs():
+        yield run
+
+
+async def test_list_covers_all_groups_and_marks_gray_releases(run):
+    assert await run("list") == "No configurations found in namespace public.\n"
+    for arguments in ("a.yaml", "b.yaml --group B", "c.yaml -n test"):
+        await run(f"put {arguments}", "a: 1")
+    await run("gray start b.yaml --group B --tag blue", "a: 2")
+    await run("gray start only-gray.yaml --tag blue", "a: 2")
+    assert [line.split()[:5] for line in (await run("list --no-headers")).splitlines()] == [
+        ["B", "b.yaml", "yaml", "1", "active"],
+        ["DEFAULT_GROUP", "a.yaml", "yaml", "1", "-"],
+        ["DEFAULT_GROUP", "only-gray.yaml", "yaml", "-", "active"],
+    ]
+    assert await run("list --group B -o name") == "b.yaml\n"
+    assert await run("list -A 'c*' -o name") == "c.yaml\n"
+    listed = json.loads(await run("list -A -o json"))
+    assert [config["gray_release"] for config in listed] == [True, False, True, False]
+
+
+async def test_gray_releases_are_started_promoted_and_stopped(run):
+    await run("put app.yaml", "a: 1")
+    assert "no gray releases" in await run("gray stop app.yaml", status=1)
+    assert await run("gray start app.yaml --ip 10.0.0.7,10.0.0.8 --ip 10.0.0.9", "a: 2") == (
+        "Published gray release beta of app.yaml for 10.0.0.7, 10.0.0.8, 10.0.0.9\n"
+    )
+    await run("gray start app.yaml --tag blue --note trial", "a: 3")
+    assert (await run("get app.yaml"), await run("get app.yaml --tag blue")) == ("a: 1", "a: 3")
+    assert (await run("gray list app.yaml")).endswith("trial\n")
+    assert "one of: beta, tag_blue" in await run("gray promote app.yaml", status=2)
+    assert "Promoted gray release tag_blue" in await run("gray promote app.yaml --tag blue --note works")
+    assert await run("gray stop app.yaml") == "Stopped gray release beta of app.yaml\n"
+    assert (await run("get app.yaml"), await run("gray list app.yaml -o name")) == ("a: 3", "")
+    assert "works" in await run("history app.yaml")
+
+
+async def test_invalid_gray_releases_are_rejected(run):
+    assert "either --ip or --tag" in await run("gray start a", "a", status=2)
+    assert "either --ip or --tag" in await run("gray start a --tag a --ip 10.0.0.7", "a", status=2)
+    assert "'a b'" in await run("gray start a --ip 'a b'", "a", status=1)
+    assert "a/b" in await run("gray start a --tag a/b", "a", status=1)
+    assert "use --tag" in await run("gray promote a canary", status=2)
+    assert "no gray release beta" in await run("gray stop a beta", status=1)
+    assert await run("list -o name") == ""
+
+
+async def test_history_shows_notes_and_rollbacks(run, tmp_path):
+    await run("put app.yaml", "a: 1")
+    assert "NOTE" not in await run("history app.yaml")
+    await run("put app.yaml --note 'Raise a & 配置'", "a: 2")
+    await run("rollback app.yaml --note 'Too high'")
+    (tmp_path / "source").mkdir()
+    (tmp_path / "source/app.yaml").write_text("a: 4")
+    await run(f"import {tmp_path}/source --yes --note Imported")
+    lines = (await run("history app.yaml")).splitlines()
+    notes = [line[lines[0].index("NOTE") :] for line in lines[1:]]
+    assert notes == ["Imported", "Rolled back to version 1: Too high", "Raise a & 配置", ""]
+    rollback = json.loads(await run("history app.yaml -o json"))[1]
+    assert (rollback["note"], rollback["restored_version"]) == ("Too high", 1)

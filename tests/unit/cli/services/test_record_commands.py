@@ -1,0 +1,146 @@
+"""``rollbook register``, ``settings``, ``override``, ``namespace`` and ``user`` with a real registry."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+
+import pytest
+import structlog.testing
+from click.testing import CliRunner
+
+from loginkit import CHEAP
+from rollbook_cli.commands import main
+from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.auth.password_check import PasswordHasher
+
+KEY = "127.0.0.1:5432:DEFAULT"
+
+
+@pytest.fixture(autouse=True)
+def quiet():
+    with structlog.testing.capture_logs():
+        yield
+
+
+@pytest.fixture
+def run(registry):
+    """Run ``rollbook``; returns its exit status and its output."""
+
+    async def run(*arguments, **options):
+        arguments = (*arguments, "--at", registry.url)
+        result = await asyncio.to_thread(CliRunner().invoke, main, arguments, **options)
+        assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
+        return result.exit_code, result.output
+
+    return run
+
+
+async def shown(run, *arguments):
+    status, output = await run(*arguments, "-o", "json")
+    assert status == 0, output
+    return json.loads(output)
+
+
+async def test_an_instance_without_heartbeats_is_registered_and_deregistered(run):
+    registered = await run("register", "db", "127.0.0.1:5432", "--check", "none", "-m", "role=primary")
+    assert registered == (0, f"Instance {KEY} of service db registered\n")
+    ((instance,),) = [each["instances"] for each in await shown(run, "get", "db")]
+    assert (instance["ephemeral"], instance["metadata"]) == (False, {"role": "primary"})
+    status, output = await run("deregister", "db", "127.0.0.1:5433")
+    assert (status, f"Did you mean {KEY}?" in output) == (1, True)
+    assert await run("deregister", "db", "127.0.0.1:5432") == (
+        0,
+        f"Instance {KEY} of service db deregistered\n",
+    )
+    assert (await run("get", "db"))[0] == 1
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        (("register", "db", "127.0.0.1"), "invalid address '127.0.0.1': must be HOST:PORT"),
+        (("register", "db", "127.0.0.1:1", "-m", "a"), "invalid --metadata 'a': must be KEY=VALUE"),
+        (("register", "db", "127.0.0.1:1", "--check-interval", "soon"), "must be a duration"),
+        (("settings", "set", "db"), "nothing to change"),
+        (("override", "set", "db", "127.0.0.1:1"), "nothing to override: specify --weight"),
+    ],
+)
+async def test_wrong_arguments_are_named_with_what_is_accepted(run, arguments, reason):
+    status, output = await run(*arguments)
+    assert (status, reason in output) == (2, True), output
+
+
+async def test_settings_change_one_by_one(run):
+    assert await run("settings", "get") == (0, "No service settings found\n")
+    assert (await run("settings", "set", "orders", "--strategy", "least-connections", "-m", "team=a"))[0] == 0
+    await run("settings", "set", "orders", "--slow-start", "1m", "--check", "http", "--check-path", "/up")
+    (found,) = await shown(run, "settings", "get", "orders")
+    assert found["settings"]["balancing"] == {"strategy": "least-connections", "slow_start": 60.0}
+    assert found["settings"]["check"] == {"type": "http", "path": "/up"}
+    table = (await run("settings", "get"))[1].splitlines()
+    assert table[1].split() == [
+        "DEFAULT_GROUP", "orders", "least-connections", "60s", "http", "/up", "every", "5s", "team=a",
+    ]  # fmt: skip
+    await run("settings", "set", "orders", "--protect-threshold", "0.3", "--replace")
+    (found,) = await shown(run, "settings", "get", "orders")
+    assert {**found["settings"], "made_by": ""} == {"protect_threshold": 0.3, "made_by": ""}
+    assert (await run("settings", "delete", "orders"))[0] == 0
+    assert await run("settings", "get", "orders") == (1, "No settings found for service orders\n")
+
+
+async def test_an_override_keeps_what_is_not_changed(run):
+    await run("register", "db", "127.0.0.1:5432", "--check", "none")
+    assert await run("override", "set", "db", "127.0.0.1:5432", "--weight", "0.5", "-m", "a=b") == (
+        0,
+        f"Override set for instance {KEY} of service db: weight 0.5, a=b\n",
+    )
+    await run("offline", "db", "127.0.0.1:5432", "--reason", "disk swap")
+    assert (await run("override", "set", "db", KEY, "-m", "a-"))[
+        1
+    ] == f"Override set for instance {KEY} of service db: offline, weight 0.5\n"
+    (found,) = await shown(run, "override", "get", "db")
+    assert found["override"]["reason"] == "disk swap"
+    assert await run("override", "get", "orders") == (0, "No overrides found\n")
+    assert (await run("override", "delete", "db", "127.0.0.1:5432"))[0] == 0
+    status, output = await run("override", "delete", "db", "127.0.0.1:5432")
+    assert (status, "no override found for instance 127.0.0.1:5432" in output) == (1, True)
+
+
+async def test_a_namespace_has_a_title_and_quotas(run):
+    assert await run("namespace", "set", "test", "--title", "测试", "--max-services", "5") == (
+        0,
+        "Namespace test created\n",
+    )
+    assert (await run("namespace", "set", "test", "--max-services", "9"))[1] == "Namespace test updated\n"
+    assert (await run("namespace", "get", "test"))[1].splitlines()[1].split() == [
+        "test", "0", "of", "9", "0", "测试",
+    ]  # fmt: skip
+    assert (await run("namespace", "delete", "test"))[0] == 0
+    assert await run("namespace", "get", "test") == (1, "Namespace test not found\n")
+
+
+async def test_users_are_created_and_deleted_by_an_administrator(start, tmp_path):
+    registry = await start(auth="users")
+    logins = registry.server.logins
+    logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
+    await logins.create_user("root", "correct horse", by=UNRESTRICTED_CLIENT, admin=True)
+    (tmp_path / "login").write_text("root:correct horse")
+
+    async def run(*arguments, **options):
+        arguments = ("user", *arguments, "--at", registry.url, "--token-file", str(tmp_path / "login"))
+        result = await asyncio.to_thread(CliRunner().invoke, main, arguments, **options)
+        return result.exit_code, result.output
+
+    assert await run("set", "ann", "--password-file", "-", input="battery staple\r\n") == (
+        0,
+        "Password set for user ann\n",
+    )
+    assert await logins.authenticate_password("ann", "battery staple", peer="127.0.0.1")
+    assert await run("set", "ann", "--administrator") == (0, "User ann updated\n")
+    assert (await run("get", "ann"))[1].splitlines()[1].split() == ["ann", "yes"]
+    status, output = await run("set", "bob")
+    assert (status, "--password-file" in output) == (2, True)
+    assert await run("delete", "ann") == (0, "User ann deleted\n")
+    assert await run("get", "-o", "name") == (0, "root\n")

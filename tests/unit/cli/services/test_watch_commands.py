@@ -1,0 +1,54 @@
+"""Commands that run at each change of a service or a configuration."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import sys
+
+from registrykit import an_entry
+
+# Each run prints its whole standard input as one line.
+PRINT = "import json, sys; print(json.dumps(sys.stdin.read()), flush=True)"
+
+
+@contextlib.asynccontextmanager
+async def running(registry, *arguments):
+    """Run ``rollbook`` with a command; yields a function that reads the next input of that command, and
+    ``rollbook``'s errors."""
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "rollbook_cli", *arguments, "--at", registry.url,
+        "--", sys.executable, "-c", PRINT,
+        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+
+    async def read():
+        async with asyncio.timeout(60):
+            return json.loads(await process.stdout.readline())
+
+    try:
+        yield read, process.stderr
+    finally:
+        process.terminate()
+        await process.wait()
+
+
+async def test_command_runs_with_each_list_after_the_registrys_start(start):
+    registry = await start(heartbeat_interval=0.5, unhealthy_after=4, remove_after=5)
+    client = await registry.client()
+    async with running(registry, "watch", "orders") as (read, _):
+        async with client.register(an_entry()):
+            (found,) = json.loads(await read())
+            assert (found["settled"], [each["port"] for each in found["instances"]]) == (True, [8080])
+        (found,) = json.loads(await read())
+        assert found["instances"] == []
+
+
+async def test_command_runs_with_each_text_of_a_configuration(registry):
+    async with running(registry, "config", "watch", "a.yaml") as (read, errors):
+        assert await errors.readline() == b"Waiting for a.yaml to be created\n"
+        for text in ("a: 1\n", "a: 2\n"):
+            await registry.request("PUT", "/configs/a.yaml", data=text.encode())
+            assert await read() == text
+            await registry.request("DELETE", "/configs/a.yaml")

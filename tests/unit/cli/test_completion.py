@@ -1,0 +1,88 @@
+"""Completion in a real Bash, with names from a real registry."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from ports import free_port
+from registrykit import an_entry
+from rollbook_cli.commands import main
+
+SCRIPT = """
+source <(rollbook completion bash)
+COMP_LINE=$1 COMP_POINT=${#1}
+_rollbook_completion rollbook
+printf '%s\n' "${COMPREPLY[@]}"
+"""
+
+
+async def complete(line, at):
+    """Return what Bash offers at the end of a line."""
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    process = await asyncio.create_subprocess_exec(
+        *("bash", "--norc", "-c", SCRIPT, "bash", line),
+        env=os.environ | {"PATH": path, "ROLLBOOK_AT": at},
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.PIPE,
+    )
+    output, errors = await process.communicate()
+    assert errors == b""
+    return output.decode().split()
+
+
+@pytest.mark.skipif(shutil.which("bash") is None, reason="there is no bash")
+async def test_bash_completes_commands_services_and_instances(registry):
+    client = await registry.client()
+    pod = an_entry(service="orders", owner="u1", instance_id="orders:8080:orders-7c9d")
+    async with client.register(pod, an_entry(service="orders-db"), an_entry(service="stock", namespace="a")):
+        assert await complete("rollbook sett", registry.url) == ["settings"]
+        assert await complete("rollbook get --unh", registry.url) == ["--unhealthy"]
+        assert await complete("rollbook get ", registry.url) == ["orders", "orders-db"]
+        assert await complete("rollbook get orders ord", registry.url) == ["orders-db"]
+        assert await complete("rollbook get -n a ", registry.url) == ["stock"]
+        assert await complete("rollbook -n a explain st", registry.url) == ["stock"]
+        assert await complete("rollbook explain orders ", registry.url) == ["orders-7c9d"]
+        # Bash replaces what is behind the last colon.
+        assert await complete("rollbook offline orders 10.0.0.1:80", registry.url) == ["8080"]
+        assert await complete("rollbook get ", f"127.0.0.1:{free_port()}") == []
+
+
+@pytest.mark.parametrize("shell", ["zsh", "fish"])
+async def test_scripts_of_other_shells_get_names_too(registry, shell):
+    """Asks as their scripts do: with the line and the word in variables."""
+
+    async def complete(line):
+        position = line.rpartition(" ")[2] if shell == "fish" else str(line.count(" "))
+        variables = {"_ROLLBOOK_COMPLETE": f"{shell}_complete", "COMP_WORDS": line, "COMP_CWORD": position}
+        result = await asyncio.to_thread(
+            CliRunner().invoke, main, [], prog_name="rollbook", env=variables | {"ROLLBOOK_AT": registry.url}
+        )
+        lines = result.output.splitlines()
+        # zsh reads the type, the name and its description in turn.
+        return (
+            lines[1::3] if shell == "zsh" else [each.partition(",")[2].partition("\t")[0] for each in lines]
+        )
+
+    client = await registry.client()
+    async with client.register(an_entry(), an_entry(service="stock", namespace="shop")):
+        await registry.request("PUT", "/configs/stock.yaml?namespace=shop", data=b"a: 1")
+        assert await complete("rollbook sett") == ["settings"]
+        assert await complete("rollbook get o") == ["orders"]
+        assert await complete("rollbook get --namespace ") == ["public", "shop"]
+        assert await complete("rollbook namespace get s") == ["shop"]
+        assert await complete("rollbook explain orders 10.") == ["10.0.0.1:8080"]
+        assert await complete("rollbook config get -n shop ") == ["stock.yaml"]
+
+
+@pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
+def test_each_shell_gets_a_script(shell):
+    result = CliRunner().invoke(main, ["completion", shell])
+    assert (result.exit_code, f"{shell}_complete" in result.output) == (0, True)
+    assert f"_ROLLBOOK_COMPLETE={shell}_complete" in result.stdout

@@ -1,0 +1,183 @@
+"""``rollbook login`` and contexts, with real registries."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import random
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from loginkit import CHEAP
+from rollbook_cli import context_file
+from rollbook_cli.context_file import SavedContext, edit_contexts, get_contexts_path, read_contexts
+from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.auth.password_check import PasswordHasher
+from terminalkit import TerminalProcess
+from tlskit import Authority
+
+PASSWORD = "correct hörse&=+"
+
+
+@pytest.fixture
+async def secured(cli, start):
+    registry = await start(auth="users")
+    logins = registry.server.logins
+    logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
+    await logins.create_user("root", PASSWORD, by=UNRESTRICTED_CLIENT, admin=True)
+    return registry
+
+
+async def log_in(cli, *arguments, password=PASSWORD, status=0):
+    return await cli("login", *arguments, "--password-file", "-", input=f"{password}\r\n", status=status)
+
+
+def test_tests_do_not_use_the_real_file():
+    assert get_contexts_path().parent.name.startswith("rollbook-contexts-")
+
+
+async def test_login_saves_a_private_token_until_logout(cli, secured):
+    await cli("login", secured.url, status=2)
+    failed = await log_in(cli, secured.url, "-u", "root", password="wrong", status=1)
+    assert "incorrect username or password" in failed.stderr
+    assert not get_contexts_path().exists()
+    await log_in(cli, secured.url, "-u", "root", "--context", "prod")
+    assert get_contexts_path().stat().st_mode & 0o777 == 0o600
+    assert "correct" not in get_contexts_path().read_text()
+    assert (await cli("get", "users", "-o", "name")).stdout == "root\n"
+    assert read_contexts().contexts["prod"].token not in (await cli("context", "list", "-o", "json")).stdout
+    await cli("logout")
+    assert "Server version: unknown" in (await cli("version")).stderr
+    assert "rollbook login" in (await cli("user", "get", status=1)).stderr
+    await log_in(cli)
+    await cli("user", "set", "root", "--password-file", "-", input="another password")
+    assert "renew it with `rollbook login`" in (await cli("user", "get", status=1)).stderr
+
+
+async def test_login_prompts_on_a_terminal(secured):
+    async with TerminalProcess(sys.executable, "-m", "rollbook_cli", "login", secured.url) as terminal:
+        await terminal.shows("Username:")
+        terminal.type("root\n")
+        await terminal.shows("Password for root:")
+        terminal.type(f"{PASSWORD}\n")
+        await terminal.shows("Logged in")
+    assert "correct" not in terminal.output
+
+
+async def test_saved_credentials_reach_no_other_address(cli, secured):
+    seen = []
+
+    async def record(request):
+        seen.append(request.headers.get("Authorization"))
+        return web.json_response({"users": []})
+
+    await log_in(cli, secured.url, "-u", "root", "--context", "prod")
+    await cli("user", "get", "--at", f"{secured.url}/")
+    async with RawTestServer(record) as other:
+        at = f"127.0.0.1:{other.port}"
+        await cli("user", "get", "--at", at)
+        await cli("--context", "prod", "user", "get", "--at", at)
+        await cli("user", "get", env={"ROLLBOOK_AT": at})
+        await cli("user", "get", "--context", "prod", env={"ROLLBOOK_AT": at}, status=2)
+        await cli("login", at, "--context", "prod", status=1)
+    assert set(seen) == {None}
+
+
+async def test_redirects_carry_no_credentials_to_another_address(cli):
+    seen = []
+
+    async def record(request):
+        seen.append((request.headers.get("Authorization"), await request.read()))
+        return web.json_response({"users": []})
+
+    async def redirect(request):
+        if request.path in {"/services", "/permissions"}:
+            return web.json_response({"total": 0, "page": 1, "size": 1, "services": []})
+        return web.Response(status=307, headers={"Location": str(other.make_url(request.path))})
+
+    async with RawTestServer(record) as other, RawTestServer(redirect) as server:
+        url = f"http://127.0.0.1:{server.port}"
+        await log_in(cli, url, "-u", "root", status=1)
+        with edit_contexts() as contexts:
+            contexts.contexts["a"] = SavedContext(url=url, token="saved")
+        await cli("user", "get", "--context", "a")
+    assert seen == [(None, b"")]
+
+
+async def test_register_uses_the_saved_login(cli, secured):
+    await log_in(cli, secured.url, "-u", "root")
+    check = (sys.executable, "-m", "rollbook_cli", "get", "orders")
+    command = (*check[:3], "register", "orders", "--port", "1", "--check", "none", "--", *check)
+    assert await (await asyncio.create_subprocess_exec(*command)).wait() == 0
+
+
+async def test_token_file_takes_precedence_and_is_saved_by_path(cli, secured, tmp_path):
+    await log_in(cli, secured.url, "-u", "root")
+    file = tmp_path / "token"
+    file.write_text("root:wrong")
+    await cli("user", "get", env={"ROLLBOOK_TOKEN_FILE": str(file)}, status=1)
+    await cli("login", "--token-file", file, status=1)
+    file.write_text(f"root:{PASSWORD}")
+    await cli("login", "--token-file", file)
+    await cli("user", "get")
+    assert "correct" not in get_contexts_path().read_text()
+
+
+async def test_contexts_are_listed_selected_and_deleted(cli, start, tmp_path):
+    authority = Authority(tmp_path)
+    first, second = await start(), await start(data_dir=tmp_path / "second", **authority.settings())
+    await first.request(
+        "POST", "/services/orders/instances?namespace=shop", json={"ip": "10.0.0.1", "port": 1}
+    )
+    await cli("login", first.url, "--context", "a", "-n", "shop")
+    secure = f"https://127.0.0.1:{second.server.http_port}"
+    await cli("login", secure, "--context", "b", "--registry-ca", authority.file)
+
+    async def services(*arguments, **options):
+        return (await cli("get", "-o", "name", *arguments, **options)).stdout.split()
+
+    assert await services() == []
+    assert await services("--context", "a") == await services(env={"ROLLBOOK_CONTEXT": "a"}) == ["orders"]
+    await cli("contexts", "use", "a")
+    assert (await cli("context", "current")).stdout == "a\n"
+    assert await services() == ["orders"]
+    assert await services("-n", "public") == await services("--at", first.url) == []
+    assert "Available contexts: a, b" in (await cli("get", "--context", "c", status=1)).stderr
+    await cli("context", "delete", "a")
+    listed = json.loads((await cli("context", "get", "-o", "json")).stdout)
+    assert [(each["name"], each["current"]) for each in listed] == [("b", False)]
+    variables = {"_ROLLBOOK_COMPLETE": "bash_complete", "COMP_WORDS": "rollbook contexts use "}
+    assert (await cli(prog_name="rollbook", env=variables)).stdout == "plain,b\n"
+
+
+async def test_damaged_file_is_named_and_left_alone(cli, registry):
+    get_contexts_path().write_text("{")
+    assert str(get_contexts_path()) in (await cli("login", registry.url, status=1)).stderr
+    assert get_contexts_path().read_text() == "{"
+    await cli("get", "-h")
+    await cli("version", "--client")
+
+
+def save(name):
+    with edit_contexts() as contexts:
+        contexts.contexts[name] = SavedContext(url="http://registry")
+
+
+def test_concurrent_and_failed_writes_lose_nothing(monkeypatch):
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(save, "abcdefgh"))
+
+    def fail(_):
+        raise OSError(28, os.strerror(28))
+
+    monkeypatch.setattr(context_file.os, "fsync", fail)
+    with pytest.raises(Exception, match="No space left"):
+        save("z")
+    assert sorted(read_contexts().contexts) == [*"abcdefgh"]
+    assert [*Path(get_contexts_path().parent).iterdir()] == [get_contexts_path()]

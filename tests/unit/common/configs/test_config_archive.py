@@ -1,0 +1,290 @@
+"""Zip files with configurations: both formats, files from other systems, and damaged ones."""
+
+from __future__ import annotations
+
+import io
+import struct
+import tracemalloc
+import unicodedata
+import zipfile
+
+import hypothesis
+import pytest
+import yaml
+from hypothesis import strategies as st
+
+from rollbook.errors import Problem
+from rollbook.model.configs import CONFIG_TYPES, MAX_CONFIG_BYTES
+from rollbook_common.configs.archive import (
+    ArchivedConfig,
+    ArchiveLimits,
+    ConfigArchive,
+    write_config_archive,
+)
+from zipkit import make_zip
+
+NAMES = st.text("abcXYZ019_.:-é订", min_size=1, max_size=12).filter(lambda name: name not in {".", ".."})
+CONFIGS = st.builds(
+    ArchivedConfig,
+    group=NAMES,
+    data_id=NAMES,
+    type=st.sampled_from(CONFIG_TYPES),
+    description=st.text(st.characters(exclude_categories=["Cs"]), max_size=40),
+    tags=st.lists(NAMES, max_size=3).map(tuple),
+    app=NAMES | st.just(""),
+    is_type_inferred=st.just(value=False),
+)
+ARCHIVES = st.dictionaries(CONFIGS, st.binary(max_size=50), max_size=6).map(
+    lambda contents: {config[:2]: (config, content) for config, content in contents.items()}
+)
+
+
+def zip_of(files, **options):
+    output = io.BytesIO()
+    with zipfile.ZipFile(output, "w", **options) as file:
+        for name, content in files.items():
+            file.writestr(name, content)
+    return output.getvalue()
+
+
+def contents_of(archive):
+    return {config: archive.read_content(config) for config in archive.configs}
+
+
+@hypothesis.given(ARCHIVES)
+def test_round_trip_keeps_everything(wanted):
+    data = write_config_archive(wanted.values())
+    archive = ConfigArchive(data)
+    assert contents_of(archive) == dict(wanted.values())
+    assert archive.losses == []
+    assert data == write_config_archive(wanted.values())
+    with zipfile.ZipFile(io.BytesIO(data)) as file:
+        listed = yaml.safe_load(file.read(".metadata.yml"))["metadata"]
+    assert [(item["group"], item["dataId"]) for item in listed] == list(wanted)
+
+
+@hypothesis.given(ARCHIVES)
+def test_old_format_keeps_texts_and_applications(wanted):
+    archive = ConfigArchive(write_config_archive(wanted.values(), old_format=True))
+    found = {config[:2]: (config.app, content) for config, content in contents_of(archive).items()}
+    assert found.keys() == wanted.keys()
+    for key, (config, content) in wanted.items():
+        assert found[key][1] == content
+        if "." in config.data_id.strip(".") and ":" not in "".join(key):
+            assert found[key][0] == config.app
+
+
+def test_types_are_guessed_where_the_file_has_none():
+    archive = ConfigArchive(zip_of({"G/a.yml": "a: 1", "G/b.JSON": "1", "G/c": "x"}))
+    assert [config.type for config in archive.configs] == ["yaml", "json", "text"]
+
+
+METADATA = "metadata:\n- dataId: a.conf\n  group: G\n  type: toml\n- dataId: gone\n  group: G\n  type: text\n"
+
+
+def test_files_without_an_entry_are_configurations_and_entries_without_a_file_are_not():
+    archive = ConfigArchive(
+        zip_of(
+            {"G/a.conf": "a=1", ".metadata.yml": METADATA, "G/new.yaml": "b: 1", "x/y/z": "", "README": ""}
+        )
+    )
+    assert [(c.data_id, c.type) for c in archive.configs] == [("a.conf", "toml"), ("new.yaml", "yaml")]
+    assert [loss.name for loss in archive.losses] == ["G/gone", "x/y/z", "README"]
+
+
+@pytest.mark.parametrize("folder", ["", "nacos_config_export_20261220083129/", "./", "a/b/"])
+@pytest.mark.parametrize("has_metadata", [True, False])
+def test_files_that_were_unpacked_and_packed_again_by_another_system(folder, has_metadata):
+    files = {"G/a.conf": "a=1", "G/.DS_Store": "x", "H/Ünicode": "", "H/b.yaml": "b: 1"}
+    files |= {".metadata.yml": METADATA} if has_metadata else {}
+    packed = {folder + unicodedata.normalize("NFD", name): text for name, text in files.items()}
+    packed |= {f"__MACOSX/{folder}G/._a.conf": "x", f"{folder}G/": "", f"{folder}Thumbs.db": ""}
+    if folder == "a/b/" and not has_metadata:
+        return  # nothing says which folder is a group
+    archive = ConfigArchive(zip_of(packed))
+    assert {config.data_id: archive.read_content(config) for config in archive.configs} == {
+        "a.conf": b"a=1",
+        "b.yaml": b"b: 1",
+        "Ünicode": b"",
+    }
+    assert [loss.name for loss in archive.losses] == (["G/gone"] if has_metadata else [])
+
+
+def test_a_small_file_may_have_the_record_of_large_ones():
+    """As ``zip -fz`` writes it."""
+    data = zip_of({"G/a.yaml": "a: 1"})
+    start = data.rfind(b"PK\5\6")
+    size, offset = struct.unpack_from("<2L", data, start + 12)
+    locator = struct.pack("<4sLQL", b"PK\6\7", 0, start, 1)
+
+    def add_record(count):
+        record = struct.pack("<4sQ2H2L4Q", b"PK\6\6", 44, 45, 45, 0, 0, count, count, size, offset)
+        return data[:start] + record + locator + data[start:]
+
+    assert [config.data_id for config in ConfigArchive(add_record(1)).configs] == ["a.yaml"]
+    assert refused(add_record(2**40)).code == "too_large"
+    assert "is corrupt" in refused(data[:start] + locator + data[start:]).detail
+
+
+def test_metadata_may_be_saved_in_another_encoding():
+    (config, _) = ConfigArchive(
+        zip_of({"G/a.conf": "a=1", "G/b": "", ".metadata.yml": METADATA.encode("utf-16")})
+    ).configs
+    assert config.type == "toml"
+
+
+def test_backslashes_are_separators():
+    (config,) = ConfigArchive(zip_of({"G\\a.yaml": "a: 1"})).configs
+    assert config[:2] == ("G", "a.yaml")
+
+
+def test_paths_that_lead_elsewhere_are_no_configurations():
+    archive = ConfigArchive(
+        zip_of({"../a.yaml": "", "/etc/passwd": "", "G/..": "", "../../a": "", "C:/a b": ""})
+    )
+    assert archive.configs == []
+    assert len(archive.losses) == 5
+
+
+def refused(data, **limits):
+    with pytest.raises(Problem) as error:
+        contents_of(ConfigArchive(data, limits=ArchiveLimits(**limits)))
+    assert error.value.field == "file"
+    return error.value
+
+
+def test_a_bomb_is_refused_before_anything_is_unpacked():
+    data = zip_of({f"G/{i}": bytes(1_000_000) for i in range(6)}, compression=zipfile.ZIP_DEFLATED)
+    assert len(data) < 10_000
+    problem = refused(data, unpacked_bytes=5_000_000)
+    assert (problem.code, "6000000 bytes" in problem.detail) == ("too_large", True)
+
+
+def test_a_file_that_says_a_smaller_size_than_it_has_is_refused():
+    data = zip_of({"G/a": bytes(3_000_000)}, compression=zipfile.ZIP_DEFLATED)
+    lie = data.replace(struct.pack("<L", 3_000_000), struct.pack("<L", 10))
+    tracemalloc.start()
+    try:
+        assert refused(lie).code == "bad_value"
+        assert tracemalloc.get_traced_memory()[1] < 1_000_000
+    finally:
+        tracemalloc.stop()
+
+
+def test_too_large_texts_and_too_many_files_are_refused():
+    assert refused(zip_of({"G/a": bytes(MAX_CONFIG_BYTES + 1)})).code == "too_large"
+    names = {f"G/{i}": "" for i in range(100)} | {".metadata.yml": "", "G/": "", "G/.DS_Store": ""}
+    assert len(ConfigArchive(zip_of(names), limits=ArchiveLimits(files=100)).configs) == 100
+    assert refused(zip_of(names | {"G/more": ""}), files=100).code == "too_large"
+
+
+@pytest.mark.parametrize("method", [zipfile.ZIP_BZIP2, zipfile.ZIP_LZMA])
+def test_other_compressions_are_named(method):
+    assert (
+        "unsupported compression method; use deflate"
+        in refused(zip_of({"G/a": "x"}, compression=method)).detail
+    )
+
+
+def test_encrypted_files_are_named():
+    data = bytearray(zip_of({"G/a": "x"}))
+    data[data.rfind(b"PK\x01\x02") + 8] |= 1
+    assert "G/a is encrypted" in refused(bytes(data)).detail
+
+
+@hypothesis.given(ARCHIVES, st.data())
+def test_damaged_files_are_read_or_refused(wanted, data):
+    archive = bytearray(write_config_archive(wanted.values()))
+    for _ in range(data.draw(st.integers(1, 4))):
+        archive[data.draw(st.integers(0, len(archive) - 1))] = data.draw(st.integers(0, 255))
+    archive = archive[: data.draw(st.integers(0, len(archive)))] if data.draw(st.booleans()) else archive
+    try:
+        contents_of(ConfigArchive(bytes(archive)))
+    except Problem as problem:
+        assert problem.code in {"bad_value", "too_large"}  # noqa: PT017
+
+
+def test_files_with_the_same_name_are_imported_only_if_they_are_identical():
+    decomposed = unicodedata.normalize("NFD", "G/é")
+    files = [("G/same", "1"), ("G/same", "1"), ("G/a", "1"), ("G\\a", "2"), ("G/é", "1"), (decomposed, "2")]
+    archive = ConfigArchive(make_zip(files))
+    assert [config.name for config in archive.configs] == ["G/same"]
+    assert [loss.name for loss in archive.losses] == ["G/a", "G/é"]
+
+
+def test_symbolic_links_are_not_imported_as_content():
+    link = zipfile.ZipInfo("G/link")
+    link.external_attr = 0o120777 << 16
+    archive = ConfigArchive(make_zip([(link, "../target")]))
+    assert (archive.configs, "symbolic link" in archive.losses[0].reason) == ([], True)
+
+
+def test_the_metadata_supplies_the_groups_of_an_archive_without_folders():
+    archive = ConfigArchive(zip_of({"a.conf": "a=1", "b": "1", ".metadata.yml": METADATA}), group="H")
+    assert [config[:3] for config in archive.configs] == [("G", "a.conf", "toml"), ("H", "b", "text")]
+
+
+def test_metadata_that_cannot_be_applied_is_a_loss():
+    metadata = "metadata:\n- dataId: a\n  group: G\n  type: ini\n  description: misspelled\n"
+    archive = ConfigArchive(
+        zip_of({"G/a": "1", ".metadata.yml": metadata, ".meta.yml": "G.a.app=x\nG.b.app=y"})
+    )
+    assert archive.configs[0].details == {"app": "x"}
+    for loss, cause in zip(
+        archive.losses, ["unknown key description", "type 'ini'", "matches no"], strict=True
+    ):
+        assert cause in loss.reason
+
+
+ITEM = "metadata:\n- dataId: a\n  group: G\n"
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "cause"),
+    [
+        (".metadata.yml", "<html>", "line 1 is not"),
+        (".metadata.yml", "metadata:\n- {dataId: a, group: G}", "line 2 is not"),
+        (".metadata.yml", "metadata:\n- dataId: a", "item 1 must have both"),
+        (".metadata.yml", ITEM + "  group: H", "line 4 repeats the key group"),
+        (".metadata.yml", ITEM + "  desc: 'open", "desc at line 4"),
+        (".metadata.yml", ITEM + '  desc: "\\ud83d"', "desc at line 4"),
+        (".metadata.yml", ITEM + "   desc: misaligned", "group at line 3"),
+        (".metadata.yml", ITEM + "  configTags: [a, b]", "configTags at line 4"),
+        (".metadata.yml", ITEM + "  configTags:\n    - a", "configTags at line 4"),
+        (".metadata.yml", (ITEM + "  desc: 订单\n").encode("gbk"), "not valid UTF-8"),
+        (".metadata.yml", ITEM + "- dataId: a\n  group: G\n  desc: x", "more than once"),
+        (".meta.yml", "G.a=shop", "line 1 does not have the form"),
+    ],
+)
+def test_unreadable_metadata_is_rejected(name, content, cause):
+    assert cause in refused(zip_of({"G/a": "1", name: content})).detail
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [('"\\ud83d\\ude00"', "😀"), ("!!binary |-\n    YQFi", "a\x01b"), ("'a' # comment", "a")],
+)
+def test_strings_are_read_as_snakeyaml_writes_them(value, expected):
+    (config,) = ConfigArchive(zip_of({"G/a": "1", ".metadata.yml": f"---\n{ITEM}  desc: {value}\n"})).configs
+    assert config.description == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "start", "line"),
+    [
+        (".metadata.yml", "", "- a:\n"),
+        (".metadata.yml", "", "\n"),
+        (".metadata.yml", "", "x"),
+        (".metadata.yml", ITEM, "    b\n"),
+        (".meta.yml", "", "\n"),
+    ],
+)
+def test_metadata_with_millions_of_lines_is_rejected_in_little_memory(monkeypatch, name, start, line):
+    monkeypatch.setattr("rollbook_common.configs.archive._MAX_METADATA_LINES", 50_000)  # tracing is slow
+    data = make_zip({"G/a": "1", name: start + line * (15_000_000 // len(line))})
+    tracemalloc.start()
+    try:
+        refused(data)
+        assert tracemalloc.get_traced_memory()[1] < 8_000_000
+    finally:
+        tracemalloc.stop()

@@ -1,0 +1,138 @@
+"""The syntax check and the SDK's parsers, compared with the standard parsers where they overlap."""
+
+from __future__ import annotations
+
+import datetime as dt
+import json
+import sys
+import tomllib
+import tracemalloc
+
+import pytest
+import yaml
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from contentsamples import EVERYDAY, EXPENSIVE, SPRING, fill
+from rollbook.errors import Problem
+from rollbook.model.configs import guess_config_type
+from rollbook.parsers.values import parse_config_value
+from rollbook_cli.configs.commands import warn_of_syntax_error
+from rollbook_common.configs.syntax import MAX_FINDINGS, check_syntax
+
+INVALID = "invalid"
+
+
+@pytest.mark.parametrize("uses_libyaml", [True, False])
+@pytest.mark.parametrize(("name", "text", "expected"), EVERYDAY, ids=[case[0] for case in EVERYDAY])
+def test_findings_give_the_position_and_never_a_value(name, text, expected, uses_libyaml, monkeypatch):
+    if not uses_libyaml:
+        monkeypatch.delattr(yaml, "CSafeLoader")
+    found = [str(finding) for finding in check_syntax(text, guess_config_type(name))]
+    assert len(found) == len(expected), found
+    assert [finding[: len(start)] for finding, start in zip(found, expected, strict=True)] == expected
+    assert "hunter2" not in str(found)
+
+
+def test_the_number_of_findings_is_limited():
+    assert [finding.line for finding in check_syntax("a: 1\n" * 100, "yaml")] == [*range(2, MAX_FINDINGS + 2)]
+
+
+def test_the_cli_says_when_it_cannot_check_yaml(monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "yaml", None)
+    warn_of_syntax_error("app.yaml", b"a: 1", "yaml")
+    assert "app.yaml was not checked, because that requires PyYAML" in capsys.readouterr().err
+
+
+def test_the_sdk_reads_tags_operators_and_impossible_dates():
+    first, second = parse_config_value(SPRING, "yaml")
+    assert first["orders"] == {"url": "overridden", "[a.b]": "#{1 + 2}"}
+    assert first["rules"] == [
+        {"tables": {"t_order": "ds"}},
+        {"operator": "=", "at": "2016-12-31 23:59:60", "zero": "0000-00-00", "id": "0x_"},
+    ]
+    assert second == {"orders": 1}
+    text = "[&a 1, &a 2024-02-29, *a, !!python/object/apply:len [x], <<]"
+    assert parse_config_value(text, "yaml") == [1, dt.date(2024, 2, 29), dt.date(2024, 2, 29), ["x"], "<<"]
+
+
+def test_the_sdk_limits_what_merge_keys_copy():
+    text = fill("k@: 1,", "- &a {", "}\n", size=10_000) + "- {<<: [" + "*a," * 1000 + "]}"
+    with pytest.raises(Problem, match=r"line 2, column 8: .* \(the limit is 1,000,000\)"):
+        parse_config_value(text, "yaml")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "a: &a {x: 1, y: 2}\nb: &b {y: 3, z: 4}\nc: {z: 5, <<: [*a, *b]}\nd: {<<: *a, <<: *b}\n'<<': 1",
+        "[~, '', yes, 'no', 0o7, 017, 0x1f, 1_000, 1:30, .inf, 1e3, 1.5e+3, 2001-12-14t21:59:43.10-05:00]",
+        "[!!str 1, !!int '2', !!float 3, !!binary aGk=, !!null '', ! 4, !!set {a, b}, !!omap [a: 1, b: 2]]",
+        "a: >\n  b\n  c\n? d\n: - e\n&k f: *k\n",
+    ],
+)
+def test_yaml_values_are_those_of_pyyaml(text):
+    value, expected = parse_config_value(text, "yaml"), yaml.safe_load(text)
+    assert value == expected
+    assert list(map(type, value)) == list(map(type, expected))
+
+
+def parse_or_reject(parse, *arguments):
+    try:
+        return repr(parse(*arguments))
+    except (ValueError, Problem):
+        return INVALID
+
+
+def joined(parts, separator="", size=8):
+    return st.lists(parts, max_size=size).map(separator.join)
+
+
+TOML_KEYS = st.lists(st.sampled_from(["a", "b", '"a"']), min_size=1, max_size=3).map(".".join)
+TOML_VALUES = st.recursive(
+    st.sampled_from(["1", "'x'"]),
+    lambda values: (
+        joined(values, ",", 2).map("[{}]".format)
+        | joined(st.builds("{}={}".format, TOML_KEYS, values), ",", 3).map("{{{}}}".format)
+    ),
+    max_leaves=4,
+)
+TOML_STATEMENTS = (
+    TOML_KEYS.map("[{}]".format)
+    | TOML_KEYS.map("[[{}]]".format)
+    | st.builds("{}={}".format, TOML_KEYS, TOML_VALUES)
+)
+TOML_PIECES = [
+    *"\"'\\\n\r\t #[]{},.=a01_-+:\x7f",
+    *('"""', "'''", "\r\n", "\\u00e9", "true", "inf", "e3", "0x", "1979-05-27", "07:32:00", "Z", "b=1"),
+]
+
+
+@settings(max_examples=300, deadline=None)
+@given(joined(TOML_STATEMENTS, "\n", 5) | joined(st.sampled_from(TOML_PIECES)).map("a={}".format))
+def test_toml_is_read_as_tomllib_reads_it(text):
+    expected = parse_or_reject(tomllib.loads, text)
+    assert parse_or_reject(parse_config_value, text, "toml") == expected
+    assert bool(check_syntax(text, "toml")) is (expected == INVALID)
+
+
+@settings(max_examples=300, deadline=None)
+@given(joined(st.sampled_from([*'[]{},:"\\ \n01-.e', '"a"', '"a":', '{"a":1', "[1", "null"])))
+def test_json_is_accepted_exactly_if_the_standard_library_accepts_it(text):
+    is_rejected = any("invalid JSON" in finding.message for finding in check_syntax(text, "json"))
+    assert is_rejected is (parse_or_reject(json.loads, text) == INVALID)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("name", [name for name in EXPENSIVE if not name.endswith((".txt", ".xml", ".html"))])
+def test_the_sdk_needs_little_memory_beyond_the_value(name):
+    text = EXPENSIVE[name][0]()
+    tracemalloc.start()
+    try:
+        parse_config_value(text, guess_config_type(name))
+    except Problem as problem:
+        assert "limit" in problem.detail or "digits" in problem.detail or "duplicate" in problem.detail  # noqa: PT017
+    finally:
+        peak = tracemalloc.get_traced_memory()[1]
+        tracemalloc.stop()
+    assert peak < 64 * 2**20

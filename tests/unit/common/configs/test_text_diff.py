@@ -1,0 +1,66 @@
+"""Differences between texts: right for any two, readable, and quick."""
+
+from __future__ import annotations
+
+import re
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from rollbook_common.configs.text_diff import make_unified_diff
+
+LINES = st.sampled_from(["a\n", "b\n", "c\r\n", "\n", "d\u2028\n", "unique\n", "e"])
+TEXTS = st.lists(LINES, max_size=20).map("".join)
+
+
+def diff(old, new):
+    return make_unified_diff(old.encode(), new.encode(), old_name="old", new_name="new").decode()
+
+
+def apply_patch(text, patch):
+    """Change a text as ``patch`` does, and check all lines that the patch repeats."""
+    left, result, at, mark = re.findall(r"[^\n]*\n|[^\n]+", text), [], 0, ""
+    for line in re.findall(r"[^\n]*\n", patch)[2:]:
+        if line.startswith("@@"):
+            start, length = re.match(r"@@ -(\d+)(?:,(\d+))?", line).groups("1")
+            begin = int(start) - (length != "0")
+            result += left[at:begin]
+            at = begin
+            continue
+        last, mark, content = mark, line[0], line[1:]
+        if mark == "\\":
+            if last != "-":
+                result[-1] = result[-1].removesuffix("\n")
+        elif mark == "+":
+            result.append(content)
+        else:
+            assert left[at].removesuffix("\n") == content.removesuffix("\n")
+            result += [left[at]] if mark == " " else []
+            at += 1
+    return "".join([*result, *left[at:]])
+
+
+@given(TEXTS, TEXTS)
+def test_patch_makes_the_new_text_of_the_old_one(old, new):
+    found = diff(old, new)
+    assert bool(found) is (old != new)
+    assert not found or apply_patch(old, found) == new
+
+
+def test_only_changed_lines_are_shown():
+    old = "".join(f"key{n}: {n % 3}\n" for n in range(20_000))
+    new = old.replace("key7: 1\n", "key7: 2\n").replace("key19000: 1\n", "")
+    found = diff(old, new).splitlines()
+    assert [line for line in found if line[0] in "+-"][2:] == ["-key7: 1", "+key7: 2", "-key19000: 1"]
+    assert found[2] == "@@ -5,7 +5,7 @@"
+
+
+def test_missing_line_end_is_said():
+    assert diff("a\nb", "a\nb\n") == (
+        "--- old\n+++ new\n@@ -1,2 +1,2 @@\n a\n-b\n\\ No newline at end of file\n+b\n"
+    )
+
+
+def test_texts_without_any_structure_are_compared_in_bounded_time():
+    old = "\n".join("ab"[n * n % 7 % 2] for n in range(100_000))
+    assert diff(old, old[1:]).startswith("--- old\n+++ new\n@@ ")

@@ -1,0 +1,657 @@
+"""Balancing strategies, slow start, zones and retries."""
+
+from __future__ import annotations
+
+import collections
+import math
+import random
+
+import pytest
+from benchmarks import queues
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from rollbook import balance
+from rollbook.balance import consistent_hash as balance_ring
+from rollbook.errors import Problem
+from rollbook.model import Instance
+from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing, check_balancing
+
+
+def an_instance(name, **fields):
+    return Instance(**{"key": name, "ip": name, "port": 80, **fields})
+
+
+class Clock:
+    def __init__(self):
+        self.now = 1000.0
+
+    def __call__(self):
+        return self.now
+
+
+def surroundings(seed=1, clock=None, rules=None, zone=""):
+    clock = clock or Clock()
+    outliers = balance.Outliers(rules) if rules else None
+    return balance.Surroundings(
+        random.Random(seed), clock, balance.Feedback(clock, outliers), zone=lambda: zone
+    )
+
+
+def test_only_healthy_enabled_instances_with_weight_and_port_are_eligible():
+    good = an_instance("a")
+    others = [
+        an_instance("b", healthy=False),
+        an_instance("c", enabled=False),
+        an_instance("d", weight=0.0),
+        an_instance("e", port=0),
+    ]
+    assert balance.eligible([*others, good]) == (good,)
+
+
+def test_instance_without_port_does_not_count_for_protection():
+    good, bad = an_instance("a"), an_instance("b", healthy=False)
+    consumers = [an_instance(f"c{n}", port=0) for n in range(9)]
+    assert balance.eligible([good, bad, *consumers], 0.5) == (good, bad)
+
+
+@pytest.mark.parametrize("name", balance.STRATEGIES)
+def test_strategies_pick_none_of_none_and_the_only_one(name):
+    strategy = balance.strategy(name, surroundings())
+    assert strategy.pick((), "") is None
+    assert strategy.pick((an_instance("a"),), "").key == "a"
+    assert strategy.pick((), "") is None
+    assert strategy.pick((an_instance("b"),), "").key == "b"
+
+
+def test_unknown_strategy_is_refused_with_accepted_names():
+    with pytest.raises(Problem) as refused:
+        balance.strategy("best", surroundings())
+    assert refused.value.field == "strategy"
+    assert "round-robin" in refused.value.accepted
+    assert next(iter(balance.STRATEGIES)) == balance.DEFAULT_STRATEGY
+
+
+# --- smooth weighted round robin ------------------------------------------------------------------------
+
+WEIGHTS = st.dictionaries(st.sampled_from("abcdefgh"), st.integers(1, 9), min_size=1)
+
+
+def weighted(weights):
+    return tuple(an_instance(k, weight=float(w)) for k, w in weights.items())
+
+
+def picks(strategy, instances, count):
+    return "".join(strategy.pick(instances).key for _ in range(count))
+
+
+def test_smooth_weighted_round_robin_spreads_weights_5_1_1():
+    instances = weighted({"a": 5, "b": 1, "c": 1})
+    assert picks(balance.SmoothWeightedRoundRobin(), instances, 14) == "aaabaac" * 2
+
+
+@given(WEIGHTS)
+def test_smooth_weighted_round_robin_is_exactly_proportional(weights):
+    chosen = picks(balance.SmoothWeightedRoundRobin(), weighted(weights), 3 * sum(weights.values()))
+    assert collections.Counter(chosen) == {k: 3 * w for k, w in weights.items()}
+
+
+@given(WEIGHTS, st.integers())
+def test_smooth_weighted_round_robin_deviates_by_less_than_one_pick(weights, seed):
+    instances = weighted(weights)
+    strategy = balance.SmoothWeightedRoundRobin(random.Random(seed))
+    total = sum(weights.values())
+    taken = collections.Counter()
+    for n in range(1, 3 * total + 1):
+        taken[strategy.pick(instances).key] += 1
+        for key, weight in weights.items():
+            # In whole numbers: taken - n * weight / total, times total.
+            assert abs(taken[key] * total - n * weight) < total, (key, n)
+
+
+@given(st.dictionaries(st.sampled_from("abcdefgh"), st.floats(0.001, 10_000), min_size=1))
+def test_smooth_weighted_round_robin_keeps_shares_for_any_weights(weights):
+    instances = tuple(an_instance(k, weight=w) for k, w in weights.items())
+    total = sum(weights.values())
+    chosen = collections.Counter(picks(balance.SmoothWeightedRoundRobin(), instances, 200))
+    for key, weight in weights.items():
+        assert abs(chosen[key] - 200 * weight / total) < 1 + 1e-6
+
+
+@given(st.lists(st.tuples(WEIGHTS, st.integers(0, 12)), max_size=30), st.integers())
+def test_smooth_weighted_round_robin_keeps_shares_when_the_list_changes(phases, seed):
+    """An instance that stays gets the sum of its shares over all lists."""
+    strategy = balance.SmoothWeightedRoundRobin(random.Random(seed))
+    share = collections.Counter()
+    taken = collections.Counter()
+    for others, count in phases:
+        instances = weighted({**others, "x": 3})
+        for _ in range(count):
+            taken[strategy.pick(instances).key] += 1
+            share["x"] += 3 / (sum(others.values()) + 3)
+    assert abs(taken["x"] - share["x"]) < 2
+
+
+def test_list_that_changes_at_every_pick_does_not_favor_one_instance():
+    strategy = balance.SmoothWeightedRoundRobin()
+    lists = [weighted({"a": 1, "b": 1, "c": 1, "d": weight}) for weight in (1, 2)]
+    chosen = collections.Counter(strategy.pick(lists[n % 2]).key for n in range(300))
+    # d's share is a quarter and two fifths by turns.
+    assert abs(chosen["d"] - 97.5) < 2
+    assert all(abs(chosen[key] - 67.5) < 2 for key in "abc")
+
+
+def test_callers_that_start_together_begin_with_different_instances():
+    instances = weighted(dict.fromkeys("abcdefgh", 1))
+    for name in balance.STRATEGIES:
+        first = {balance.strategy(name, surroundings(n)).pick(instances, "").key for n in range(100)}
+        assert first == set("abcdefgh"), name
+
+
+# --- the others -----------------------------------------------------------------------------------------
+
+
+def test_round_robin_continues_after_a_change():
+    strategy = balance.RoundRobin()
+    a, b, c, d = (an_instance(n) for n in "abcd")
+    assert picks(strategy, (c, a, b), 2) == "ab"
+    assert picks(strategy, (a, d, c), 3) == "cda"
+    assert strategy.pick(()) is None
+    assert picks(strategy, (d, b, a), 4) == "bdab"
+
+
+def test_only_weighted_random_follows_weights():
+    instances = weighted({"a": 9, "b": 1})
+    chosen = collections.Counter(picks(balance.WeightedRandom(random.Random(7)), instances, 1000))
+    assert 850 < chosen["a"] < 950
+    chosen = collections.Counter(picks(balance.Random(random.Random(7)), instances, 1000))
+    assert 430 < chosen["a"] < 570
+
+
+def test_weighted_random_follows_changed_weights():
+    strategy = balance.WeightedRandom(random.Random(7))
+    picks(strategy, weighted({"a": 9, "b": 1}), 10)
+    assert set(picks(strategy, weighted({"b": 1, "c": 0.001}), 20)) == {"b"}
+
+
+class Top(random.Random):
+    """The largest possible fraction."""
+
+    def random(self):
+        return 1 - 2**-53
+
+
+@pytest.mark.parametrize("name", ["random", "weighted-random", "response-time"])
+def test_draw_index_never_exceeds_the_last_index(name):
+    instances = tuple(an_instance(str(n), weight=0.1) for n in range(10))
+    clock = Clock()
+    assert balance.strategy(name, balance.Surroundings(Top(), clock)).pick(instances, "") is instances[-1]
+
+
+def test_power_of_two_choices_never_compares_an_instance_with_itself():
+    instances = tuple(an_instance(str(n), weight=0.1) for n in range(10))
+    context = balance.Surroundings(Top(), Clock())
+    context.feedback.reported("9", 1.0)
+    assert balance.strategy("power-of-two-choices", context).pick(instances, "").key == "8"
+
+
+# --- properties of all strategies -----------------------------------------------------------------------
+
+IGNORE_WEIGHTS = {"round-robin", "random"}
+
+
+@given(
+    st.sampled_from(sorted(balance.STRATEGIES)),
+    st.dictionaries(st.sampled_from("abcdef"), st.integers(1, 9), min_size=1),
+    st.integers(),
+)
+@settings(max_examples=60, deadline=None)
+def test_shares_converge_to_weights(name, weights, seed):
+    """While all instances are alike, only weights count, for every strategy."""
+    instances = weighted(weights)
+    strategy = balance.strategy(name, surroundings(seed))
+    total = sum(weights.values())
+    count = 4000
+    chosen = collections.Counter(strategy.pick(instances, "").key for _ in range(count))
+    for key, weight in weights.items():
+        share = 1 / len(weights) if name in IGNORE_WEIGHTS else weight / total
+        # Five standard deviations of chance; and the points of a hash ring lie as they do.
+        tolerance = 5 * math.sqrt(count * share * (1 - share)) + 1
+        if name == "consistent-hash":
+            tolerance += 5 * count * share / math.sqrt(balance_ring.count_ring_points(instances)[key])
+        assert abs(chosen[key] - count * share) <= tolerance, (key, chosen)
+
+
+@given(st.sampled_from(sorted(balance.STRATEGIES)), WEIGHTS, st.integers())
+@settings(max_examples=50, deadline=None)
+def test_same_seed_gives_the_same_picks(name, weights, seed):
+    instances = weighted(weights)
+    runs = []
+    for _ in range(2):
+        context = surroundings(seed)
+        strategy = balance.strategy(name, context)
+        run = []
+        for n in range(30):
+            key = strategy.pick(instances, str(n % 7)).key
+            context.feedback.begun(key)
+            if n % 3:
+                context.feedback.ended(key, 0.01 * n)
+            run.append(key)
+        runs.append(run)
+    assert runs[0] == runs[1]
+
+
+ANY_INSTANCE = st.builds(
+    an_instance,
+    st.text("abcdefghijklmnop", min_size=1, max_size=1),
+    healthy=st.booleans(),
+    enabled=st.booleans(),
+    weight=st.sampled_from([0.0, 0.5, 1.0, 7.0]),
+    cluster=st.sampled_from(["zone-a", "zone-b"]),
+)
+LISTS = st.lists(ANY_INSTANCE, min_size=1, max_size=8, unique_by=lambda i: i.key).map(tuple)
+
+
+@given(
+    st.sampled_from(sorted(balance.STRATEGIES)),
+    st.lists(LISTS, min_size=1, max_size=4),
+    st.sampled_from([0.0, 0.7, 1.0]),
+    st.sampled_from([0.0, 30.0]),
+    st.sets(st.sampled_from("abcdefghijklmnop")),
+    st.integers(),
+)
+@settings(max_examples=100, deadline=None)
+def test_unhealthy_instances_are_not_picked_while_there_is_a_healthy_one(
+    name, lists, zone, slow, failing, seed
+):
+    """Not unhealthy, disabled, without weight or ejected; and always one if there is one."""
+    clock = Clock()
+    context = surroundings(seed, clock, balance.Rules(failures=2, share=1.0), zone="zone-a")
+    balancer = balance.Balancer(context, Balancing(strategy=name, prefer_zone=zone, slow_start=slow))
+    for listed in lists:
+        fit = balance.eligible(listed)
+        for n in range(12):
+            clock.now += 4.0
+            admitted = context.feedback.outliers.admitted(fit, clock.now)
+            chosen = balancer.pick(fit, listed, str(n))
+            if not fit:
+                assert chosen is None
+                continue
+            assert any(chosen is i for i in listed), "as the catalog has it, regardless of its share"
+            assert chosen in admitted
+            context.feedback.begun(chosen.key)
+            context.feedback.ended(chosen.key, 0.1, failed=chosen.key in failing)
+
+
+# --- those that look at requests ------------------------------------------------------------------------
+
+
+@given(WEIGHTS, st.lists(st.booleans(), max_size=80), st.integers())
+def test_least_connections_picks_the_least_busy(weights, steps, seed):
+    instances = weighted(weights)
+    context = surroundings(seed)
+    strategy = balance.strategy("least-connections", context)
+    open_ = []
+    rng = random.Random(seed)
+    for begins in steps:
+        if begins or not open_:
+            load = {k: open_.count(k) / w for k, w in weights.items()}
+            chosen = strategy.pick(instances, "").key
+            assert load[chosen] == min(load.values())
+            context.feedback.begun(chosen)
+            open_.append(chosen)
+        else:
+            context.feedback.ended(open_.pop(rng.randrange(len(open_))), 0.1)
+
+
+def test_least_connections_handles_more_changes_than_feedback_remembers():
+    context = surroundings()
+    strategy = balance.strategy("least-connections", context)
+    instances = weighted({"a": 1, "b": 1})
+    strategy.pick(instances, "")
+    for _ in range(1000):
+        context.feedback.begun("a")
+    assert picks(strategy, instances, 5) == "bbbbb"
+
+
+def test_least_connections_does_not_let_a_busy_instance_catch_up():
+    context = surroundings()
+    strategy = balance.strategy("least-connections", context)
+    instances = weighted({"a": 1, "b": 1, "c": 1})
+    context.feedback.begun("a")
+    assert "a" not in picks(strategy, instances, 100)
+    context.feedback.ended("a", 1.0)
+    assert picks(strategy, instances, 30).count("a") <= 11
+
+
+def test_response_time_gives_half_the_requests_for_twice_the_time():
+    clock = Clock()
+    context = surroundings(3, clock)
+    strategy = balance.strategy("response-time", context)
+    instances = weighted({"a": 1, "b": 1, "new": 1})
+    context.feedback.reported("a", 0.1)
+    context.feedback.reported("b", 0.2)
+    chosen = collections.Counter(strategy.pick(instances, "").key for _ in range(13_000))
+    assert abs(chosen["a"] - 6000) < 300
+    assert abs(chosen["b"] - 3000) < 300
+    assert abs(chosen["new"] - 4000) < 300
+    context.feedback.reported("b", 20.0)
+    clock.now += 1.0
+    assert picks(strategy, instances, 100).count("b") < 5
+
+
+def test_power_of_two_choices_picks_the_sooner_answer():
+    context = surroundings(3)
+    strategy = balance.strategy("power-of-two-choices", context)
+    instances = weighted({"a": 1, "b": 1, "c": 1})
+    for key, seconds in (("a", 0.01), ("b", 0.02), ("c", 1.0)):
+        context.feedback.reported(key, seconds)
+    chosen = collections.Counter(strategy.pick(instances, "").key for _ in range(3000))
+    assert not chosen["c"], "the other candidate is always quicker"
+    assert abs(chosen["a"] - 2000) < 200
+    for _ in range(300):
+        context.feedback.begun("a")
+    assert "a" not in picks(strategy, instances, 50)
+
+
+@pytest.mark.parametrize(
+    "name", ["least-connections", "response-time", "power-of-two-choices", "consistent-hash"]
+)
+def test_load_aware_strategies_spare_slow_instances(name):
+    """Simulated: one of ten instances takes 5 times as long, and would be overloaded by its even share."""
+    scene = queues.SCENES["one takes 5 times as long"]
+    even, ours, best = (
+        queues.waits(scene, strategy, seed=1, seconds=10.0) for strategy in ("round-robin", name, "")
+    )
+    nearly_all = int(0.99 * len(ours))
+    assert ours[nearly_all] < even[nearly_all] / 10
+    assert ours[nearly_all] < 10 * best[nearly_all]
+    assert ours[nearly_all // 2] < 4 * best[nearly_all // 2]
+
+
+# --- consistent hash ------------------------------------------------------------------------------------
+
+KEYS = [f"user-{n}" for n in range(1000)]
+
+
+def owners(instances, seed=0):
+    strategy = balance.strategy("consistent-hash", surroundings(seed))
+    return {key: strategy.pick(instances, key).key for key in KEYS}
+
+
+@given(st.integers(2, 30), st.integers(0), st.integers())
+@settings(max_examples=30, deadline=None)
+def test_consistent_hash_moves_only_the_keys_of_a_removed_instance(count, which, seed):
+    names = [f"10.0.0.{n}:80" for n in range(count)]
+    instances = tuple(an_instance(name) for name in names)
+    gone = names[which % count]
+    others = tuple(i for i in instances if i.key != gone)
+    before, after = owners(instances), owners(others, seed)
+    moved = {key for key in KEYS if before[key] != after[key]}
+    assert moved == {key for key, owner in before.items() if owner == gone}
+    # Five standard deviations of where the points of one lie, and of where the keys do.
+    part = len(KEYS) / count
+    assert len(moved) <= part * (1 + 5 / math.sqrt(balance_ring.POINTS_PER_INSTANCE)) + 5 * math.sqrt(part)
+
+
+def test_consistent_hash_does_not_depend_on_earlier_lists():
+    strategy = balance.strategy("consistent-hash", surroundings())
+    many = {f"i{n}": 1 for n in range(200)}
+    for names in ("abc", "bcd", "dxyz", "a", "abcdefgh", many, [*many, "a"], list(many)[1:]):
+        strategy.pick(weighted(dict.fromkeys(names, 1)), "x")
+    instances = weighted({"c": 2, "h": 1, "z": 5})
+    assert {key: strategy.pick(instances, key).key for key in KEYS} == owners(instances)
+
+
+def test_consistent_hash_survives_colliding_points(monkeypatch):
+    """It happens once in ten billion long lists, or on purpose."""
+    hashed = balance_ring.hash_to_ring
+    monkeypatch.setattr(balance_ring, "hash_to_ring", lambda text: hashed(text) % 10_007)
+    strategy = balance.strategy("consistent-hash", surroundings())
+    rng = random.Random(5)
+    for _ in range(200):
+        instances = weighted({k: rng.randint(1, 3) for k in rng.sample("abcdefghij", rng.randint(1, 10))})
+        for key in KEYS[:10]:
+            assert strategy.pick(instances, key) in instances
+
+
+@given(WEIGHTS, st.lists(st.sampled_from("xyz"), min_size=1, max_size=60))
+@settings(deadline=None)
+def test_consistent_hash_bounds_the_load_of_an_instance(weights, keys):
+    instances = weighted(weights)
+    context = surroundings()
+    strategy = balance.strategy("consistent-hash", context)
+    total = sum(weights.values())
+    for count, key in enumerate(keys, 1):
+        chosen = strategy.pick(instances, key).key
+        context.feedback.begun(chosen)
+        bound = math.ceil(balance_ring.MAX_LOAD_FACTOR * count * weights[chosen] / total)
+        assert context.feedback.in_flight(chosen) <= bound
+
+
+# --- zones, newcomers, the ejected ----------------------------------------------------------------------
+
+
+def in_zones(**healthy):
+    """Ten instances in each zone, of which so many are healthy."""
+    return tuple(
+        an_instance(f"{zone}{n}", cluster=zone, healthy=n < count)
+        for zone, count in healthy.items()
+        for n in range(10)
+    )
+
+
+def share_of(balancer, listed, wanted, count=1000):
+    fit = balance.eligible(listed)
+    return sum(wanted(balancer.pick(fit, listed)) for _ in range(count)) / count
+
+
+@pytest.mark.parametrize(("healthy", "stays"), [(10, 1.0), (7, 1.0), (6, 6 / 7), (1, 1 / 7), (0, 0.0)])
+def test_requests_stay_in_the_zone_while_enough_of_it_is_usable(healthy, stays):
+    balancer = balance.Balancer(surroundings(zone="a"), Balancing(prefer_zone=0.7))
+    assert share_of(balancer, in_zones(a=healthy, b=10), lambda i: i.cluster == "a") == pytest.approx(
+        stays, abs=0.01
+    )
+
+
+def test_zone_alone_gets_all_requests_and_empty_zone_none():
+    balancer = balance.Balancer(surroundings(zone="a"), Balancing(strategy="random", prefer_zone=1.0))
+    assert share_of(balancer, in_zones(a=2), lambda i: i.cluster == "a") == 1.0
+    assert share_of(balancer, in_zones(b=2), lambda i: i.cluster == "b") == 1.0
+
+
+def test_slow_start_applies_to_new_instances_but_not_to_the_first_list():
+    clock = Clock()
+    balancer = balance.Balancer(surroundings(clock=clock), Balancing(slow_start=100.0))
+    three, four = weighted(dict.fromkeys("abc", 1)), weighted(dict.fromkeys("abcd", 1))
+    assert share_of(balancer, three, lambda i: i.key == "a", 300) == pytest.approx(1 / 3, abs=0.01)
+    fit = balance.eligible(four)
+    seen = []
+    for _ in range(5):
+        seen.append(sum(balancer.pick(fit, four).key == "d" for _ in range(1000)) / 1000)
+        clock.now += 25.0
+    assert seen == pytest.approx([0.1 / 3.1, 0.25 / 3.25, 0.5 / 3.5, 0.75 / 3.75, 0.25], abs=0.005)
+
+
+def test_failing_instance_is_ejected_and_then_probed():
+    clock = Clock()
+    context = surroundings(clock=clock, rules=balance.Rules(failures=2, ejection=10.0))
+    balancer = balance.Balancer(context, Balancing(strategy="round-robin"))
+    instances = weighted(dict.fromkeys("abc", 1))
+    for _ in range(2):
+        context.feedback.reported("b", 0.1, failed=True)
+    assert "b" not in {balancer.pick(instances, instances).key for _ in range(10)}
+    clock.now += 10.0
+    assert [balancer.pick(instances, instances).key for _ in range(10)].count("b") == 1
+    context.feedback.reported("b", 0.1)
+    assert [balancer.pick(instances, instances).key for _ in range(9)].count("b") == 3
+
+
+def test_retry_goes_to_another_instance():
+    context = surroundings()
+    instances = weighted({"a": 100, "b": 1, "c": 1})
+    for name in balance.STRATEGIES:
+        balancer = balance.Balancer(context, Balancing(strategy=name))
+        for _ in range(20):
+            assert balancer.pick(instances, instances, "k", tried={"a", "b"}).key == "c"
+        assert balancer.pick(instances, instances, "k", tried="abc") is None
+
+
+KEEP_A_POSITION = {"round-robin", "smooth-weighted-round-robin", "least-connections"}
+
+
+@given(
+    st.sampled_from(sorted(balance.STRATEGIES)),
+    st.lists(st.integers(1, 9), min_size=2, max_size=12),
+    st.floats(0, 1),
+    st.integers(),
+)
+@settings(max_examples=150, deadline=None)
+def test_retries_go_by_weight_and_do_not_change_first_requests(name, weights, failing, seed):
+    """For all strategies, numbers of instances and shares of failing ones."""
+    instances = weighted({f"i{n}": weight for n, weight in enumerate(weights)})
+    good = {i.key: 1 if name in IGNORE_WEIGHTS else i.weight for i in instances}
+    for i in instances[: round(failing * (len(instances) - 1))]:
+        del good[i.key]
+    undisturbed, balancer = (balance.Balancer(surroundings(seed), Balancing(strategy=name)) for _ in range(2))
+    count = 1000
+    first, again = collections.Counter(), collections.Counter()
+    for _ in range(count):
+        tried = []
+        chosen = balancer.pick(instances, instances).key
+        first[chosen] += 1
+        if name in KEEP_A_POSITION:
+            assert chosen == undisturbed.pick(instances, instances).key
+        while chosen not in good:
+            tried.append(chosen)
+            chosen = balancer.pick(instances, instances, tried=tried).key
+            assert chosen not in tried
+            again[chosen] += 1
+    if name in KEEP_A_POSITION:
+        served = sum(again[key] for key in good)
+        for key, weight in good.items():
+            assert abs(again[key] - served * weight / sum(good.values())) < 2, again
+        return
+    for i in instances:
+        share = 1 / len(weights) if name in IGNORE_WEIGHTS else i.weight / sum(weights)
+        tolerance = 5 * math.sqrt(count * share * (1 - share)) + 1
+        if name == "consistent-hash":
+            tolerance += 5 * count * share / math.sqrt(balance_ring.count_ring_points(instances)[i.key])
+        assert abs(first[i.key] - count * share) <= tolerance, first
+
+
+def test_first_requests_stay_even_if_one_of_two_instances_fails():
+    instances = weighted({"good": 1, "broken": 1})
+    balancer = balance.Balancer(surroundings(), DEFAULT_BALANCING)
+    first = collections.Counter()
+    for _ in range(40):
+        chosen = balancer.pick(instances, instances).key
+        first[chosen] += 1
+        if chosen == "broken":
+            assert balancer.pick(instances, instances, tried={chosen}).key == "good"
+    assert first == {"good": 20, "broken": 20}
+
+
+def test_retries_are_fair_whichever_instances_fail():
+    """An instance that is excluded every second time still gets its retries."""
+    instances = weighted(dict.fromkeys("abc", 1))
+    balancer = balance.Balancer(surroundings(), DEFAULT_BALANCING)
+    again = collections.Counter(
+        balancer.pick(instances, instances, tried={"ab"[n % 2]}).key for n in range(300)
+    )
+    assert min(again.values()) >= 75, again
+
+
+def test_instance_excluded_for_long_does_not_get_all_retries():
+    instances = weighted(dict.fromkeys("abc", 1))
+    balancer = balance.Balancer(surroundings(), DEFAULT_BALANCING)
+    for _ in range(300):
+        balancer.pick(instances, instances, tried={"a"})
+    again = collections.Counter(balancer.pick(instances, instances, tried={"b"}).key for _ in range(20))
+    assert again["c"] >= 8, again
+
+
+def test_retry_with_key_goes_to_the_next_instance_on_the_ring():
+    """So two instances have a key's cached data, and not all."""
+    instances = weighted(dict.fromkeys("abcdefgh", 1))
+    strategy = balance.strategy("consistent-hash", surroundings())
+    balancer = balance.Balancer(surroundings(3), Balancing(strategy="consistent-hash"))
+    for key in KEYS[:100]:
+        owner = strategy.pick(instances, key)
+        others = tuple(i for i in instances if i is not owner)
+        for _ in range(3):
+            assert balancer.pick(instances, instances, key, tried={owner.key}) in others
+        again = {balancer.pick(instances, instances, key, tried={owner.key}).key for _ in range(5)}
+        assert again == {balance.strategy("consistent-hash", surroundings()).pick(others, key).key}
+
+
+def test_retries_use_custom_weights():
+    idle = {"a": 3.0, "b": 1.0, "c": 0.0, "d": 9.0}
+    own = balance.Weighed(balance.SmoothWeightedRoundRobin(), lambda i: idle[i.key])
+    instances = weighted(dict.fromkeys("abcd", 1))
+    balancer = balance.Balancer(surroundings(), strategy=own)
+    again = collections.Counter(balancer.pick(instances, instances, tried={"d"}).key for _ in range(40))
+    assert again == {"a": 30, "b": 10}
+
+
+def test_any_strategy_can_use_custom_weights():
+    strategy = balance.Weighed(balance.SmoothWeightedRoundRobin(), lambda i: float(i.metadata["idle"]))
+    instances = tuple(an_instance(k, metadata={"idle": v}) for k, v in {"a": "3", "b": "1", "c": "0"}.items())
+    assert collections.Counter(picks(strategy, instances, 40)) == {"a": 30, "b": 10}
+    assert strategy.pick(instances) in instances
+
+
+# --- precedence of settings -----------------------------------------------------------------------------
+
+
+def in_turns(balancer, instances):
+    """Whether weights are ignored, as round robin does."""
+    fit = balance.eligible(instances)
+    chosen = collections.Counter(balancer.pick(fit, instances).key for _ in range(20))
+    return len(set(chosen.values())) == 1
+
+
+def test_caller_settings_go_before_the_service_and_defaults():
+    uneven = weighted({"a": 4, "b": 1})
+    fair, turns = Balancing(strategy="smooth-weighted-round-robin"), Balancing(strategy="round-robin")
+    balancer = balance.Balancer(surroundings(), defaults=turns)
+    assert in_turns(balancer, uneven)
+    balancer.apply_service_settings(fair)
+    assert not in_turns(balancer, uneven)
+    balancer.apply_service_settings(DEFAULT_BALANCING)
+    assert in_turns(balancer, uneven)
+    balancer = balance.Balancer(surroundings(), turns, defaults=fair)
+    balancer.apply_service_settings(Balancing(strategy="weighted-random"))
+    assert in_turns(balancer, uneven)
+
+
+def test_unknown_strategy_in_service_settings_falls_back_to_the_default(caplog):
+    balancer = balance.Balancer(surroundings(), defaults=Balancing(strategy="round-robin"))
+    balancer.apply_service_settings(Balancing(strategy="by-the-moon"))
+    assert in_turns(balancer, weighted({"a": 4, "b": 1}))
+    assert "by-the-moon" in caplog.text
+
+
+def test_balancing_settings_merge_by_field():
+    assert Balancing(strategy="random").over(Balancing(strategy="x", slow_start=3.0)) == Balancing(
+        strategy="random", slow_start=3.0
+    )
+    assert Balancing(prefer_zone=0.0).over(Balancing(prefer_zone=0.7)).prefer_zone == 0.0
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("strategy", "Best"),
+        ("strategy", ""),
+        ("strategy", "a" * 64),
+        ("prefer_zone", 1.1),
+        ("prefer_zone", math.nan),
+        ("slow_start", -1.0),
+        ("slow_start", math.inf),
+    ],
+)
+def test_invalid_balancing_settings_are_refused_by_field(field, value):
+    with pytest.raises(Problem) as refused:
+        check_balancing(Balancing(**{field: value}), "balancing.")
+    assert refused.value.field == f"balancing.{field}"
