@@ -19,7 +19,7 @@ from benchmarks.http_load import request
 from benchmarks.nacos_grpc import connect_client, encode_request
 from rollbook import protocol
 from rollbook_common.program.system_resources import raise_descriptor_limit
-from rollbook_registry.configs.sizes import RECORD_BYTES
+from rollbook_registry.configs.core.sizes import RECORD_BYTES
 from rollbook_registry.naming.services import metadata_size
 
 if TYPE_CHECKING:

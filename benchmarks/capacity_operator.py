@@ -19,7 +19,7 @@ from benchmarks.chart import Chart
 from benchmarks.process import Process, Skipped, free_port
 from benchmarks.report import Result, once
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
-from rollbook_registry.configs.sizes import RECORD_BYTES
+from rollbook_registry.configs.core.sizes import RECORD_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

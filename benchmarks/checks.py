@@ -21,15 +21,15 @@ from rollbook.model import Entry
 from rollbook.model.records import Check
 from rollbook_common.net.address_filter import AddressFilter
 from rollbook_common.program import logs
-from rollbook_registry.checks.checker import ActiveHealthChecker
-from rollbook_registry.checks.probes import Prober
+from rollbook_registry.discovery.checks.checker import ActiveHealthChecker
+from rollbook_registry.discovery.checks.probes import Prober
 from rollbook_registry.metrics import CheckMetrics
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from benchmarks.comparison import Options
-    from rollbook_registry.checks.verdict import ProbeOutcome
+    from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome
 
 UNDER_WAY: Final = 100
 """Concurrent checks, ours and the limit's: the setting's default."""

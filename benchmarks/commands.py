@@ -27,11 +27,11 @@ from rollbook.model.identifiers import ServiceKey, parse_instance_key
 from rollbook_common.api.responses import RegistrationResult
 from rollbook_common.program.logs import configure_logging
 from rollbook_registry.api.http.instances import InstanceBody
-from rollbook_registry.auth import permissions
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.app.server import RegistryServer
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.server import RegistryServer
-from rollbook_registry.settings import RegistrySettings
 
 if TYPE_CHECKING:
     from benchmarks.comparison import Options

@@ -8,7 +8,7 @@ from __future__ import annotations
 import gc
 from typing import Self
 
-from rollbook_registry import cli
+from rollbook_registry.app import cli
 from rollbook_registry.runtime.garbage_collection import GarbageCollector
 
 

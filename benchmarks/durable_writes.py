@@ -27,12 +27,12 @@ from benchmarks.report import Result, Row, Spread
 from benchmarks.web_socket import WebSocket, connect, masked
 from rollbook import protocol
 from rollbook.model.records import Check, PersistentInstance
-from rollbook_registry.records import codec
-from rollbook_registry.records.kinds import Override, OverrideChange, PersistentInstanceChange
-from rollbook_registry.records.stores.etcd import json_codec
+from rollbook_registry.naming.record_kinds import Override, OverrideChange, PersistentInstanceChange
+from rollbook_registry.storage.core import codec
+from rollbook_registry.storage.etcd.core import json_codec
 
 if TYPE_CHECKING:
-    from rollbook_registry.records.record_kind import RecordChange
+    from rollbook_registry.storage.core.record_kind import RecordChange
 
 WRITERS: Final = (1, 100)
 INSTANCES: Final = 1000

@@ -17,7 +17,7 @@ from benchmarks.http_load import HttpLoad, request
 from benchmarks.replicas import COUNT, Replicas
 from benchmarks.report import Result, Row, Spread
 from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.replication import membership
+from rollbook_registry.replication.core import membership
 
 if TYPE_CHECKING:
     from benchmarks.comparison import Options

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Final
 from benchmarks import sample_instances
 from benchmarks.report import Result, Row, Spread
 from rollbook_common.program.logs import configure_logging
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.registry import Registry
-from rollbook_registry.settings import RegistrySettings
 
 if TYPE_CHECKING:
     from benchmarks.comparison import Options

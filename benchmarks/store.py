@@ -16,14 +16,14 @@ from benchmarks.report import Result, Row, Spread
 from rollbook.model import Entry
 from rollbook.model.identifiers import LeaseId
 from rollbook_common.program import logs
+from rollbook_registry.discovery.snapshots.core import snapshot_format
+from rollbook_registry.discovery.snapshots.snapshots import SnapshotManager
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.leases import LeaseKind, LeaseWrite
 from rollbook_registry.naming.quotas import Quotas
 from rollbook_registry.naming.state import ExpiryTimings
-from rollbook_registry.records.stores.interface import KeyChange
-from rollbook_registry.records.stores.sqlite import SqliteStore
-from rollbook_registry.snapshots import snapshot_format
-from rollbook_registry.snapshots.snapshots import SnapshotManager
+from rollbook_registry.storage.core.interface import KeyChange
+from rollbook_registry.storage.sqlite.store import SqliteStore
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -17,16 +17,16 @@ from prometheus_client.registry import Collector
 
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_common.api.store_failures import EtcdSpace
+from rollbook_registry.api.rejections import SETTINGS, RejectionLog
 from rollbook_registry.naming.events import EventReason
-from rollbook_registry.rejections import SETTINGS, RejectionLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from prometheus_client.core import Metric
 
+    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.services import ServiceIndex
-    from rollbook_registry.registry import Registry
 
 MAX_NAMESPACES: Final = 100
 """Maximum number of namespaces with their own label value, because clients can create namespaces freely."""

@@ -21,7 +21,7 @@ import yaml
 
 from rollbook_bridge.cli import main as bridge_command
 from rollbook_bridge.settings import BridgeSettings
-from rollbook_registry.etcd_member.cli import main as etcd
+from rollbook_registry.tools.etcd.cli import main as etcd
 from scenes import third_party_kinds
 from tlskit import Authority
 
@@ -693,8 +693,8 @@ def test_sidecars_get_the_resources_of_the_values(objects):
     [
         (
             "StatefulSet/rollbook-registry",
-            "rollbook_registry.cli",
-            "rollbook_registry.settings",
+            "rollbook_registry.app.cli",
+            "rollbook_registry.app.settings",
             "RegistrySettings",
         ),
         (

@@ -12,7 +12,7 @@ from ports import free_port
 from processkit import RegistryProcess
 from rollbook.client import Client
 from rollbook_common.kubernetes.kubernetes_api import KubeError
-from rollbook_registry.snapshots import snapshot_format
+from rollbook_registry.discovery.snapshots.core import snapshot_format
 from scenes.api_server_proxy import ApiServerProxy
 from scenes.control_plane import LEASES, ControlPlane, Watcher, until
 

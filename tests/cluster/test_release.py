@@ -21,7 +21,7 @@ from rollbook.errors import Problem
 from rollbook_common.kubernetes.kubernetes_api import JSON_PATCH, STRATEGIC_MERGE_PATCH, KubeApi, KubeError
 from rollbook_operator.resources.kinds import API_GROUP, API_PATH, API_VERSION, ResourceKind
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from rollbook_registry.auth.identity import PrivilegedAccounts
+from rollbook_registry.auth.core.identity import PrivilegedAccounts
 from rollbook_registry.auth.service_account_tokens import ServiceAccountAuthenticator
 from scenes.control_plane import Pods, Watcher
 from scenes.release import CHART, WITH_LEGACY_NAMES, WITHOUT_RESOURCES, left_behind

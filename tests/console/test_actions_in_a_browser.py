@@ -9,10 +9,10 @@ from playwright.async_api import expect
 
 from loginkit import CHEAP, start_with_users
 from rollbook.model import Entry
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT, make_user_identity
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, make_user_identity
+from rollbook_registry.auth.core.role_records import Grant, RoleRecord
 from rollbook_registry.auth.password_check import PasswordHasher
 from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.records.roles import Grant, RoleRecord
 from serverkit import until
 
 PASSWORD = "correct horse"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from playwright.async_api import expect
 
 from loginkit import SECRET, start_with_users
-from rollbook_registry.records.roles import ServiceGrant
+from rollbook_registry.auth.core.role_records import ServiceGrant
 
 
 async def test_enter_saves_a_role_instead_of_removing_its_first_row(start, page):

@@ -37,7 +37,7 @@ async def registry_process(directory, *flags: str):
     log = directory / "registry.log"
     with log.open("wb") as output:
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-c", "from rollbook_registry.cli import main; main()", "--auth", "none",
+            sys.executable, "-c", "from rollbook_registry.app.cli import main; main()", "--auth", "none",
             "--nacos-grpc", "false", "--data-dir", str(directory / "book"), "--http-port", str(http_port),
             "--session-port", str(session_port), *flags, stdout=output, stderr=output,
         )  # fmt: skip

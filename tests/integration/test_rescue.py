@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from debkit import unpacked
-from rollbook_registry.records.stores.interface import KeyChange, StoreOpenError, StoreOutcome
-from rollbook_registry.records.stores.sqlite import SqliteStore
+from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreOutcome
+from rollbook_registry.storage.sqlite.store import SqliteStore
 
 PAGE = (Path(__file__).parents[2] / "docs/guides/backup-and-restore.md").read_text()
 COMMANDS = re.findall(r"^ *\$ (sqlite3 .*rescued\.db.*)$", PAGE, re.MULTILINE)

@@ -88,7 +88,7 @@ async def test_killing_one_of_three_replicas_hides_no_instance(world, applicatio
 
 
 async def test_an_export_of_one_registry_can_be_imported_by_another(tmp_path):
-    records = [sys.executable, "-c", "from rollbook_registry.records.cli import main; main()"]
+    records = [sys.executable, "-c", "from rollbook_registry.tools.records.cli import main; main()"]
     persistent = {"ip": "10.0.0.7", "port": 9100, "ephemeral": False, "check": {"type": "none"}}
     async with RegistryProcess(tmp_path / "first") as first:
         assert (await first.request("POST", "/services/printers/instances", persistent))[0] == 201

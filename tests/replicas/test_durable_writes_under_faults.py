@@ -25,7 +25,7 @@ from fleet import PATIENCE, Fleet, until
 from linearizability import IMPOSSIBLE, Operation
 from rollbook import Client, events
 from rollbook.model import Entry
-from rollbook_registry.records.stores.etcd import json_codec
+from rollbook_registry.storage.etcd.core import json_codec
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -356,7 +356,7 @@ async def _records(scene, *arguments, given: bytes = b"") -> bytes:
     """Run ``rollbook-records`` as an administrator does."""
     process = await asyncio.create_subprocess_exec(
         *scene.network.host("clients").command(
-            sys.executable, "-c", "from rollbook_registry.records.cli import main; main()",
+            sys.executable, "-c", "from rollbook_registry.tools.records.cli import main; main()",
             *arguments, "--etcd-endpoints", ",".join(scene.etcd.urls),
         ),
         stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,

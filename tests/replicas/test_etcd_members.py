@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 
 from etcdmemberkit import Members, write_with_retries
-from rollbook_registry.records.stores.interface import KeyChange
+from rollbook_registry.storage.core.interface import KeyChange
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ import os
 import pytest
 
 from etcdmemberkit import Members, write_with_retries
-from rollbook_registry.records.stores.etcd.monitored_store import MonitoredEtcdStore
-from rollbook_registry.records.stores.interface import KeyChange
+from rollbook_registry.storage.core.interface import KeyChange
+from rollbook_registry.storage.etcd.monitored_store import MonitoredEtcdStore
 
 MIB = 1024 * 1024
 

@@ -21,14 +21,14 @@ from ports import free_port
 from processkit import RegistryProcess
 from rollbook.errors import Problem
 from rollbook_cli.commands import main
-from rollbook_registry.records.digests import IndexedStore
-from rollbook_registry.records.stores.etcd.access import EtcdAccess, EtcdEndpoints
-from rollbook_registry.records.stores.etcd.client import EtcdClient
-from rollbook_registry.records.stores.etcd.maintenance_api import EtcdMaintenanceApi
-from rollbook_registry.records.stores.etcd.monitored_store import MonitoredEtcdStore
-from rollbook_registry.records.stores.etcd.store import EtcdStore
-from rollbook_registry.records.stores.interface import KeyChange
-from rollbook_registry.records.stores.move_state import digest_value
+from rollbook_registry.storage.core.interface import KeyChange
+from rollbook_registry.storage.etcd.client import EtcdClient
+from rollbook_registry.storage.etcd.core.access import EtcdAccess, EtcdEndpoints
+from rollbook_registry.storage.etcd.maintenance_api import EtcdMaintenanceApi
+from rollbook_registry.storage.etcd.monitored_store import MonitoredEtcdStore
+from rollbook_registry.storage.etcd.store import EtcdStore
+from rollbook_registry.storage.move_state import digest_value
+from rollbook_registry.tools.records.digests import IndexedStore
 from serverkit import until
 
 MIB = 1024 * 1024

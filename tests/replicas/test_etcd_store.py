@@ -14,9 +14,9 @@ from etcdkit import certificates
 from ports import free_port
 from recordsink import RecordSink
 from rollbook.errors import Problem
-from rollbook_registry.records.stores.etcd.access import EtcdAccess
-from rollbook_registry.records.stores.etcd.store import EtcdStore
-from rollbook_registry.records.stores.interface import MAX_CHANGES, KeyChange, StoreOpenError, StoreState
+from rollbook_registry.storage.core.interface import MAX_CHANGES, KeyChange, StoreOpenError, StoreState
+from rollbook_registry.storage.etcd.core.access import EtcdAccess
+from rollbook_registry.storage.etcd.store import EtcdStore
 from serverkit import until
 
 PREFIX = "/rollbook/"

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from registrykit import an_entry
 from rollbook_registry.naming.leases import LeaseKind
-from rollbook_registry.transport.connection_limits import HttpPortKind
+from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from serverkit import starter
 
 pytestmark = pytest.mark.timeout(300)

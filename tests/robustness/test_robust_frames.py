@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from registrykit import a_ref, an_entry
 from rollbook import protocol
 from rollbook.model.digest import compute_list_digest
-from rollbook_registry.subscriptions.list_frames import NO_VERSION
+from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION
 from serverkit import until
 
 pytestmark = pytest.mark.timeout(300)

@@ -17,8 +17,8 @@ import pytest
 from processkit import LoggedProcess
 from registrykit import an_entry
 from rollbook.client import Client
-from rollbook_registry.server import RegistryServer
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.app.server import RegistryServer
+from rollbook_registry.app.settings import RegistrySettings
 
 pytestmark = pytest.mark.timeout(180)
 

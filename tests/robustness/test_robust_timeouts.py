@@ -12,7 +12,7 @@ from rawkit import GET, counted, fill
 from registrykit import ORDERS, an_entry
 from rollbook import protocol
 from rollbook_registry.api.sessions.connections import SESSION_ENCODINGS
-from rollbook_registry.subscriptions.list_frames import NO_VERSION, EncodedList
+from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION, EncodedList
 from serverkit import until
 
 pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows what a signal raises

@@ -8,7 +8,7 @@ import pytest
 
 from cachefilekit import check_copy, save_again_and_again
 from killkit import check_batches, check_life, lives, save_and_remove, write_batches
-from rollbook_registry.records.stores.sqlite import SqliteStore
+from rollbook_registry.storage.sqlite.store import SqliteStore
 
 
 @pytest.mark.parametrize("seed", [random.randrange(10**6) for _ in range(2)])

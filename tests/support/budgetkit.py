@@ -25,9 +25,10 @@ from loginkit import CHEAP, SECRET
 from rollbook.model import Entry, check_entry
 from rollbook.model.configs import MAX_CONFIG_BYTES, ConfigKey, compute_md5
 from rollbook.model.identifiers import make_service_key
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.auth.core.role_records import MAX_GRANTS, MAX_ROLES, Grant, RoleChange, RoleRecord
 from rollbook_registry.auth.password_check import PasswordHasher
-from rollbook_registry.configs.records import (
+from rollbook_registry.configs.core.records import (
     ConfigChange,
     ConfigRecord,
     ConfigTextChange,
@@ -35,7 +36,6 @@ from rollbook_registry.configs.records import (
     pack_content,
 )
 from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.records.roles import MAX_GRANTS, MAX_ROLES, Grant, RoleChange, RoleRecord
 from rollbook_registry.runtime.garbage_collection import YOUNG_OBJECTS
 
 if TYPE_CHECKING:

@@ -6,16 +6,16 @@ import contextlib
 import time
 
 from rollbook.model.configs import make_config_key
-from rollbook_registry.configs.catalog import ANY_CLIENT
+from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.configs.center import ConfigCenter
-from rollbook_registry.configs.subscriptions import ConfigListener
-from rollbook_registry.configs.write_request import Author
-from rollbook_registry.records.service import RecordService
-from rollbook_registry.records.stores.etcd.access import EtcdAccess
-from rollbook_registry.records.stores.etcd.store import EtcdStore
-from rollbook_registry.records.stores.sqlite import SqliteStore
-from rollbook_registry.registry import Registry
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.configs.core.catalog import ANY_CLIENT
+from rollbook_registry.configs.core.subscriptions import ConfigListener
+from rollbook_registry.configs.core.write_request import Author
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.storage.etcd.core.access import EtcdAccess
+from rollbook_registry.storage.etcd.store import EtcdStore
+from rollbook_registry.storage.record_service import RecordService
+from rollbook_registry.storage.sqlite.store import SqliteStore
 
 ALICE = Author("user:alice", "10.0.0.1")
 KEY = make_config_key("app.yaml")

@@ -126,7 +126,7 @@ async def _write_until_killed(process, http, url, records, chance) -> int:
 async def _registry(directory):
     environment = {k: v for k, v in os.environ.items() if not k.startswith("ROLLBOOK_")}
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", "from rollbook_registry.cli import main; main()", "--auth", "none",
+        sys.executable, "-c", "from rollbook_registry.app.cli import main; main()", "--auth", "none",
         "--nacos-grpc", "false", "--data-dir", str(directory), "--http-port", "0", "--session-port", "0",
         "--log-level", "info", env=environment, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip

@@ -15,10 +15,10 @@ import aiohttp
 from etcdkit import program
 from ports import free_port
 from rollbook.errors import Problem
-from rollbook_registry.records.stores.etcd.access import EtcdAccess
-from rollbook_registry.records.stores.etcd.store import EtcdStore
+from rollbook_registry.storage.etcd.core.access import EtcdAccess
+from rollbook_registry.storage.etcd.store import EtcdStore
 
-RUN = "from rollbook_registry.etcd_member.cli import main; main()"
+RUN = "from rollbook_registry.tools.etcd.cli import main; main()"
 
 HOSTS = "127.0.1.{ordinal}"
 """All of 127.0.0.0/8 is loopback."""

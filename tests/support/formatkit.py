@@ -18,7 +18,15 @@ from rollbook.model.balancing_settings import Balancing
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook.model.records import Check, PersistentInstance, ServiceSettings
-from rollbook_registry.configs.records import (
+from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord
+from rollbook_registry.auth.core.user_records import (
+    ScryptHash,
+    SigningKey,
+    SigningKeyChange,
+    User,
+    UserChange,
+)
+from rollbook_registry.configs.core.records import (
     BETA,
     FORMAL,
     ConfigChange,
@@ -31,9 +39,10 @@ from rollbook_registry.configs.records import (
     HistoryRecord,
     VersionKey,
 )
+from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_format
+from rollbook_registry.discovery.snapshots.core.journal_format import JournalEntry, LeaseRemoval
 from rollbook_registry.naming.leases import EntryRecord, LeaseKind, LeaseWrite, PodRecord
-from rollbook_registry.records import codec, export
-from rollbook_registry.records.kinds import (
+from rollbook_registry.naming.record_kinds import (
     Namespace,
     NamespaceChange,
     Override,
@@ -41,13 +50,11 @@ from rollbook_registry.records.kinds import (
     PersistentInstanceChange,
     ServiceSettingsChange,
 )
-from rollbook_registry.records.roles import Grant, RoleChange, RoleRecord
-from rollbook_registry.records.stores.sqlite import SqliteStore
-from rollbook_registry.records.users import ScryptHash, SigningKey, SigningKeyChange, User, UserChange
-from rollbook_registry.replication import messages
-from rollbook_registry.replication.messages import RefusalReason, ReplicaRank
-from rollbook_registry.snapshots import journal_format, snapshot_format
-from rollbook_registry.snapshots.journal_format import JournalEntry, LeaseRemoval
+from rollbook_registry.replication.core import messages
+from rollbook_registry.replication.core.messages import RefusalReason, ReplicaRank
+from rollbook_registry.storage.core import codec
+from rollbook_registry.storage.sqlite.store import SqliteStore
+from rollbook_registry.tools.records import export
 from rollbook_sidecar import cache_file
 from rollbook_sidecar.cache_file import SavedList
 

@@ -16,20 +16,20 @@ from pathlib import Path
 from rollbook.errors import Problem
 from rollbook.model import Entry
 from rollbook.model.identifiers import LeaseId
+from rollbook_registry.discovery.snapshots.core.snapshot_format import MAX_SLICE_RECORDS
+from rollbook_registry.discovery.snapshots.snapshots import SnapshotDirectory, SnapshotEvent, SnapshotManager
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.leases import LeaseKind
 from rollbook_registry.naming.state import ExpiryTimings
-from rollbook_registry.records.stores.interface import KeyChange
-from rollbook_registry.records.stores.sqlite import SqliteStore
-from rollbook_registry.snapshots.snapshot_format import MAX_SLICE_RECORDS
-from rollbook_registry.snapshots.snapshots import SnapshotDirectory, SnapshotEvent, SnapshotManager
+from rollbook_registry.storage.core.interface import KeyChange
+from rollbook_registry.storage.sqlite.store import SqliteStore
 
 CONTEXT = multiprocessing.get_context("forkserver")
 # By names that the server can import, because the tests' own directories are not on its path.
 CONTEXT.set_forkserver_preload(
     [
-        "rollbook_registry.records.stores.sqlite",
-        "rollbook_registry.snapshots.snapshots",
+        "rollbook_registry.storage.sqlite.store",
+        "rollbook_registry.discovery.snapshots.snapshots",
         "rollbook_registry.naming",
     ]
 )

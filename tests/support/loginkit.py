@@ -6,14 +6,14 @@ import random
 import time
 from typing import TYPE_CHECKING
 
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.auth.core.passwords import ScryptCost
 from rollbook_registry.auth.logins import LoginService
 from rollbook_registry.auth.password_check import PasswordHasher
-from rollbook_registry.auth.passwords import ScryptCost
-from rollbook_registry.records.service import RecordService
-from rollbook_registry.records.stores.sqlite import SqliteStore
-from rollbook_registry.registry import Registry
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.storage.record_service import RecordService
+from rollbook_registry.storage.sqlite.store import SqliteStore
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -101,7 +101,7 @@ class RegistryProcess(LoggedProcess):
             given = authority.settings().items()
             flags += tuple(f"--{name.replace('_', '-')}={path}" for name, path in given)
         super().__init__(
-            sys.executable, "-c", "from rollbook_registry.cli import main; main()", "--auth", "none",
+            sys.executable, "-c", "from rollbook_registry.app.cli import main; main()", "--auth", "none",
             "--nacos-grpc", "false", "--data-dir", str(directory / "book"), "--http-port", "0",
             "--session-port", "0", *flags,
         )  # fmt: skip

@@ -11,6 +11,7 @@ from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef, Instance
 from rollbook.model.digest import compute_list_digest
 from rollbook.model.identifiers import InstanceKey, LeaseId, ServiceKey
+from rollbook_registry.discovery.subscriptions.subscriptions import Subscriber
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import (
     EntryEvent,
@@ -24,7 +25,6 @@ from rollbook_registry.naming.expiry import LeaseExpiry, SelfPreservation, SelfP
 from rollbook_registry.naming.leases import EntryRecord, LeaseKind, LeaseWrite, PodRecord, http_lease_id
 from rollbook_registry.naming.state import ExpiryTimings
 from rollbook_registry.naming.timer_wheel import TimerWheel
-from rollbook_registry.subscriptions.subscriptions import Subscriber
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
 TICK = 0.25

@@ -9,8 +9,8 @@ import aiohttp
 
 from ports import free_port
 from registrykit import key_of
-from rollbook_registry.server import RegistryServer
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.app.server import RegistryServer
+from rollbook_registry.app.settings import RegistrySettings
 from serverkit import Registry, until
 
 FAST = {

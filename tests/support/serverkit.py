@@ -11,8 +11,8 @@ import msgspec
 
 from rollbook import protocol
 from rollbook.client import Client
-from rollbook_registry.server import RegistryServer
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.app.server import RegistryServer
+from rollbook_registry.app.settings import RegistrySettings
 
 
 async def until(condition, timeout=10.0):

@@ -10,7 +10,7 @@ import msgspec
 from loginkit import CHEAP, SECRET
 from rollbook.model import Entry
 from rollbook.protocol import GonePod
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_check import PasswordHasher
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 

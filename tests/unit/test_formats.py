@@ -27,18 +27,19 @@ from formatkit import (
 from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef
 from rollbook.model.records import Check
-from rollbook_registry.configs.catalog import ConfigCatalog, ConfigClient
-from rollbook_registry.configs.records import FORMAL, ConfigRecord, HistoryKey
-from rollbook_registry.records import codec, export
-from rollbook_registry.records.kinds import PersistentInstanceChange
-from rollbook_registry.records.stores.interface import KeyChange
-from rollbook_registry.records.stores.sqlite import SqliteStore
-from rollbook_registry.records.users import UserChange
-from rollbook_registry.replication import comparison, messages
-from rollbook_registry.replication.peers import handshake
-from rollbook_registry.snapshots import journal_format, snapshot_format
-from rollbook_registry.snapshots.snapshot_format import UnusableFileError
-from rollbook_registry.snapshots.snapshots import SnapshotDirectory
+from rollbook_registry.auth.core.user_records import UserChange
+from rollbook_registry.configs.core.catalog import ConfigCatalog, ConfigClient
+from rollbook_registry.configs.core.records import FORMAL, ConfigRecord, HistoryKey
+from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_format
+from rollbook_registry.discovery.snapshots.core.snapshot_format import UnusableFileError
+from rollbook_registry.discovery.snapshots.snapshots import SnapshotDirectory
+from rollbook_registry.naming.record_kinds import PersistentInstanceChange
+from rollbook_registry.replication.core import comparison, messages
+from rollbook_registry.replication.core import peer_handshake as handshake
+from rollbook_registry.storage.core import codec
+from rollbook_registry.storage.core.interface import KeyChange
+from rollbook_registry.storage.sqlite.store import SqliteStore
+from rollbook_registry.tools.records import export
 from rollbook_sidecar import cache_file
 from rollbook_sidecar.cache_file import CorruptCacheError
 

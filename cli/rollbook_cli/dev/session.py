@@ -174,7 +174,7 @@ class DevSession:
         ports = _choose_registry_ports(self._options)
         registry = await RollbookProcess.start(
             "registry",
-            "rollbook_registry.cli",
+            "rollbook_registry.app.cli",
             {
                 "host": LOOPBACK,
                 "http_port": ports.http,

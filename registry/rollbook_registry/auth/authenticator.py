@@ -15,7 +15,7 @@ from rollbook.errors import Problem
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.logins import LoginService
 
 MAX_IDENTITY_AGE: Final = 3600.0

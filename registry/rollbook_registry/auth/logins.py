@@ -20,32 +20,38 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook_common.files.text_files import BYTE_ORDER_MARK, decode_text
-from rollbook_registry.auth import passwords, permissions
-from rollbook_registry.auth.identity import ANONYMOUS_NACOS_CLIENT, ClientIdentity, make_user_identity
-from rollbook_registry.auth.password_check import PasswordChecker
-from rollbook_registry.auth.roles import remove_user_from_roles
-from rollbook_registry.auth.token_extraction import (
-    ACCEPTED_LOGIN_TOKEN,
-    TOKEN_FIELD,
-    make_invalid_token_error,
-    make_missing_token_error,
-)
-from rollbook_registry.records.logouts import (
+from rollbook_registry.auth.core import passwords, permissions
+from rollbook_registry.auth.core.identity import ANONYMOUS_NACOS_CLIENT, ClientIdentity, make_user_identity
+from rollbook_registry.auth.core.logout_records import (
     LOGOUTS,
     Logouts,
     LogoutsChange,
     make_session_id,
     make_subject_key,
 )
-from rollbook_registry.records.users import SigningKey, SigningKeyChange, User, UserChange, check_username
+from rollbook_registry.auth.core.token_extraction import (
+    ACCEPTED_LOGIN_TOKEN,
+    TOKEN_FIELD,
+    make_invalid_token_error,
+    make_missing_token_error,
+)
+from rollbook_registry.auth.core.user_records import (
+    SigningKey,
+    SigningKeyChange,
+    User,
+    UserChange,
+    check_username,
+)
+from rollbook_registry.auth.password_check import PasswordChecker
+from rollbook_registry.auth.roles import remove_user_from_roles
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
     from pathlib import Path
 
     from rollbook_registry.auth.password_check import PasswordHasher
-    from rollbook_registry.records.durable_records import DurableRecords
-    from rollbook_registry.records.service import RecordService
+    from rollbook_registry.naming.durable_records import DurableRecords
+    from rollbook_registry.storage.record_service import RecordService
 
 log = structlog.get_logger("rollbook.logins")
 
@@ -386,14 +392,14 @@ class LoginService:
         )
 
     async def _issue_token(self, name: str, user: User, session: str) -> LoginResult:
-        from rollbook_registry.auth import login_tokens  # noqa: PLC0415  # loads cryptography
+        from rollbook_registry.auth.core import login_tokens  # noqa: PLC0415  # loads cryptography
 
         key = await self._get_or_create_signing_key()
         claims = login_tokens.LoginClaims(name, user.series, int(self._wall()) + self._ttl, session)
         return LoginResult(login_tokens.sign_login_token(claims, key.secret), self._ttl, user.admin, name)
 
     def _verify_token(self, token: str) -> _VerifiedToken:
-        from rollbook_registry.auth import login_tokens  # noqa: PLC0415  # loads cryptography
+        from rollbook_registry.auth.core import login_tokens  # noqa: PLC0415  # loads cryptography
 
         if self._signing_key is None:
             raise make_invalid_token_error("this registry has not issued any tokens yet")

@@ -15,16 +15,16 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from rollbook.errors import Problem
-from rollbook_registry.auth import passwords
-from rollbook_registry.auth.login_throttle import LoginThrottle
-from rollbook_registry.records.users import check_username
+from rollbook_registry.auth.core import passwords
+from rollbook_registry.auth.core.login_throttle import LoginThrottle
+from rollbook_registry.auth.core.user_records import check_username
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
-    from rollbook_registry.auth.passwords import ScryptCost
-    from rollbook_registry.records.durable_records import DurableRecords
-    from rollbook_registry.records.users import ScryptHash, User
+    from rollbook_registry.auth.core.passwords import ScryptCost
+    from rollbook_registry.auth.core.user_records import ScryptHash, User
+    from rollbook_registry.naming.durable_records import DurableRecords
 
 log = structlog.get_logger("rollbook.logins")
 

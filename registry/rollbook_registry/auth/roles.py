@@ -12,8 +12,8 @@ import msgspec
 import structlog
 
 from rollbook.errors import Problem
-from rollbook_registry.auth import permissions
-from rollbook_registry.records.roles import (
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.role_records import (
     BUILT_IN_ROLES,
     MAX_ROLES,
     RoleChange,
@@ -26,10 +26,10 @@ from rollbook_registry.records.roles import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from rollbook_registry.auth.identity import ClientIdentity
-    from rollbook_registry.records.durable_records import DurableRecords
-    from rollbook_registry.records.service import RecordService
-    from rollbook_registry.settings import RegistrySettings
+    from rollbook_registry.app.settings import RegistrySettings
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.naming.durable_records import DurableRecords
+    from rollbook_registry.storage.record_service import RecordService
 
 log = structlog.get_logger("rollbook.roles")
 

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from rollbook_common.files.durable_files import ReplaceableFile
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.authenticator import LoginAuthenticator
-from rollbook_registry.snapshots.files import ReplaceableFile
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+    from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.auth.authenticator import Authenticator
     from rollbook_registry.auth.logins import LoginService
-    from rollbook_registry.settings import RegistrySettings
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -24,7 +24,7 @@ import structlog
 from rollbook.errors import Problem
 from rollbook_registry.auth.api_server_client import ApiServerError
 from rollbook_registry.auth.authenticator import parse_bearer_token
-from rollbook_registry.auth.identity import (
+from rollbook_registry.auth.core.identity import (
     ClientIdentity,
     make_identity_from_claims,
     make_identity_from_token_review,
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook_registry.auth.api_server_client import ApiServerClient
-    from rollbook_registry.auth.identity import PrivilegedAccounts
+    from rollbook_registry.auth.core.identity import PrivilegedAccounts
 
 log = structlog.get_logger("rollbook.auth")
 

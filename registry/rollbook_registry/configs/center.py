@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
 from rollbook_common.program.heap import trim_heap
-from rollbook_registry.auth.config_access import READ, ConfigAccess
-from rollbook_registry.configs.catalog import ANY_CLIENT, ConfigCatalog, StoredConfig
-from rollbook_registry.configs.deliveries import Deliveries
-from rollbook_registry.configs.listening import describe_listeners, list_client_configs
+from rollbook_registry.auth.core.config_access import READ, ConfigAccess
+from rollbook_registry.configs.core.catalog import ANY_CLIENT, ConfigCatalog, StoredConfig
+from rollbook_registry.configs.core.deliveries import Deliveries
+from rollbook_registry.configs.core.listening import describe_listeners, list_client_configs
+from rollbook_registry.configs.core.records import FORMAL, ConfigTextChange, find_unreadable_configs
+from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
 from rollbook_registry.configs.metrics import ConfigCollector, make_rollout_histogram
 from rollbook_registry.configs.readable_counts import ReadableCounts
-from rollbook_registry.configs.records import FORMAL, ConfigTextChange, find_unreadable_configs
-from rollbook_registry.configs.subscriptions import ConfigSubscriptions
 from rollbook_registry.configs.writer import ConfigWriter
-from rollbook_registry.pacing import select_paced
+from rollbook_registry.runtime.pacing import select_paced
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -30,13 +30,13 @@ if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.auth.identity import ClientIdentity
-    from rollbook_registry.configs.catalog import ConfigClient
-    from rollbook_registry.configs.listening import ListenedConfig, ListeningReport
-    from rollbook_registry.configs.search import ConfigFilter
-    from rollbook_registry.records.record_kind import RecordChange
-    from rollbook_registry.records.service import RecordService
-    from rollbook_registry.settings import RegistrySettings
+    from rollbook_registry.app.settings import RegistrySettings
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.core.catalog import ConfigClient
+    from rollbook_registry.configs.core.listening import ListenedConfig, ListeningReport
+    from rollbook_registry.configs.core.search import ConfigFilter
+    from rollbook_registry.storage.core.record_kind import RecordChange
+    from rollbook_registry.storage.record_service import RecordService
 
 
 WIDE_BYTES_PER_TRIM: Final = 4 * 1024 * 1024

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rollbook.patterns import compile_wildcards
-from rollbook_registry.configs.records import FORMAL, VersionKey
-from rollbook_registry.pacing import paced, select_paced
+from rollbook_registry.configs.core.records import FORMAL, VersionKey
+from rollbook_registry.runtime.pacing import paced, select_paced
 
 if TYPE_CHECKING:
-    from rollbook_registry.auth.identity import ClientIdentity
-    from rollbook_registry.configs.catalog import StoredConfig
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.configs.search import ConfigFilter
+    from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.core.search import ConfigFilter
 
 
 async def search_gray_releases(

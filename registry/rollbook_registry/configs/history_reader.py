@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
-from rollbook_registry.configs.catalog import StoredConfig
 from rollbook_registry.configs.content_work import RequestQueue
-from rollbook_registry.configs.records import VersionKey, restore_content
+from rollbook_registry.configs.core.catalog import StoredConfig
+from rollbook_registry.configs.core.records import VersionKey, restore_content
 
 if TYPE_CHECKING:
-    from rollbook_registry.configs.catalog import ConfigCatalog
-    from rollbook_registry.configs.records import HistoryKey, HistoryRecord
+    from rollbook_registry.configs.core.catalog import ConfigCatalog
+    from rollbook_registry.configs.core.records import HistoryKey, HistoryRecord
 
 BYTES_PER_STEP: Final = 2 * 1024 * 1024
 """How much content to rebuild before other tasks can run. This takes a few milliseconds."""

@@ -13,16 +13,16 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from rollbook.patterns import WILDCARD, matches_wildcards
-from rollbook_registry.auth.config_access import READ
-from rollbook_registry.pacing import paced
+from rollbook_registry.auth.core.config_access import READ
+from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from rollbook_registry.auth.config_access import ConfigAccess
-    from rollbook_registry.auth.identity import ClientIdentity
-    from rollbook_registry.configs.catalog import ConfigCatalog
-    from rollbook_registry.records.roles import Grant
+    from rollbook_registry.auth.core.config_access import ConfigAccess
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.core.role_records import Grant
+    from rollbook_registry.configs.core.catalog import ConfigCatalog
 
 MAX_CACHED_RESULTS: Final = 32
 """Each result can have an entry for every namespace, so the cache must stay small."""

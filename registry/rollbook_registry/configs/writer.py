@@ -23,10 +23,9 @@ import structlog
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model.configs import check_config_content
-from rollbook_registry.configs.catalog import CatalogGrowth
-from rollbook_registry.configs.history_reader import HistoryReader
-from rollbook_registry.configs.planner import ConfigPlanner, NoRoom, WritePlan
-from rollbook_registry.configs.records import (
+from rollbook_registry.configs.core.catalog import CatalogGrowth
+from rollbook_registry.configs.core.planner import ConfigPlanner, NoRoom, WritePlan
+from rollbook_registry.configs.core.records import (
     FORMAL,
     ConfigChange,
     ConfigHistoryChange,
@@ -37,7 +36,7 @@ from rollbook_registry.configs.records import (
     VersionKey,
     pack_content,
 )
-from rollbook_registry.configs.write_request import (
+from rollbook_registry.configs.core.write_request import (
     MAX_WRITES,
     NO_DETAILS,
     Author,
@@ -48,15 +47,16 @@ from rollbook_registry.configs.write_request import (
     check_write,
     get_details,
 )
-from rollbook_registry.records.stores.interface import MAX_CHANGES, StoreExhaustedError
+from rollbook_registry.configs.history_reader import HistoryReader
+from rollbook_registry.storage.core.interface import MAX_CHANGES, StoreExhaustedError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.catalog import ConfigCatalog, StoredConfig
-    from rollbook_registry.records.record_kind import RecordChange
-    from rollbook_registry.records.service import RecordService
+    from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
+    from rollbook_registry.storage.core.record_kind import RecordChange
+    from rollbook_registry.storage.record_service import RecordService
 
 T = TypeVar("T")
 

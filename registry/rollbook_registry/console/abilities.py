@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING
 from rollbook.errors import Problem
 from rollbook.model import EntryRef
 from rollbook.model.identifiers import parse_instance_key
-from rollbook_registry.auth import permissions
-from rollbook_registry.auth.identity import Role
-from rollbook_registry.records.roles import WRITE
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.auth.core.role_records import WRITE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.auth.identity import ClientIdentity
-    from rollbook_registry.auth.service_roles import ServiceAccess
-    from rollbook_registry.records.durable_records import DurableRecords
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
+    from rollbook_registry.naming.durable_records import DurableRecords
 
 
 class Abilities:

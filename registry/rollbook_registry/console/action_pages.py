@@ -16,7 +16,7 @@ import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem
-from rollbook_registry.auth import permissions
+from rollbook_registry.auth.core import permissions
 from rollbook_registry.console.abilities import find_refusal
 from rollbook_registry.console.forms import MAX_FIELDS, FormField, FormValues, read_form
 from rollbook_registry.console.page import Page
@@ -25,7 +25,7 @@ from rollbook_registry.console.sessions import FORM_TOKEN_FIELD, get_scheme
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Sequence
 
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.console.api_calls import ApiCall, ApiCaller
     from rollbook_registry.console.page import PageRequest
     from rollbook_registry.console.rendering import Renderer

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.http.routes import Route
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
 
 PASSWORD_PLACEHOLDER: Final = "\N{BULLET}password\N{BULLET}"  # noqa: S105  # not a real password
 """Replaced with ``$PASSWORD`` in ``curl`` commands, so that a page never displays a password."""

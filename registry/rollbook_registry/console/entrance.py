@@ -19,7 +19,7 @@ from rollbook_registry.api.http.requests import (
     authenticate_request,
     make_problem_response,
 )
-from rollbook_registry.auth import permissions
+from rollbook_registry.auth.core import permissions
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -30,10 +30,10 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.roles import RoleService
     from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.console.routes import Console
-    from rollbook_registry.records.stores.interface import RecordStore
-    from rollbook_registry.registry import Registry
+    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.replication.client_reports import ClientReport
     from rollbook_registry.replication.replicator import Replication
+    from rollbook_registry.storage.core.interface import RecordStore
 
 CONSOLE_PATH_SEGMENTS: Final = ("", "console")
 """The first path segment of each console URL: ``/`` and ``/console/...``."""

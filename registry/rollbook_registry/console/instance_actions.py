@@ -26,16 +26,16 @@ from rollbook_registry.console.forms import (
 from rollbook_registry.console.rendering import make_instance_url, make_service_url
 from rollbook_registry.console.service_settings import make_check_fields, read_check, read_service
 from rollbook_registry.naming.diagnostics import find_listed_instance
-from rollbook_registry.records.kinds import Override
+from rollbook_registry.naming.record_kinds import Override
 
 if TYPE_CHECKING:
     from rollbook.model import EntryRef, Instance
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.auth.service_roles import ServiceAccess
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.console.action_pages import ActionPages
     from rollbook_registry.console.api_calls import ApiCall
     from rollbook_registry.console.page import Page, PageRequest
-    from rollbook_registry.registry import Registry
+    from rollbook_registry.discovery.registry import Registry
 
 INSTANCE_PATH = "/console/services/{namespace}/{group}/{service}/instances/{key}"
 

@@ -15,7 +15,7 @@ from aiohttp import web
 from rollbook.errors import Problem
 from rollbook.model.configs import make_config_key
 from rollbook.model.identifiers import check_group, check_namespace, check_service, intern_service_key
-from rollbook_registry.auth.config_access import READ
+from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.console.page import Page
 from rollbook_registry.naming.events import EntryEvent, ServiceChanged, ServiceRemoved
 

@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 from aiohttp import web
 
 from rollbook.errors import Problem
-from rollbook_registry.auth.identity import Role
+from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.forms import read_form
 from rollbook_registry.console.page import Page

@@ -18,7 +18,7 @@ from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.forms import FormField, FormValues, drop_empty, format_number_field
 from rollbook_registry.console.page import Page
 from rollbook_registry.naming.namespaces import count_readable_usage, find_namespaces
-from rollbook_registry.records.kinds import Namespace
+from rollbook_registry.naming.record_kinds import Namespace
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from rollbook_registry.console.action_pages import ActionPages
     from rollbook_registry.console.page import PageRequest
     from rollbook_registry.console.rendering import Renderer
-    from rollbook_registry.registry import Registry
+    from rollbook_registry.discovery.registry import Registry
 
 NAMESPACES_PATH: Final = "/console/namespaces"
 

@@ -16,7 +16,7 @@ from rollbook_registry.naming.namespaces import find_namespaces
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.console.entrance import ConsoleContext
     from rollbook_registry.naming.service_filter import ServiceFilter
 

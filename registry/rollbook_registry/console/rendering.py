@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.console.namespace_switcher import NamespaceSwitcher
 
 STATIC_DIRECTORY: Final = Path(__file__).parent / "static"

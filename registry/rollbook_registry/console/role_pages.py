@@ -10,13 +10,7 @@ import msgspec
 from rollbook.errors import Problem, bad_value
 from rollbook.patterns import WILDCARD
 from rollbook_registry.api.http.roles import compute_role_etag
-from rollbook_registry.console.abilities import find_refusal
-from rollbook_registry.console.action_pages import Action, compute_version
-from rollbook_registry.console.api_calls import ApiCall
-from rollbook_registry.console.forms import MAX_FIELDS, FormField, FormValues, drop_empty
-from rollbook_registry.console.page import Page
-from rollbook_registry.console.views.service_list import paginate
-from rollbook_registry.records.roles import (
+from rollbook_registry.auth.core.role_records import (
     BUILT_IN_ROLES,
     MAX_GRANTS,
     READ,
@@ -29,6 +23,12 @@ from rollbook_registry.records.roles import (
     check_role_name,
     is_built_in,
 )
+from rollbook_registry.console.abilities import find_refusal
+from rollbook_registry.console.action_pages import Action, compute_version
+from rollbook_registry.console.api_calls import ApiCall
+from rollbook_registry.console.forms import MAX_FIELDS, FormField, FormValues, drop_empty
+from rollbook_registry.console.page import Page
+from rollbook_registry.console.views.service_list import paginate
 
 if TYPE_CHECKING:
     from aiohttp import web

@@ -14,9 +14,9 @@ from aiohttp import web
 from rollbook import __version__
 from rollbook.errors import Problem
 from rollbook_registry.api.http.requests import AUTHENTICATOR_KEY, IDENTITY_KEY, authenticate_request
-from rollbook_registry.auth import permissions
-from rollbook_registry.auth.config_access import READ
-from rollbook_registry.auth.identity import ANONYMOUS_CLIENT
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.config_access import READ
+from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT
 from rollbook_registry.console.abilities import Abilities
 from rollbook_registry.console.action_pages import ActionPages
 from rollbook_registry.console.api_calls import ApiCaller
@@ -26,6 +26,7 @@ from rollbook_registry.console.configs.editor import ConfigEditor
 from rollbook_registry.console.configs.imports import ConfigImport
 from rollbook_registry.console.configs.pages import ConfigPages
 from rollbook_registry.console.configs.selection import ConfigSelection
+from rollbook_registry.console.dashboard_links import parse_dashboard_links
 from rollbook_registry.console.instance_actions import InstanceActions
 from rollbook_registry.console.live import LiveUpdates
 from rollbook_registry.console.login_pages import LoginPages, make_login_url
@@ -45,10 +46,9 @@ from rollbook_registry.console.service_pages import ServicePages, parse_service_
 from rollbook_registry.console.service_settings import SettingsActions
 from rollbook_registry.console.sessions import COOKIE_PATH, BrowserSessions, get_scheme
 from rollbook_registry.console.user_pages import UserPages
-from rollbook_registry.dashboard_links import parse_dashboard_links
 
 if TYPE_CHECKING:
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.console.entrance import ConsoleContext
     from rollbook_registry.naming.service_filter import ServiceFilter
 

@@ -26,7 +26,7 @@ from rollbook.model.identifiers import (
 from rollbook.selector import parse_selector
 from rollbook_registry.api.http.diagnostics import collect_rejections
 from rollbook_registry.api.http.service_access import prepare_filter
-from rollbook_registry.configs.search import ConfigFilter, make_name_pattern
+from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
 from rollbook_registry.console.configs.summaries import ConfigSearch, list_recent_changes
 from rollbook_registry.console.page import Page
 from rollbook_registry.console.rendering import format_address, make_service_url
@@ -47,8 +47,8 @@ from rollbook_registry.console.views.service_list import (
 )
 from rollbook_registry.console.views.subscribers import MAX_SUBSCRIBERS
 from rollbook_registry.naming.diagnostics import REMOVAL_REASONS
-from rollbook_registry.pacing import run_paced
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
+from rollbook_registry.runtime.pacing import run_paced
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
@@ -58,8 +58,8 @@ if TYPE_CHECKING:
     from rollbook_registry.console.rendering import Renderer
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.overview import Overview
+    from rollbook_registry.discovery.subscriptions.progress import SubscriberReport
     from rollbook_registry.naming.diagnostics import PastEvent
-    from rollbook_registry.subscriptions.progress import SubscriberReport
 
 SERVICE_PATH = "/console/services/{namespace}/{group}/{service}"
 

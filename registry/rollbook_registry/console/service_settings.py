@@ -24,11 +24,11 @@ from rollbook_registry.console.rendering import make_service_url
 
 if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.auth.service_roles import ServiceAccess
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.console.action_pages import ActionPages
     from rollbook_registry.console.api_calls import ApiCall
     from rollbook_registry.console.page import Page, PageRequest
-    from rollbook_registry.registry import Registry
+    from rollbook_registry.discovery.registry import Registry
 
 SETTINGS_PATH: Final = "/console/services/{namespace}/{group}/{service}/settings"
 

@@ -27,15 +27,15 @@ from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.api.http.requests import AUTHENTICATOR_KEY
-from rollbook_registry.auth import passwords
-from rollbook_registry.auth.identity import Role
+from rollbook_registry.auth.core import passwords
+from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.auth.core.logout_records import SESSION_ID
 from rollbook_registry.auth.logins import FIRST_ADMINISTRATOR
-from rollbook_registry.records.logouts import SESSION_ID
 
 if TYPE_CHECKING:
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.app.settings import RegistrySettings
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.logins import LoginService
-    from rollbook_registry.settings import RegistrySettings
 
 SESSION_COOKIE: Final = "rollbook-login"
 FORM_COOKIE: Final = "rollbook-form"

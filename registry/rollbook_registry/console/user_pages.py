@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rollbook.errors import Problem
-from rollbook_registry.auth import permissions
-from rollbook_registry.auth.identity import Role
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.auth.core.role_records import BUILT_IN_ROLES, MAX_ROLES, is_built_in
+from rollbook_registry.auth.core.user_records import check_username
 from rollbook_registry.console.abilities import find_refusal
 from rollbook_registry.console.action_pages import Action, check_name_is_free, compute_version
 from rollbook_registry.console.api_calls import ApiCall
@@ -14,18 +16,16 @@ from rollbook_registry.console.forms import MAX_FIELDS, FormField, FormValues, d
 from rollbook_registry.console.login_pages import LOGIN_PATH
 from rollbook_registry.console.page import Page
 from rollbook_registry.console.role_pages import describe_built_in
-from rollbook_registry.records.roles import BUILT_IN_ROLES, MAX_ROLES, is_built_in
-from rollbook_registry.records.users import check_username
 
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.console.action_pages import ActionPages
     from rollbook_registry.console.page import PageRequest
     from rollbook_registry.console.rendering import Renderer
-    from rollbook_registry.records.durable_records import DurableRecords
+    from rollbook_registry.naming.durable_records import DurableRecords
 
 USERS_PATH: Final = "/console/users"
 

@@ -30,10 +30,10 @@ from rollbook_registry.naming.leases import (
 )
 from rollbook_registry.naming.merge import group_key, is_refused_by_operator, separate_instance_key
 from rollbook_registry.naming.quotas import QuotaCommands
+from rollbook_registry.naming.record_kinds import OVERRIDES, kind_of_change
 from rollbook_registry.naming.replicated_writes import ReplicationCommands
 from rollbook_registry.naming.services import settings_size
 from rollbook_registry.naming.state import ENDED_LEASE_TTL
-from rollbook_registry.records.kinds import OVERRIDES, kind_of_change
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     from rollbook.model.records import PersistentInstance, ServiceSettings
     from rollbook.protocol import GonePod
     from rollbook_registry.naming.quotas import Demand
-    from rollbook_registry.records.kinds import Override
-    from rollbook_registry.records.record_kind import RecordChange
+    from rollbook_registry.naming.record_kinds import Override
+    from rollbook_registry.storage.core.record_kind import RecordChange
 
 FENCE_CLEANUP_INTERVAL: Final = 60.0
 

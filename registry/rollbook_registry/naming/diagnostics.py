@@ -25,6 +25,7 @@ from rollbook_common.api.responses import (
     OverrideExplanation,
 )
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
+from rollbook_registry.naming.authorship import describe_override_creator
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.leases import CHECK_FAILURE_KEY
 from rollbook_registry.naming.merge import (
@@ -35,8 +36,7 @@ from rollbook_registry.naming.merge import (
     newest_check_result,
 )
 from rollbook_registry.naming.service_filter import any_service
-from rollbook_registry.records.authorship import describe_override_creator
-from rollbook_registry.steps import sort_in_steps
+from rollbook_registry.runtime.steps import sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -44,11 +44,11 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.events import EntryEvent, InstanceRegistered
     from rollbook_registry.naming.leases import LeaseEntry
     from rollbook_registry.naming.merge import MergeDecision
+    from rollbook_registry.naming.record_kinds import Override
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.services import ServiceIndex
     from rollbook_registry.naming.state import CatalogState
-    from rollbook_registry.records.kinds import Override
-    from rollbook_registry.steps import Steps
+    from rollbook_registry.runtime.steps import Steps
 
 MAX_EVENTS_PER_SERVICE: Final = 200
 

@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import LeaseId, ServiceKey
     from rollbook.model.records import ServiceSettings
     from rollbook_registry.naming.leases import LeaseEntry
+    from rollbook_registry.naming.record_kinds import Namespace
     from rollbook_registry.naming.state import ExpiryTimings
-    from rollbook_registry.records.kinds import Namespace
 
 _MAX_INSTANCE_METADATA: Final = (
     limits.MAX_METADATA_BYTES * WIDE_CHARACTER_BYTES + limits.MAX_METADATA_PAIRS * METADATA_PAIR_BYTES

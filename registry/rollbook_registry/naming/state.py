@@ -20,6 +20,7 @@ import msgspec
 from rollbook.errors import Problem
 from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY, EntryRef
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
+from rollbook_registry.naming.durable_records import DurableRecords
 from rollbook_registry.naming.events import (
     EntryEvent,
     Event,
@@ -42,7 +43,6 @@ from rollbook_registry.naming.leases import (
 )
 from rollbook_registry.naming.merge import EntryGroups, group_key, is_pod_group
 from rollbook_registry.naming.services import Service, ServiceIndex
-from rollbook_registry.records.durable_records import DurableRecords
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
-from rollbook_registry.configs.listening import ListenedConfig
-from rollbook_registry.subscriptions.progress import ClientSubscription
+from rollbook_registry.configs.core.listening import ListenedConfig
+from rollbook_registry.discovery.subscriptions.progress import ClientSubscription
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -21,13 +21,14 @@ from rollbook.model.config_responses import PodDeliveries
 from rollbook_common.api.cluster_view import ClusterView, MemberView, StreamView
 from rollbook_common.api.rejections import Rejection, RejectionReport
 from rollbook_common.program.log_throttle import LogThrottle
-from rollbook_registry.configs.listening import ListeningReport
+from rollbook_registry.configs.core.listening import ListeningReport
+from rollbook_registry.discovery.subscriptions.progress import SubscriberReport
 from rollbook_registry.metrics import StaticCounter
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded
 from rollbook_registry.replication.client_reports import ClientReport
-from rollbook_registry.replication.distro import DistroProtocol
-from rollbook_registry.replication.membership import choose_instance_checker
-from rollbook_registry.replication.messages import (
+from rollbook_registry.replication.core.distro import DistroProtocol
+from rollbook_registry.replication.core.membership import choose_instance_checker
+from rollbook_registry.replication.core.messages import (
     MESSAGE_TYPES,
     ClientRequest,
     ConfigClientsRequest,
@@ -40,8 +41,7 @@ from rollbook_registry.replication.messages import (
     decode_peer_message,
     encode_peer_message,
 )
-from rollbook_registry.replication.outbox import ClusterEvent
-from rollbook_registry.subscriptions.progress import SubscriberReport
+from rollbook_registry.replication.core.outbox import ClusterEvent
 
 if TYPE_CHECKING:
     import random
@@ -53,17 +53,17 @@ if TYPE_CHECKING:
     from rollbook.model import EntryRef
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import LeaseId, ServiceKey
+    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.events import Event
     from rollbook_registry.naming.leases import LeaseWrite, PodRecord
     from rollbook_registry.naming.outages import OutageState
-    from rollbook_registry.registry import Registry
-    from rollbook_registry.replication.bootstrap import Readiness, SavedReplicaState
-    from rollbook_registry.replication.client_queries import Question, Report
-    from rollbook_registry.replication.distro_config import DistroConfig
-    from rollbook_registry.replication.hybrid_clock import HybridClock
-    from rollbook_registry.replication.messages import RefusalReason, StreamPosition
-    from rollbook_registry.replication.peers.connections import PeerConnections
+    from rollbook_registry.replication.core.bootstrap import Readiness, SavedReplicaState
+    from rollbook_registry.replication.core.client_queries import Question, Report
+    from rollbook_registry.replication.core.distro_config import DistroConfig
+    from rollbook_registry.replication.core.hybrid_clock import HybridClock
+    from rollbook_registry.replication.core.messages import RefusalReason, StreamPosition
+    from rollbook_registry.replication.peer_connections import PeerConnections
 
 log = structlog.get_logger("rollbook.cluster")
 

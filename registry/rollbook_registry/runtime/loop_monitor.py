@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, Self
 
 import structlog
 
-from rollbook_registry.essential_tasks import start_essential_task
+from rollbook_registry.runtime.essential_tasks import start_essential_task
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -22,7 +22,7 @@ from rollbook_common.net.aiohttp_connection import shorten_parser_error
 from rollbook_common.net.browser_origin import is_allowed_host
 from rollbook_common.net.http_fast_path import FastPathParser
 from rollbook_common.program.system_resources import raise_descriptor_limit
-from rollbook_registry.transport.connection_limits import (
+from rollbook_registry.transport.core.connection_limits import (
     ConnectionCloseReason,
     ConnectionLimiter,
     ConnectionLimits,
@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from rollbook_common.net.http_fast_path import FastPathRequest
+    from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.metrics import RegistryMetrics
-    from rollbook_registry.settings import RegistrySettings
     from rollbook_registry.transport.monitored_connection import MonitoredConnection
 
 log = structlog.get_logger("rollbook.connections")

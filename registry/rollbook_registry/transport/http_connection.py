@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
     from rollbook.errors import Problem
     from rollbook_common.net.http_fast_path import FastPathParser, FastPathRequest
-    from rollbook_registry.transport.connection_limits import HttpPortKind
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
+    from rollbook_registry.transport.core.connection_limits import HttpPortKind
 
 log = structlog.get_logger("rollbook.connections")
 

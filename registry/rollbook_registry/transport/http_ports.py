@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.settings import RegistrySettings
-    from rollbook_registry.transport.connection_limits import HttpPortKind
+    from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
+    from rollbook_registry.transport.core.connection_limits import HttpPortKind
     from rollbook_registry.transport.http_connection import RegistryHttpConnection
     from rollbook_registry.transport.monitored_connection import MonitoredConnection
     from rollbook_registry.transport.tls import ServerCertificateFiles

@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook.errors import Problem
-    from rollbook_registry.transport.connection_limits import ConnectionCloseReason, HttpPortKind
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
+    from rollbook_registry.transport.core.connection_limits import ConnectionCloseReason, HttpPortKind
 
 log = structlog.get_logger("rollbook.connections")
 

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from linearizability import IMPOSSIBLE
 from rollbook.model.configs import compute_md5
-from rollbook_registry.configs.records import ConfigTextChange
-from rollbook_registry.records import codec
-from rollbook_registry.records.kinds import (
+from rollbook_registry.configs.core.records import ConfigTextChange
+from rollbook_registry.naming.record_kinds import (
     OverrideChange,
     PersistentInstanceChange,
     ServiceSettingsChange,
 )
-from rollbook_registry.records.stores.interface import KeyChange
+from rollbook_registry.storage.core import codec
+from rollbook_registry.storage.core.interface import KeyChange
 
 if TYPE_CHECKING:
     import random

@@ -110,7 +110,7 @@ class Replica:
                 *self.host.command(
                     "unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"',
                     str(self._names),
-                    sys.executable, "-c", "from rollbook_registry.cli import main; main()",
+                    sys.executable, "-c", "from rollbook_registry.app.cli import main; main()",
                     "--auth", "none", "--host", "0.0.0.0", "--ordinal", str(self.ordinal),
                     "--data-dir", str(self.data), *self.flags,
                 ),

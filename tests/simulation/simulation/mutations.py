@@ -6,8 +6,13 @@ import dataclasses
 
 import msgspec
 
-from rollbook_registry.replication.distro import DistroProtocol
-from rollbook_registry.replication.messages import PODS_ORIGIN, PROTOCOL_VERSION, RefusalReason, ReplicaRank
+from rollbook_registry.replication.core.distro import DistroProtocol
+from rollbook_registry.replication.core.messages import (
+    PODS_ORIGIN,
+    PROTOCOL_VERSION,
+    RefusalReason,
+    ReplicaRank,
+)
 
 
 def _mutation(change):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rollbook_registry.replication.outbox import ClusterEvent
+from rollbook_registry.replication.core.outbox import ClusterEvent
 from simulation.clients import ANCHOR, Publisher, service_key
 from simulation.world import Broken
 

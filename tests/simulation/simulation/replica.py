@@ -13,10 +13,10 @@ from rollbook_registry.naming.events import LeaseDeadline, LeaseWritten, PodsEnd
 from rollbook_registry.naming.expiry import LeaseExpiry, SelfPreservation, SelfPreservationLimits
 from rollbook_registry.naming.state import ExpiryTimings
 from rollbook_registry.naming.timer_wheel import TimerWheel
-from rollbook_registry.replication.bootstrap import SavedReplicaState
-from rollbook_registry.replication.distro_config import DistroConfig
-from rollbook_registry.replication.messages import decode_peer_message, encode_peer_message
-from rollbook_registry.replication.outbox import ClusterEvent
+from rollbook_registry.replication.core.bootstrap import SavedReplicaState
+from rollbook_registry.replication.core.distro_config import DistroConfig
+from rollbook_registry.replication.core.messages import decode_peer_message, encode_peer_message
+from rollbook_registry.replication.core.outbox import ClusterEvent
 
 if TYPE_CHECKING:
     from simulation.world import Network, World

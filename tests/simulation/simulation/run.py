@@ -8,8 +8,8 @@ import traceback
 from typing import TYPE_CHECKING, NamedTuple
 
 from rollbook.model import Entry
-from rollbook_registry.replication.distro import DistroProtocol
-from rollbook_registry.replication.distro_config import DistroConfig
+from rollbook_registry.replication.core.distro import DistroProtocol
+from rollbook_registry.replication.core.distro_config import DistroConfig
 from simulation import plans
 from simulation.clients import ANCHOR, HttpPublisher, Operator, Publisher, Subscriber
 from simulation.observer import Observer

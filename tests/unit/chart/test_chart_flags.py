@@ -16,7 +16,7 @@ CHART = Path(__file__).parents[3] / "charts" / "rollbook"
 VALUES = yaml.safe_load((CHART / "values.yaml").read_text())
 
 PARTS = {
-    "registry-statefulset.yaml": ("rollbook_registry.settings", "RegistrySettings"),
+    "registry-statefulset.yaml": ("rollbook_registry.app.settings", "RegistrySettings"),
     "operator-deployment.yaml": ("rollbook_operator.settings", "OperatorSettings"),
     "webhook-deployment.yaml": ("rollbook_operator.webhook.settings", "WebhookSettings"),
     "bridge-deployment.yaml": ("rollbook_bridge.settings", "BridgeSettings"),

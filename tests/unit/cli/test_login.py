@@ -17,7 +17,7 @@ from aiohttp.test_utils import RawTestServer
 from loginkit import CHEAP
 from rollbook_cli import context_file
 from rollbook_cli.context_file import SavedContext, edit_contexts, get_contexts_path, read_contexts
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_check import PasswordHasher
 from terminalkit import TerminalProcess
 from tlskit import Authority

@@ -37,13 +37,13 @@ from rollbook_operator.cli import main as operator
 from rollbook_operator.configs.config_maps import parse_config_map
 from rollbook_operator.endpoint_slices.services import ExposedService, parse_service
 from rollbook_operator.webhook.cli import main as webhook
-from rollbook_registry.cli import main as registry
-from rollbook_registry.etcd_member.cli import main as etcd
-from rollbook_registry.records.cli import main as records
-from rollbook_registry.records.codec import UnreadableRecord, decode_record
-from rollbook_registry.records.export import parse_export
-from rollbook_registry.records.stores.interface import KeyChange
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.app.cli import main as registry
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.storage.core.codec import UnreadableRecord, decode_record
+from rollbook_registry.storage.core.interface import KeyChange
+from rollbook_registry.tools.etcd.cli import main as etcd
+from rollbook_registry.tools.records.cli import main as records
+from rollbook_registry.tools.records.export import parse_export
 from rollbook_sidecar.cli import main as sidecar
 
 BLOCKS = [block for page in PAGES for block in blocks(page)]

@@ -12,7 +12,7 @@ from rollbook_bridge.settings import BridgeSettings
 from rollbook_common.settings.declarations import list_settings
 from rollbook_operator.settings import OperatorSettings
 from rollbook_operator.webhook.settings import WebhookSettings
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.app.settings import RegistrySettings
 from rollbook_sidecar.settings import SidecarSettings
 
 PAGE = Path(__file__).parents[3] / "docs/reference/settings.md"

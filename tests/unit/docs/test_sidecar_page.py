@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from pageskit import ROOT
 from rollbook_cli.commands import main as rollbook
-from rollbook_registry.cli import main as registry
+from rollbook_registry.app.cli import main as registry
 from rollbook_sidecar.cli import main
 
 GUIDE = (ROOT / "docs/guides/outside-kubernetes.md").read_text()

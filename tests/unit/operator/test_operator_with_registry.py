@@ -12,7 +12,7 @@ from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
 from rollbook_operator.app import OperatorApp
 from rollbook_operator.settings import OperatorSettings
-from rollbook_registry.configs.write_request import Author
+from rollbook_registry.configs.core.write_request import Author
 from serverkit import starter
 
 

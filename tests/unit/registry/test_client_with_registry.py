@@ -11,8 +11,8 @@ from registrykit import ORDERS, a_ref, an_entry, key_of
 from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.patterns import Pattern
-from rollbook_registry.server import RegistryServer
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.app.server import RegistryServer
+from rollbook_registry.app.settings import RegistrySettings
 from serverkit import Registry, until
 
 TLS_TOO = True

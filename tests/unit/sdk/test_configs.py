@@ -9,7 +9,7 @@ import pytest
 from configkit import ALICE, KEY
 from rollbook import Client, Problem, events
 from rollbook.model.configs import make_config_key
-from rollbook_registry.configs.records import GrayRule
+from rollbook_registry.configs.core.records import GrayRule
 from serverkit import until
 
 pytestmark = pytest.mark.timeout(60)

@@ -16,21 +16,21 @@ from rollbook_registry.api.http.json_stream import encode_in_parts, make_large_r
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response
 from rollbook_registry.api.http.routes import ResponseSpec, Route
 from rollbook_registry.api.http.service_access import find_service_filter
-from rollbook_registry.auth.identity import Role
+from rollbook_registry.api.rejections import merge_rejections
+from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.diagnostics import MAX_EVENTS_PER_SERVICE, explain_instance, find_drifting_pods
-from rollbook_registry.pacing import paced
-from rollbook_registry.rejections import merge_rejections
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
+from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_registry.api.http.routes import ParameterValues
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.diagnostics import PastEvent
-    from rollbook_registry.records.stores.interface import RecordStore
-    from rollbook_registry.registry import Registry
     from rollbook_registry.replication.replicator import Replication
+    from rollbook_registry.storage.core.interface import RecordStore
 
 _DIGESTS_PER_STEP: Final = 100
 

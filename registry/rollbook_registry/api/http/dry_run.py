@@ -10,7 +10,7 @@ from aiohttp import web
 
 from rollbook_registry.api.http.parameters import make_boolean_parameter
 from rollbook_registry.api.http.routes import ResponseSpec, Route
-from rollbook_registry.records.dry_run import begin_dry_run
+from rollbook_registry.storage.dry_run import begin_dry_run
 
 if TYPE_CHECKING:
     from rollbook_registry.api.http.routes import ImmediateHandler, ParameterValues

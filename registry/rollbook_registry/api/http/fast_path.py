@@ -22,7 +22,7 @@ from rollbook.errors import Problem
 from rollbook_common.net.http_fast_path import ResponseEncoder
 from rollbook_registry.api.http.requests import Availability, make_problem_reply
 from rollbook_registry.api.http.routes import HttpReply
-from rollbook_registry.auth.identity import ANONYMOUS_CLIENT, UNRESTRICTED_CLIENT
+from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, UNRESTRICTED_CLIENT
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from rollbook_common.net.http_fast_path import FastPathRequest
     from rollbook_registry.api.http.routes import FastPathReply, ImmediateHandler, Route
     from rollbook_registry.auth.authenticator import Authenticator
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
 
 log = structlog.get_logger("rollbook.api")
 

@@ -42,9 +42,9 @@ from rollbook_registry.api.http.requests import (
 )
 from rollbook_registry.api.http.routes import HttpReply, RequestBody, ResponseSpec, Route
 from rollbook_registry.api.http.service_access import find_service_filter
-from rollbook_registry.auth import permissions
+from rollbook_registry.auth.core import permissions
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
-from rollbook_registry.pacing import select_paced
+from rollbook_registry.runtime.pacing import select_paced
 
 if TYPE_CHECKING:
     from rollbook.filters import InstanceFilter
@@ -53,9 +53,9 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.long_polls import LongPolls
     from rollbook_registry.api.http.records import RecordsApi
     from rollbook_registry.api.http.routes import FastPathReply, ImmediateHandler, ParameterValues
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.registry import Registry
 
 MAX_SERVICE_PAGE_SIZE: Final = 1000
 """The maximum page size of ``GET /services``."""

@@ -10,7 +10,7 @@ import msgspec
 from aiohttp import web
 
 from rollbook_registry.api.http.routes import JSON
-from rollbook_registry.pacing import paced
+from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable

@@ -17,15 +17,15 @@ import msgspec
 from rollbook.filters import NO_FILTER, InstanceFilter
 from rollbook.model import ServiceList, is_protected
 from rollbook_registry.naming.services import metadata_size
-from rollbook_registry.pacing import paced
+from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Sequence
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.services import Service
-    from rollbook_registry.registry import Registry
 
 MAX_CACHED_QUERIES: Final = 64
 """The maximum number of cached queries per service. Additional queries are encoded on every request."""

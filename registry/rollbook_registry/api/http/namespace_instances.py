@@ -12,8 +12,8 @@ from rollbook_registry.api.http.list_cache import ServiceListCache
 from rollbook_registry.api.http.prometheus_targets import GROUP_PATTERN, SERVICE_PATTERN
 from rollbook_registry.api.http.routes import ResponseSpec, Route
 from rollbook_registry.api.http.service_access import find_service_filter
-from rollbook_registry.pacing import run_paced, select_paced
-from rollbook_registry.steps import sort_in_steps
+from rollbook_registry.runtime.pacing import run_paced, select_paced
+from rollbook_registry.runtime.steps import sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from rollbook.filters import InstanceFilter
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.http.routes import ParameterValues
-    from rollbook_registry.registry import Registry
+    from rollbook_registry.discovery.registry import Registry
 
 
 class NamespaceInstancesApi:

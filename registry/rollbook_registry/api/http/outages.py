@@ -15,9 +15,9 @@ from rollbook_registry.api.http.service_access import find_service_filter
 
 if TYPE_CHECKING:
     from rollbook_registry.api.http.routes import ParameterValues
-    from rollbook_registry.auth.service_roles import ServiceAccess
-    from rollbook_registry.registry import Registry
-    from rollbook_registry.snapshots.outage_file import OutageFile
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
+    from rollbook_registry.discovery.registry import Registry
+    from rollbook_registry.discovery.snapshots.outage_file import OutageFile
 
 log = structlog.get_logger("rollbook.registry")
 

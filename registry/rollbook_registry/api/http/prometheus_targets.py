@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 
     from rollbook.filters import InstanceFilter
     from rollbook_registry.api.http.routes import ParameterValues
+    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.registry import Registry
 
 LABEL_PREFIX: Final = "__meta_rollbook_"
 METADATA_LABEL_PREFIX: Final = f"{LABEL_PREFIX}metadata_"

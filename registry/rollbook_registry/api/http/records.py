@@ -43,14 +43,12 @@ from rollbook_registry.api.http.json_stream import make_list_response
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response, read_json_body
 from rollbook_registry.api.http.routes import RequestBody, ResponseSpec, Route
 from rollbook_registry.api.http.service_access import find_service_filter, prepare_filter
-from rollbook_registry.auth import permissions
-from rollbook_registry.auth.identity import ANONYMOUS_CLIENT, Role
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Role
 from rollbook_registry.naming.diagnostics import find_listed_instance
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.namespaces import count_readable_usage, find_namespaces
-from rollbook_registry.naming.service_filter import any_service
-from rollbook_registry.pacing import run_paced
-from rollbook_registry.records.kinds import (
+from rollbook_registry.naming.record_kinds import (
     MAX_QUOTA,
     Namespace,
     NamespaceChange,
@@ -60,19 +58,21 @@ from rollbook_registry.records.kinds import (
     check_description,
     check_namespace_limits,
 )
-from rollbook_registry.steps import sort_in_steps
+from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.runtime.pacing import run_paced
+from rollbook_registry.runtime.steps import sort_in_steps
 
 if TYPE_CHECKING:
     from rollbook.model import EntryRef
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.http.routes import ParameterValues, RouteParameter
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
+    from rollbook_registry.discovery.record_writer import RecordWriter
+    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.records.record_kind import RecordChange
-    from rollbook_registry.records.service import RecordService
-    from rollbook_registry.records.writer import RecordWriter
-    from rollbook_registry.registry import Registry
+    from rollbook_registry.storage.core.record_kind import RecordChange
+    from rollbook_registry.storage.record_service import RecordService
 
 Handler = Callable[[web.Request, "ParameterValues"], Awaitable[web.StreamResponse]]
 

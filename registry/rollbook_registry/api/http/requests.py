@@ -23,14 +23,14 @@ from rollbook.model.records import EPOCH_HEADER
 from rollbook_common.api.rejections import PROBE_HEADER
 from rollbook_common.net.browser_origin import check_browser_origin, is_allowed_host
 from rollbook_registry.api.http.routes import HttpReply
-from rollbook_registry.auth import permissions
-from rollbook_registry.auth.identity import (
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.identity import (
     ANONYMOUS_CLIENT,
     CURRENT_IDENTITY,
     UNRESTRICTED_CLIENT,
     ClientIdentity,
 )
-from rollbook_registry.registry import Registry
+from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.transport.http_connection import RegistryHttpConnection, get_connection
 
 if TYPE_CHECKING:

@@ -28,23 +28,23 @@ from rollbook_registry.api.http.dry_run import allow_dry_run
 from rollbook_registry.api.http.json_stream import encode_in_parts, make_large_response
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response, read_json_body
 from rollbook_registry.api.http.routes import RequestBody, ResponseSpec, Route, RouteParameter
-from rollbook_registry.auth.identity import ClientIdentity, Role, make_user_identity
-from rollbook_registry.records import roles
-from rollbook_registry.records.roles import (
+from rollbook_registry.auth.core import role_records as roles
+from rollbook_registry.auth.core.identity import ClientIdentity, Role, make_user_identity
+from rollbook_registry.auth.core.role_records import (
     BUILT_IN_ROLES,
     AnyGrant,
     RoleRecord,
     check_role_limits,
     check_role_name,
 )
-from rollbook_registry.records.users import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
+from rollbook_registry.auth.core.user_records import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
 
 if TYPE_CHECKING:
     from rollbook_registry.api.http.routes import ParameterValues
-    from rollbook_registry.auth.config_access import ConfigAccess
-    from rollbook_registry.auth.identity import PrivilegedAccounts
+    from rollbook_registry.auth.core.config_access import ConfigAccess
+    from rollbook_registry.auth.core.identity import PrivilegedAccounts
     from rollbook_registry.auth.roles import RoleService
-    from rollbook_registry.records.durable_records import DurableRecords
+    from rollbook_registry.naming.durable_records import DurableRecords
 
 _MAX_ACCOUNT_LENGTH: Final = 317
 """The longest ``NAMESPACE/NAME`` of a service account: 63 characters, a slash, and 253 characters."""

@@ -13,14 +13,14 @@ from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response, read_json_body
 from rollbook_registry.api.http.roles import ROLE
 from rollbook_registry.api.http.routes import RequestBody, ResponseSpec, Route, RouteParameter
-from rollbook_registry.auth import permissions
-from rollbook_registry.pacing import paced
-from rollbook_registry.records.roles import MAX_ROLES
-from rollbook_registry.records.users import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.role_records import MAX_ROLES
+from rollbook_registry.auth.core.user_records import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
+from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from rollbook_registry.api.http.routes import ParameterValues
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.auth.roles import RoleService
 

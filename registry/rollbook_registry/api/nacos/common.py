@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
     from rollbook.model.identifiers import LeaseId, ServiceKey
     from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.records.writer import RecordWriter
-    from rollbook_registry.registry import Registry
+    from rollbook_registry.discovery.record_writer import RecordWriter
+    from rollbook_registry.discovery.registry import Registry
 
 
 class NacosSubscription(NamedTuple):

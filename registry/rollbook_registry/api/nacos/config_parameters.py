@@ -17,17 +17,17 @@ from rollbook.model.configs import (
     make_config_key,
 )
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_ip, unmap_ipv4
-from rollbook_registry.auth.identity import ANONYMOUS_ROLES
-from rollbook_registry.configs.catalog import ConfigClient
-from rollbook_registry.configs.records import FORMAL, GrayRule
-from rollbook_registry.configs.write_request import Author, ConfigDetails
+from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES
+from rollbook_registry.configs.core.catalog import ConfigClient
+from rollbook_registry.configs.core.records import FORMAL, GrayRule
+from rollbook_registry.configs.core.write_request import Author, ConfigDetails
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.auth.identity import ClientIdentity
-    from rollbook_registry.configs.catalog import ConfigCatalog, StoredConfig
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
 
 CAS_CONFLICT: Final = "Cas publish fail, server md5 may have changed."
 """Copied verbatim from Nacos, because clients match on this message."""

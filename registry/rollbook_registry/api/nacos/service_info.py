@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
+    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.services import Service
-    from rollbook_registry.registry import Registry
 
 CACHE_MILLIS: Final = 10_000
 """How often Nacos 1.x clients poll for an instance list, in milliseconds."""

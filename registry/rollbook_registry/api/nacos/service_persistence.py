@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.registry import Registry
+    from rollbook_registry.discovery.registry import Registry
 
 MIN_CLEANUP_SIZE: Final = 10_000
 """Minimum number of tracked services before deleted services are pruned."""

@@ -2,7 +2,7 @@
 
 A client subscribes by including its UDP port in an HTTP request for an instance list. Each such request
 renews the subscription, which expires when the client stops polling. This module implements the Nacos packet
-format, while :mod:`rollbook_registry.subscriptions.udp_push` handles delivery.
+format, while :mod:`rollbook_registry.discovery.subscriptions.udp_push` handles delivery.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from rollbook.model.identifiers import format_url_host
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.common import NacosSubscription
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
+from rollbook_registry.discovery.subscriptions.progress import ClientSubscription, SubscriberProgress
 from rollbook_registry.naming.service_filter import any_service
-from rollbook_registry.subscriptions.progress import ClientSubscription, SubscriberProgress
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.nacos.common import NacosContext
+    from rollbook_registry.discovery.subscriptions.udp_push import UdpSubscriptions
     from rollbook_registry.metrics import RegistryMetrics
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.subscriptions.udp_push import UdpSubscriptions
 
 MIN_GZIP_BYTES: Final = 1024
 

@@ -14,7 +14,7 @@ import structlog
 from rollbook.errors import Problem
 
 if TYPE_CHECKING:
-    from rollbook_registry.api.sessions.configs import ConfigRequest
+    from rollbook_registry.api.sessions.core.configs import ConfigRequest
     from rollbook_registry.configs.center import ConfigCenter
 
 log = structlog.get_logger("rollbook.session")

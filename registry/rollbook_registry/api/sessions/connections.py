@@ -22,13 +22,13 @@ from rollbook.model.limits import MAX_FRAME_BYTES
 from rollbook_registry.api.http.requests import authenticate_request
 from rollbook_registry.api.http.routes import ResponseSpec, Route
 from rollbook_registry.api.sessions.config_requests import ConfigRequestQueue
-from rollbook_registry.api.sessions.configs import ConfigFrames, ConfigServices
-from rollbook_registry.api.sessions.messages import RegistrySession, SessionTransport
-from rollbook_registry.auth import permissions
-from rollbook_registry.auth.identity import Role
+from rollbook_registry.api.sessions.core.configs import ConfigFrames, ConfigServices
+from rollbook_registry.api.sessions.core.messages import RegistrySession, SessionTransport
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.events import PodsEnded
 from rollbook_registry.naming.timer_wheel import TimerWheel
-from rollbook_registry.pacing import run_slice
+from rollbook_registry.runtime.pacing import run_slice
 from rollbook_registry.transport.http_connection import get_connection
 from rollbook_registry.transport.websocket import (
     BINARY_OPCODE,
@@ -44,12 +44,12 @@ if TYPE_CHECKING:
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.http.routes import ParameterValues
-    from rollbook_registry.auth.identity import ClientIdentity
-    from rollbook_registry.auth.service_roles import ServiceAccess
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.registry import Registry
-    from rollbook_registry.steps import Steps
-    from rollbook_registry.subscriptions.subscriptions import Subscriber
+    from rollbook_registry.discovery.registry import Registry
+    from rollbook_registry.discovery.subscriptions.subscriptions import Subscriber
+    from rollbook_registry.runtime.steps import Steps
     from rollbook_registry.transport.websocket import ServerWebSocket
 
 log = structlog.get_logger("rollbook.session")

@@ -6,10 +6,10 @@ import dataclasses
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem, bad_value
-from rollbook_registry.auth.config_access import READ, WRITE
+from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.configs.content_work import RequestQueue
+from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey, check_gray_name
 from rollbook_registry.configs.history_reader import HistoryReader
-from rollbook_registry.configs.records import FORMAL, HistoryKey, VersionKey, check_gray_name
 from rollbook_registry.console.action_pages import Action
 from rollbook_registry.console.api_calls import make_config_call
 from rollbook_registry.console.configs.pages import (
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.auth.identity import ClientIdentity
-    from rollbook_registry.configs.catalog import StoredConfig
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
+    from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.console.action_pages import ActionPages
     from rollbook_registry.console.api_calls import ApiCall
     from rollbook_registry.console.forms import FormValues

@@ -29,11 +29,11 @@ from rollbook.model.configs import (
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
 from rollbook_common.configs.syntax import check_syntax
 from rollbook_registry.api.http.configs.requests import split_names
-from rollbook_registry.auth.config_access import READ, WRITE
+from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
+from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey, check_gray_name
+from rollbook_registry.configs.core.write_request import MAX_NOTE_LENGTH, check_note
 from rollbook_registry.configs.history_reader import HistoryReader
-from rollbook_registry.configs.records import FORMAL, HistoryKey, VersionKey, check_gray_name
-from rollbook_registry.configs.write_request import MAX_NOTE_LENGTH, check_note
 from rollbook_registry.console.api_calls import ApiCall, make_config_call
 from rollbook_registry.console.configs.highlighting import MAX_HIGHLIGHTED_BYTES, highlight_lines
 from rollbook_registry.console.configs.masking import MASK, guess_format
@@ -55,8 +55,8 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook.parsers.findings import Finding
-    from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
+    from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.console.api_calls import ApiCaller
     from rollbook_registry.console.page import PageRequest
     from rollbook_registry.console.rendering import Renderer

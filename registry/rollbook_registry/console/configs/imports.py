@@ -28,10 +28,10 @@ from rollbook_common.files.text_files import convert_to_utf8
 from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.http.configs.archives import check_may_import, open_archive, read_upload
 from rollbook_registry.api.nacos.http.configs.exports import describe_gray_releases, pack_configs
-from rollbook_registry.auth.config_access import WRITE
+from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
-from rollbook_registry.configs.records import VersionKey
-from rollbook_registry.configs.write_request import MAX_WRITES, ConfigDetails, check_details
+from rollbook_registry.configs.core.records import VersionKey
+from rollbook_registry.configs.core.write_request import MAX_WRITES, ConfigDetails, check_details
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.configs.masking import guess_format
 from rollbook_registry.console.configs.pages import CONFIGS_PATH, reveals_secrets
@@ -44,8 +44,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from rollbook_common.configs.archive import ArchivedConfig, ConfigArchive
-    from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
+    from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.console.api_calls import ApiCaller
     from rollbook_registry.console.page import PageRequest
     from rollbook_registry.console.rendering import Renderer

@@ -20,12 +20,12 @@ from rollbook_registry.api.nacos.http.configs.exports import (
     describe_gray_releases,
     describe_omissions,
 )
-from rollbook_registry.auth.config_access import READ, WRITE
-from rollbook_registry.auth.identity import ANONYMOUS_ROLES
+from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
+from rollbook_registry.configs.core.records import FORMAL, VersionKey, check_gray_name
+from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
 from rollbook_registry.configs.gray_releases import search_gray_releases
-from rollbook_registry.configs.records import FORMAL, VersionKey, check_gray_name
-from rollbook_registry.configs.search import ConfigFilter, make_name_pattern
 from rollbook_registry.console.api_calls import make_config_call
 from rollbook_registry.console.configs.masking import guess_format
 from rollbook_registry.console.configs.selection import find_selected
@@ -39,16 +39,16 @@ from rollbook_registry.console.views.config_text import (
     make_listing,
 )
 from rollbook_registry.console.views.service_list import PageNumbers, paginate
-from rollbook_registry.pacing import paced, run_paced, select_paced
-from rollbook_registry.steps import sort_in_steps
+from rollbook_registry.runtime.pacing import paced, run_paced, select_paced
+from rollbook_registry.runtime.steps import sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.configs.records import ConfigRecord
+    from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.console.api_calls import ApiCaller
     from rollbook_registry.console.page import PageRequest
     from rollbook_registry.console.rendering import Renderer

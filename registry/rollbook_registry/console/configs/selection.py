@@ -11,9 +11,9 @@ from rollbook.errors import Problem, bad_value
 from rollbook.model.configs import make_config_key
 from rollbook.model.identifiers import check_namespace
 from rollbook_common.program.wording import format_count
-from rollbook_registry.auth.config_access import READ, WRITE
-from rollbook_registry.configs.records import VersionKey
-from rollbook_registry.configs.write_request import MAX_WRITES
+from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.configs.core.records import VersionKey
+from rollbook_registry.configs.core.write_request import MAX_WRITES
 from rollbook_registry.console.action_pages import Action, compute_version
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.page import Page
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.auth.identity import ClientIdentity
-    from rollbook_registry.configs.catalog import StoredConfig
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
+    from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.console.action_pages import ActionPages
     from rollbook_registry.console.configs.imports import ConfigImport
     from rollbook_registry.console.page import PageRequest

@@ -8,19 +8,19 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.errors import Problem
 from rollbook.patterns import compile_wildcards
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
+from rollbook_registry.configs.core.records import FORMAL, VersionKey
+from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
 from rollbook_registry.configs.gray_releases import search_gray_releases
-from rollbook_registry.configs.records import FORMAL, VersionKey
-from rollbook_registry.configs.search import ConfigFilter, make_name_pattern
 from rollbook_registry.console.configs.masking import guess_format, mask_secrets
 from rollbook_registry.console.rendering import make_config_url, make_query_url
-from rollbook_registry.pacing import paced
+from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.auth.identity import ClientIdentity
-    from rollbook_registry.configs.catalog import StoredConfig
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.configs.records import ConfigRecord
+    from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.core.records import ConfigRecord
 
 _EXCERPT_CONTEXT: Final = 60
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from rollbook_common.api.config_delivery import DELIVERED
-from rollbook_registry.configs.records import VersionKey
+from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.naming.service_filter import any_service
 
 if TYPE_CHECKING:
@@ -14,12 +14,12 @@ if TYPE_CHECKING:
     from rollbook.model import Instance
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.configs.catalog import ConfigCatalog
-    from rollbook_registry.configs.listening import ConfigClientState
+    from rollbook_registry.configs.core.catalog import ConfigCatalog
+    from rollbook_registry.configs.core.listening import ConfigClientState
+    from rollbook_registry.discovery.subscriptions.progress import ClientSubscription
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.state import CatalogState
     from rollbook_registry.replication.client_reports import ClientReport
-    from rollbook_registry.subscriptions.progress import ClientSubscription
 
 
 class ClientConfigRow(NamedTuple):

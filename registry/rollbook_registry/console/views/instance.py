@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.model.identifiers import format_url_host
 from rollbook_registry.console.views.event_texts import group_events
 from rollbook_registry.console.views.publishers import describe_publisher
+from rollbook_registry.naming.authorship import describe_override_creator
 from rollbook_registry.naming.diagnostics import REMOVAL_REASONS, explain_instance
 from rollbook_registry.naming.merge import group_key
-from rollbook_registry.records.authorship import describe_override_creator
 
 if TYPE_CHECKING:
     from rollbook.model import EntryRef, Instance
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from rollbook_common.api.responses import InstanceExplanation
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.publishers import Publisher
+    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.diagnostics import PastEvent
-    from rollbook_registry.registry import Registry
 
 MAX_EVENTS: Final = 50
 

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from rollbook_common.api.responses import DriftingPod
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.service_list import ServiceRow
+    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.registry import Registry
 
 MAX_LISTED: Final = 20
 

@@ -13,11 +13,11 @@ from rollbook_registry.console.views.service_list import paginate
 from rollbook_registry.console.views.shares import compute_request_shares
 from rollbook_registry.console.views.subscribers import combine_reports
 from rollbook_registry.naming.diagnostics import REMOVAL_REASONS, explain_instance
+from rollbook_registry.naming.durable_records import instance_ref
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.merge import group_key
 from rollbook_registry.naming.service_filter import any_service
-from rollbook_registry.records.durable_records import instance_ref
-from rollbook_registry.steps import finish_steps
+from rollbook_registry.runtime.steps import finish_steps
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -30,10 +30,10 @@ if TYPE_CHECKING:
     from rollbook_registry.console.views.service_list import PageNumbers
     from rollbook_registry.console.views.shares import RequestShares
     from rollbook_registry.console.views.subscribers import SubscriberView
+    from rollbook_registry.discovery.registry import Registry
+    from rollbook_registry.discovery.subscriptions.progress import SubscriberReport
     from rollbook_registry.naming.diagnostics import PastEvent
     from rollbook_registry.naming.state import CatalogState
-    from rollbook_registry.registry import Registry
-    from rollbook_registry.subscriptions.progress import SubscriberReport
 
 INSTANCES_PER_PAGE: Final = 100
 MAX_MISSING: Final = 20

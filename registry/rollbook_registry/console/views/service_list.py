@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model import is_protected
 from rollbook.patterns import compile_wildcards
-from rollbook_registry.configs.search import make_name_pattern
+from rollbook_registry.configs.core.search import make_name_pattern
 from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.naming.services import Service, ServiceTotals
-from rollbook_registry.steps import finish_steps, sort_in_steps
+from rollbook_registry.runtime.steps import finish_steps, sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.naming.durable_records import DurableRecords
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.state import CatalogState
-    from rollbook_registry.records.durable_records import DurableRecords
-    from rollbook_registry.steps import Steps
+    from rollbook_registry.runtime.steps import Steps
 
 SERVICES_PER_PAGE: Final = 50
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import InstanceKey
-    from rollbook_registry.records.durable_records import SubscriberSettings
+    from rollbook_registry.naming.durable_records import SubscriberSettings
 
 _STRATEGY_TEXTS: Final = {
     "smooth-weighted-round-robin": "Requests are interleaved in proportion to weight",

@@ -24,7 +24,7 @@ from rollbook_common.grpc.framing import (
 )
 from rollbook_common.grpc.http2 import DEFAULT_WINDOW
 from rollbook_common.grpc.status import GrpcStatus
-from rollbook_registry.transport.connection_limits import HttpPortKind
+from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from rollbook_registry.transport.grpc.backpressure import ResponseQueue, UploadQueue
 from rollbook_registry.transport.monitored_connection import LINGER_TIMEOUT, MonitoredConnection
 

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from rollbook_registry.essential_tasks import start_essential_task, stop_task
-from rollbook_registry.transport.grpc.incomplete_messages import IncompleteMessages
+from rollbook_registry.runtime.essential_tasks import start_essential_task, stop_task
+from rollbook_registry.transport.core.incomplete_grpc_messages import IncompleteMessages
 from rollbook_registry.transport.http_ports import LISTEN_BACKLOG, serve_listeners
 from rollbook_registry.transport.sockets import ACCEPT_RETRY_DELAY, open_listeners, wait_until_readable
 from rollbook_registry.transport.tls import HTTP_2
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     import socket
     from collections.abc import Callable, Sequence
 
-    from rollbook_registry.settings import RegistrySettings
+    from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
     from rollbook_registry.transport.grpc.connection import GrpcServerConnection
     from rollbook_registry.transport.grpc.methods import GrpcMethods

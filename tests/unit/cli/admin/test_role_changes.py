@@ -15,7 +15,7 @@ from apiserverkit import ApiServer, Key
 from loginkit import SECRET, start_with_users
 from rollbook_cli.commands import main
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from rollbook_registry.records.roles import Grant, RoleRecord, ServiceGrant
+from rollbook_registry.auth.core.role_records import Grant, RoleRecord, ServiceGrant
 from terminalkit import TerminalProcess
 
 

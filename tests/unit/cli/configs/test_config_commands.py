@@ -19,8 +19,8 @@ from rollbook import protocol
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_cli.commands import main
 from rollbook_cli.configs.diff import format_text_diff
-from rollbook_registry.configs.records import GrayRule
-from rollbook_registry.configs.write_request import Author
+from rollbook_registry.configs.core.records import GrayRule
+from rollbook_registry.configs.core.write_request import Author
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
 from serverkit import until

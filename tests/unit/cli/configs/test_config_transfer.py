@@ -17,8 +17,8 @@ from rollbook.model.configs import make_config_key
 from rollbook_cli.commands import main
 from rollbook_cli.configs.directories import DirectoryWriter
 from rollbook_common.configs.archive import ArchivedConfig
-from rollbook_registry.configs.records import GrayRule
-from rollbook_registry.configs.write_request import ConfigDetails, get_details
+from rollbook_registry.configs.core.records import GrayRule
+from rollbook_registry.configs.core.write_request import ConfigDetails, get_details
 from zipkit import make_entry, make_zip
 
 

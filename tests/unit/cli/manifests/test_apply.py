@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from loginkit import CHEAP
 from rollbook_cli.commands import main
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_check import PasswordHasher
 
 HEAD = "apiVersion: rollbook.io/v1alpha1\nkind: "

@@ -16,7 +16,7 @@ from rollbook_bridge.cli import main as bridge
 from rollbook_common.settings.declarations import OptionGroup, setting, settings_command
 from rollbook_operator.cli import main as operator
 from rollbook_operator.webhook.cli import main as webhook
-from rollbook_registry.cli import main as registry
+from rollbook_registry.app.cli import main as registry
 from rollbook_sidecar.cli import main as sidecar
 
 GENERAL = ["--version", "--check-config", "--print-config", "--config", "--help-all", "--help"]

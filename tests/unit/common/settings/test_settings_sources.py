@@ -23,7 +23,7 @@ from rollbook_common.settings.declarations import (
 from rollbook_common.settings.parsing import ACCEPTED_DURATION, ACCEPTED_INTEGER, ACCEPTED_NUMBER
 from rollbook_operator.settings import OperatorSettings
 from rollbook_operator.webhook.settings import WebhookSettings
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.app.settings import RegistrySettings
 from rollbook_sidecar.settings import SidecarSettings
 
 ROOT = Path(__file__).parents[4]

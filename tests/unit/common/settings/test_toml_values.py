@@ -12,7 +12,7 @@ from rollbook_bridge.settings import BridgeSettings
 from rollbook_common.settings.declarations import list_settings, settings_command
 from rollbook_operator.settings import OperatorSettings
 from rollbook_operator.webhook.settings import WebhookSettings
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.app.settings import RegistrySettings
 from rollbook_sidecar.settings import SidecarSettings
 from rollbook_sidecar.settings_formats import parse_metadata
 

@@ -8,8 +8,9 @@ from registrykit import an_entry
 from rollbook.errors import Problem
 from rollbook.model.identifiers import ServiceKey
 from rollbook_common.kubernetes.namespace_rules import NamespaceRules
-from rollbook_registry.auth import permissions
-from rollbook_registry.auth.identity import (
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.identity import (
     ANONYMOUS_CLIENT,
     ANONYMOUS_NACOS_CLIENT,
     UNRESTRICTED_CLIENT,
@@ -20,7 +21,6 @@ from rollbook_registry.auth.identity import (
     make_identity_from_token_review,
     make_user_identity,
 )
-from rollbook_registry.settings import RegistrySettings
 
 POD = ClientIdentity(Role.POD, "shop/default (orders-1)", "u")
 OPERATOR = ClientIdentity(Role.OPERATOR, "rollbook/operator", "op")

@@ -8,8 +8,8 @@ from apiserverkit import ApiServer, Key
 from registrykit import ORDERS, a_ref, an_entry
 from rollbook import protocol
 from rollbook.errors import Problem
+from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from rollbook_registry.settings import RegistrySettings
 
 INSTANCES = "/services/orders/instances"
 ADDRESS = {"ip": "10.0.0.1", "port": 8080}

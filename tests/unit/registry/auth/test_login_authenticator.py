@@ -16,7 +16,7 @@ from loginkit import start_with_users
 from nacoskit import Nacos
 from registrykit import an_entry
 from rollbook.model.identifiers import make_service_key
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.naming.events import ServiceChanged
 
 PASSWORD = "correct horse"

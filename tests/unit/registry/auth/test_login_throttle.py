@@ -8,7 +8,7 @@ import pytest
 
 from registrykit import tried
 from rollbook.errors import Problem
-from rollbook_registry.auth.login_throttle import ADDRESS_LIMIT_FACTOR, FAILURE_WINDOW, LoginThrottle
+from rollbook_registry.auth.core.login_throttle import ADDRESS_LIMIT_FACTOR, FAILURE_WINDOW, LoginThrottle
 
 HERE = "10.0.0.1"
 

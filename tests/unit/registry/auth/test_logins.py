@@ -17,8 +17,9 @@ from structlog.testing import capture_logs
 
 from loginkit import CHEAP, HERE, SECRET, Rig
 from rollbook.errors import Problem
-from rollbook_registry.auth import logins, passwords
-from rollbook_registry.auth.identity import (
+from rollbook_registry.auth import logins
+from rollbook_registry.auth.core import passwords
+from rollbook_registry.auth.core.identity import (
     ANONYMOUS_CLIENT,
     ANONYMOUS_NACOS_CLIENT,
     UNRESTRICTED_CLIENT,
@@ -26,9 +27,9 @@ from rollbook_registry.auth.identity import (
     Role,
     make_user_identity,
 )
-from rollbook_registry.auth.login_throttle import FAILURE_WINDOW
-from rollbook_registry.records.stores.interface import KeyChange
-from rollbook_registry.records.users import SigningKey, SigningKeyChange
+from rollbook_registry.auth.core.login_throttle import FAILURE_WINDOW
+from rollbook_registry.auth.core.user_records import SigningKey, SigningKeyChange
+from rollbook_registry.storage.core.interface import KeyChange
 from serverkit import starter
 
 ROOT = make_user_identity("root", admin=True)
@@ -902,7 +903,7 @@ async def test_a_registry_applies_its_settings(registries, tmp_path):
 
 
 def test_a_registry_without_logins_loads_no_cryptography():
-    code = "import sys, rollbook_registry.server as s; sys.exit('cryptography' in sys.modules)"
+    code = "import sys, rollbook_registry.app.server as s; sys.exit('cryptography' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 

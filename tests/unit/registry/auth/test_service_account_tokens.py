@@ -14,9 +14,10 @@ import pytest
 
 from apiserverkit import ApiServer, Key, vouched
 from rollbook.errors import Problem
+from rollbook_common.files.durable_files import ReplaceableFile
 from rollbook_registry.auth import service_account_tokens
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from rollbook_registry.auth.identity import PrivilegedAccounts, Role
+from rollbook_registry.auth.core.identity import PrivilegedAccounts, Role
 from rollbook_registry.auth.service_account_tokens import (
     CLOCK_LEEWAY,
     KEYS_MAX_AGE,
@@ -24,7 +25,6 @@ from rollbook_registry.auth.service_account_tokens import (
     REJECTION_TTL,
     ServiceAccountAuthenticator,
 )
-from rollbook_registry.snapshots.files import ReplaceableFile
 
 
 @pytest.fixture(scope="module")

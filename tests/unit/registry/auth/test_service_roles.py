@@ -24,14 +24,14 @@ from rollbook.model import Entry
 from rollbook.model.identifiers import ServiceKey
 from rollbook.model.records import PersistentInstance, ServiceSettings
 from rollbook_common.nacos.payload import Payload, encode_payload
+from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT, make_user_identity
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, make_user_identity
+from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord, ServiceGrant
 from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.records.codec import decode_record, encode_record
-from rollbook_registry.records.kinds import Override
-from rollbook_registry.records.roles import Grant, RoleChange, RoleRecord, ServiceGrant
-from rollbook_registry.records.stores.interface import KeyChange
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.naming.record_kinds import Override
+from rollbook_registry.storage.core.codec import decode_record, encode_record
+from rollbook_registry.storage.core.interface import KeyChange
 from serverkit import until
 from visitorkit import visitor
 

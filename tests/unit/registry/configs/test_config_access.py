@@ -7,8 +7,10 @@ import pytest
 from configkit import ALICE, KEY, open_config_center
 from rollbook.errors import Problem
 from rollbook.model.configs import make_config_key
-from rollbook_registry.auth.config_access import READ, WRITE, ConfigAccess
-from rollbook_registry.auth.identity import (
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.auth.core import role_records as roles
+from rollbook_registry.auth.core.config_access import READ, WRITE, ConfigAccess
+from rollbook_registry.auth.core.identity import (
     ANONYMOUS_CLIENT,
     ANONYMOUS_NACOS_CLIENT,
     UNRESTRICTED_CLIENT,
@@ -16,11 +18,9 @@ from rollbook_registry.auth.identity import (
     Role,
     make_user_identity,
 )
-from rollbook_registry.configs.subscriptions import ConfigListener
-from rollbook_registry.records import roles
-from rollbook_registry.records.roles import Grant, RoleChange
-from rollbook_registry.records.users import ScryptHash, User, UserChange
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.auth.core.role_records import Grant, RoleChange
+from rollbook_registry.auth.core.user_records import ScryptHash, User, UserChange
+from rollbook_registry.configs.core.subscriptions import ConfigListener
 from serverkit import until
 
 POD = ClientIdentity(Role.POD, "shop/orders (orders-1)", "uid-1")

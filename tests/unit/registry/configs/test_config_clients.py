@@ -12,9 +12,9 @@ from registrykit import an_entry
 from replicakit import replicas
 from rollbook import protocol
 from rollbook.model.configs import compute_md5, make_config_key
-from rollbook_registry.configs.answered_polls import RETURN_TIME
-from rollbook_registry.configs.catalog import ConfigCatalog
-from rollbook_registry.configs.subscriptions import ConfigListener, ConfigSubscriptions
+from rollbook_registry.configs.core.answered_polls import RETURN_TIME
+from rollbook_registry.configs.core.catalog import ConfigCatalog
+from rollbook_registry.configs.core.subscriptions import ConfigListener, ConfigSubscriptions
 from serverkit import until
 
 APP = "/configs/app.yaml"

@@ -12,8 +12,8 @@ from click.testing import CliRunner
 from configkit import ALICE, KEY
 from rollbook_cli.commands import main
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
-from rollbook_registry.configs.records import VersionKey
-from rollbook_registry.configs.write_request import ConfigDetails, get_details
+from rollbook_registry.configs.core.records import VersionKey
+from rollbook_registry.configs.core.write_request import ConfigDetails, get_details
 from visitorkit import visitor
 
 TEXT = "a: 1\r\n# ü".encode()

@@ -11,9 +11,9 @@ import pytest
 from configkit import ALICE, KEY, open_config_center
 from memorykit import make_content
 from rollbook.errors import Problem
-from rollbook_registry.configs.records import BETA, ConfigText, GrayRule, pack_content
-from rollbook_registry.configs.sizes import RECORD_BYTES
-from rollbook_registry.configs.write_request import ConfigDetails, ConfigWrite
+from rollbook_registry.configs.core.records import BETA, ConfigText, GrayRule, pack_content
+from rollbook_registry.configs.core.sizes import RECORD_BYTES
+from rollbook_registry.configs.core.write_request import ConfigDetails, ConfigWrite
 
 KEYS = [KEY._replace(data_id=f"{number}.txt") for number in range(30)]
 CONTENT = b"x" * 1000

@@ -10,10 +10,10 @@ import pytest
 from configkit import ALICE, KEY, RecordingListener, open_replica
 from rollbook.errors import Problem
 from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.configs.search import ConfigFilter
-from rollbook_registry.configs.write_request import ConfigWrite
-from rollbook_registry.records.stores.etcd import loader
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.configs.core.search import ConfigFilter
+from rollbook_registry.configs.core.write_request import ConfigWrite
+from rollbook_registry.storage.etcd import loader
 from scriptedetcd import serve_scripted_etcd
 from serverkit import until
 

@@ -18,8 +18,8 @@ from loginkit import SECRET, start_with_users
 from rollbook.model.configs import make_config_key
 from rollbook_registry.api.nacos.http.configs import archives
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
-from rollbook_registry.configs.records import GrayRule
-from rollbook_registry.configs.write_request import ConfigDetails
+from rollbook_registry.configs.core.records import GrayRule
+from rollbook_registry.configs.core.write_request import ConfigDetails
 from rollbook_registry.console.configs import imports
 from visitorkit import visitor
 from zipkit import make_zip, upload_zip

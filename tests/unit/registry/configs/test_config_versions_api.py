@@ -6,7 +6,7 @@ import pytest
 
 from rollbook.model.configs import compute_md5
 from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 
 APP = "/configs/app.yaml"
 

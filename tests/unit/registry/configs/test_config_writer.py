@@ -15,9 +15,9 @@ from configkit import ALICE, KEY, RecordingListener, open_config_center
 from rollbook.errors import Problem
 from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5
 from rollbook_registry.api.http.configs.requests import make_config_reply
-from rollbook_registry.configs import catalog
-from rollbook_registry.configs.catalog import MIN_HISTORY_AGE, ConfigClient
-from rollbook_registry.configs.records import (
+from rollbook_registry.configs.core import catalog
+from rollbook_registry.configs.core.catalog import MIN_HISTORY_AGE, ConfigClient
+from rollbook_registry.configs.core.records import (
     BETA,
     ConfigChange,
     ConfigTextChange,
@@ -26,14 +26,14 @@ from rollbook_registry.configs.records import (
     VersionKey,
     pack_content,
 )
-from rollbook_registry.configs.write_request import (
+from rollbook_registry.configs.core.write_request import (
     MAX_WRITES,
     Author,
     ConfigDetails,
     ConfigWrite,
     require_md5,
 )
-from rollbook_registry.records.stores.interface import KeyChange
+from rollbook_registry.storage.core.interface import KeyChange
 
 
 @pytest.fixture

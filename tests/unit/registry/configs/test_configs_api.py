@@ -11,9 +11,9 @@ import pytest
 
 from rollbook.errors import Problem
 from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5
-from rollbook_registry.configs.write_request import MAX_WRITES
-from rollbook_registry.server import RegistryServer
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.app.server import RegistryServer
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.configs.core.write_request import MAX_WRITES
 from serverkit import until
 
 APP = "/configs/app.yaml"

@@ -20,11 +20,11 @@ from rollbook.model.configs import compute_md5
 from rollbook_cli.commands import main
 from rollbook_common.api.config_delivery import MAX_REASON_LENGTH
 from rollbook_registry.api.http.configs import clients
-from rollbook_registry.api.sessions.configs import ConfigServices, SessionConfigs
-from rollbook_registry.auth.identity import ClientIdentity, Role
-from rollbook_registry.configs import deliveries
-from rollbook_registry.configs.deliveries import LATE_AFTER, Deliveries, FileStatus
-from rollbook_registry.configs.write_request import Author
+from rollbook_registry.api.sessions.core.configs import ConfigServices, SessionConfigs
+from rollbook_registry.auth.core.identity import ClientIdentity, Role
+from rollbook_registry.configs.core import deliveries
+from rollbook_registry.configs.core.deliveries import LATE_AFTER, Deliveries, FileStatus
+from rollbook_registry.configs.core.write_request import Author
 from rollbook_sidecar.configs.directory import ConfigDirectory
 from serverkit import until
 

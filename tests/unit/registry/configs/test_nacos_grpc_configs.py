@@ -13,12 +13,12 @@ from loginkit import CHEAP
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_common.nacos.payload import Payload, encode_payload
 from rollbook_registry.api.nacos.grpc import config_listener
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord
 from rollbook_registry.auth.password_check import PasswordHasher
-from rollbook_registry.configs.catalog import ANY_CLIENT
-from rollbook_registry.configs.write_request import Author, ConfigDetails
-from rollbook_registry.records.roles import Grant, RoleChange, RoleRecord
-from rollbook_registry.records.stores.interface import KeyChange
+from rollbook_registry.configs.core.catalog import ANY_CLIENT
+from rollbook_registry.configs.core.write_request import Author, ConfigDetails
+from rollbook_registry.storage.core.interface import KeyChange
 from serverkit import until
 
 OK = {"resultCode": 200, "errorCode": 0, "success": True}

@@ -20,8 +20,8 @@ from rollbook_registry.api.nacos.http.configs import transfer as config_transfer
 from rollbook_registry.api.nacos.http.configs.history import list_history
 from rollbook_registry.api.nacos.http.configs.listeners import parse_listened_configs
 from rollbook_registry.api.nacos.http.errors import NacosError
-from rollbook_registry.auth.config_access import ConfigAccess
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.auth.core.config_access import ConfigAccess
 from serverkit import until
 
 APP = {"dataId": "app.yaml", "group": "G"}

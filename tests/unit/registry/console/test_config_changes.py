@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from rollbook.model.configs import make_config_key
-from rollbook_registry.configs.records import Annotation, ConfigRecord
+from rollbook_registry.configs.core.records import Annotation, ConfigRecord
 from rollbook_registry.console.configs.masking import MASK
 from visitorkit import visitor
 

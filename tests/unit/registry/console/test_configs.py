@@ -14,7 +14,7 @@ from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5, make_config_key
 from rollbook_common.configs.archive import ArchivedConfig, ConfigArchive, write_config_archive
-from rollbook_registry.configs.write_request import Author
+from rollbook_registry.configs.core.write_request import Author
 from rollbook_registry.console.configs.editor import Draft
 from rollbook_registry.console.views.config_text import make_form_text, read_form_text
 from serverkit import until

@@ -19,7 +19,7 @@ from contentsamples import EVERYDAY
 from loginkit import start_with_users
 from rollbook.model.configs import MAX_CONFIG_BYTES, make_config_key
 from rollbook_cli.commands import main
-from rollbook_registry.configs.write_request import ConfigWrite
+from rollbook_registry.configs.core.write_request import ConfigWrite
 from rollbook_registry.console.configs import pages
 from rollbook_registry.console.forms import MAX_CONTENT_FORM_BYTES, MAX_DETAIL_BYTES
 from rollbook_registry.console.views.config_text import MAX_DIFF_CHARACTERS, compare_texts

@@ -13,10 +13,10 @@ from apiserverkit import ApiServer, Key
 from loginkit import CHEAP
 from rollbook.errors import Problem
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.auth.core.logout_records import LOGOUTS
 from rollbook_registry.auth.password_check import PasswordHasher
 from rollbook_registry.console.sessions import get_local_path
-from rollbook_registry.records.logouts import LOGOUTS
 from scriptedetcd import serve_scripted_etcd
 from serverkit import until
 from visitorkit import visitor

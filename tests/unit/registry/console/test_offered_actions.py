@@ -16,11 +16,11 @@ from rollbook.model import Entry
 from rollbook.model.identifiers import ServiceKey
 from rollbook.model.records import Check, PersistentInstance, ServiceSettings
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from rollbook_registry.auth.identity import make_user_identity
-from rollbook_registry.configs.records import GrayRule
+from rollbook_registry.auth.core.identity import make_user_identity
+from rollbook_registry.auth.core.role_records import Grant, RoleRecord
+from rollbook_registry.configs.core.records import GrayRule
 from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.records.kinds import Namespace, Override
-from rollbook_registry.records.roles import Grant, RoleRecord
+from rollbook_registry.naming.record_kinds import Namespace, Override
 from visitorkit import visitor
 
 TARGET = re.compile(r'\b(?:href|formaction)="(/console[^"#]*)')

@@ -14,8 +14,8 @@ from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model.configs import make_config_key
 from rollbook.model.identifiers import ServiceKey
+from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.console.views.code_examples import make_config_examples, make_service_examples
-from rollbook_registry.settings import RegistrySettings
 from serverkit import until
 
 

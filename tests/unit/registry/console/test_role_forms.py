@@ -5,8 +5,14 @@ from __future__ import annotations
 import pytest
 
 from loginkit import SECRET, start_with_users
-from rollbook_registry.auth.identity import make_user_identity
-from rollbook_registry.records.roles import BUILT_IN_ROLES, MAX_GRANTS, Grant, RoleRecord, ServiceGrant
+from rollbook_registry.auth.core.identity import make_user_identity
+from rollbook_registry.auth.core.role_records import (
+    BUILT_IN_ROLES,
+    MAX_GRANTS,
+    Grant,
+    RoleRecord,
+    ServiceGrant,
+)
 from visitorkit import visitor
 
 ROOT = make_user_identity("root", admin=True)

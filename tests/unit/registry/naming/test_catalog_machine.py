@@ -26,7 +26,7 @@ from rollbook_registry.naming.expiry import SelfPreservationLimits
 from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID, LeaseKind, http_lease_id
 from rollbook_registry.naming.merge import group_key
 from rollbook_registry.naming.quotas import Quotas
-from rollbook_registry.records.kinds import (
+from rollbook_registry.naming.record_kinds import (
     Namespace,
     NamespaceChange,
     Override,

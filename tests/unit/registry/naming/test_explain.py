@@ -12,7 +12,7 @@ from rollbook_registry.naming.diagnostics import explain_instance
 from rollbook_registry.naming.expiry import SelfPreservationLimits
 from rollbook_registry.naming.leases import LeaseKind
 from rollbook_registry.naming.merge import MergeRule
-from rollbook_registry.records.kinds import Override, OverrideChange, PersistentInstanceChange
+from rollbook_registry.naming.record_kinds import Override, OverrideChange, PersistentInstanceChange
 
 POD = {"owner": "u"}
 

@@ -12,7 +12,7 @@ from rollbook.model.identifiers import make_service_key
 from rollbook.model.records import ClusterSettings, PersistentInstance, ServiceSettings
 from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID, LeaseKind, http_lease_id
 from rollbook_registry.naming.quotas import Quotas
-from rollbook_registry.records.kinds import (
+from rollbook_registry.naming.record_kinds import (
     Namespace,
     NamespaceChange,
     PersistentInstanceChange,

@@ -19,9 +19,9 @@ from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.program import log_throttle
 from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_registry.naming.leases import PodRecord
-from rollbook_registry.replication.outbox import ClusterEvent
-from rollbook_registry.replication.peers import handshake
-from rollbook_registry.replication.peers.connections import HANDSHAKE_TIMEOUT, MAX_PENDING_HANDSHAKES
+from rollbook_registry.replication.core import peer_handshake as handshake
+from rollbook_registry.replication.core.outbox import ClusterEvent
+from rollbook_registry.replication.peer_connections import HANDSHAKE_TIMEOUT, MAX_PENDING_HANDSHAKES
 from serverkit import until
 
 BODY = {"ip": "10.0.0.1", "port": 8080}
@@ -152,8 +152,8 @@ async def test_without_a_catalog_requests_get_an_error_with_the_reason(cluster):
 async def test_slow_imports_happen_before_a_replica_announces_itself(tmp_path):
     code = """
 import asyncio, pathlib, sys
-from rollbook_registry.server import RegistryServer
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.app.server import RegistryServer
+from rollbook_registry.app.settings import RegistrySettings
 
 async def main():
     settings = RegistrySettings(

@@ -6,7 +6,7 @@ import asyncio
 
 from aiohttp import WSMessage, WSMsgType
 
-from rollbook_registry.replication.peers.connections import PeerConnection
+from rollbook_registry.replication.peer_connections import PeerConnection
 
 
 class Full:

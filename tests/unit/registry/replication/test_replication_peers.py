@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rollbook.errors import Problem
-from rollbook_registry.replication.hybrid_clock import HybridClock
-from rollbook_registry.replication.peers import handshake
-from rollbook_registry.replication.peers.addresses import PeerAddress, parse_ordinal, parse_peer_addresses
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.replication.core import peer_handshake as handshake
+from rollbook_registry.replication.core.hybrid_clock import HybridClock
+from rollbook_registry.replication.core.peer_addresses import PeerAddress, parse_ordinal, parse_peer_addresses
 
 SECRET = b"sixteen bytes or more"
 

@@ -14,12 +14,12 @@ from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import LeaseDeadline, LeaseWritten, PodsEnded, ServiceChanged
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 from rollbook_registry.naming.state import ExpiryTimings
-from rollbook_registry.replication import distro, membership
-from rollbook_registry.replication.bootstrap import ReadinessReason, SavedReplicaState
-from rollbook_registry.replication.distro import DIGESTS_PER_TICK, DistroProtocol
-from rollbook_registry.replication.distro_config import DistroConfig
-from rollbook_registry.replication.full_sync import MAX_PARTS_AHEAD, make_stream_parts
-from rollbook_registry.replication.messages import (
+from rollbook_registry.replication.core import distro, membership
+from rollbook_registry.replication.core.bootstrap import ReadinessReason, SavedReplicaState
+from rollbook_registry.replication.core.distro import DIGESTS_PER_TICK, DistroProtocol
+from rollbook_registry.replication.core.distro_config import DistroConfig
+from rollbook_registry.replication.core.full_sync import MAX_PARTS_AHEAD, make_stream_parts
+from rollbook_registry.replication.core.messages import (
     MERGE_RULES_VERSION,
     PROTOCOL_VERSION,
     Hello,
@@ -33,8 +33,8 @@ from rollbook_registry.replication.messages import (
     decode_peer_message,
     encode_peer_message,
 )
-from rollbook_registry.replication.outbox import ClusterEvent
-from rollbook_registry.replication.write_stream import LeaseCopy, ReplicationStream, RingLog
+from rollbook_registry.replication.core.outbox import ClusterEvent
+from rollbook_registry.replication.core.write_stream import LeaseCopy, ReplicationStream, RingLog
 
 
 class Replica:

@@ -19,14 +19,14 @@ ON_DEMAND = (
     "h2",
     "jinja2",
     "pygments",
-    "rollbook_registry.replication.distro",
+    "rollbook_registry.replication.core.distro",
     "tomllib",
     "zipfile",
 )
 
 
 def after_import(expression, **environment):
-    code = f"import importlib, json, os, sys, rollbook_registry.cli; print(json.dumps({expression}))"
+    code = f"import importlib, json, os, sys, rollbook_registry.app.cli; print(json.dumps({expression}))"
     clean = {k: v for k, v in os.environ.items() if k != "SSL_CERT_FILE"}
     return json.loads(subprocess.check_output([sys.executable, "-c", code], env=clean | environment))
 

@@ -15,8 +15,8 @@ from nacoskit import JAVA, Nacos
 from registrykit import an_entry, key_of
 from rollbook import protocol
 from rollbook.errors import Problem
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.transport.connection_limits import HttpPortKind
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from serverkit import until
 
 CANCEL = bytes((0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 8))  # RST_STREAM of the first stream
@@ -188,11 +188,11 @@ async def test_expiry_leaves_no_cycles(start):
 
 
 def test_cycles_are_detected():
-    from rollbook_registry.subscriptions.udp_push import UdpSubscriptions  # noqa: PLC0415  # only here
+    from rollbook_registry.discovery.subscriptions.udp_push import UdpSubscriptions  # noqa: PLC0415  # only here
 
     one = UdpSubscriptions.__new__(UdpSubscriptions)
     one.itself = one
-    assert ours([one]) == {"rollbook_registry.subscriptions.udp_push.UdpSubscriptions"}
+    assert ours([one]) == {"rollbook_registry.discovery.subscriptions.udp_push.UdpSubscriptions"}
 
 
 async def logins(rig, turn):

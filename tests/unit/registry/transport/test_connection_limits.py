@@ -8,7 +8,7 @@ import hypothesis.strategies as st
 import pytest
 from hypothesis import given
 
-from rollbook_registry.transport.connection_limits import (
+from rollbook_registry.transport.core.connection_limits import (
     ConnectionCloseReason,
     ConnectionLimiter,
     ConnectionLimits,

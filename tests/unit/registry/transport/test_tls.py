@@ -16,7 +16,7 @@ import pytest
 from rawkit import GET, counted
 from rollbook import protocol
 from rollbook.errors import Problem
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.transport.tls import ServerCertificateFiles, get_served_fingerprint
 from serverkit import until
 from tlskit import Authority

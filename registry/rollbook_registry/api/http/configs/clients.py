@@ -18,9 +18,9 @@ from rollbook_registry.api.http.configs.requests import (
 )
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response
 from rollbook_registry.api.http.routes import ResponseSpec, Route
-from rollbook_registry.auth.config_access import READ
-from rollbook_registry.auth.permissions import check_is_administrator
-from rollbook_registry.configs.records import FORMAL, VersionKey
+from rollbook_registry.auth.core.config_access import READ
+from rollbook_registry.auth.core.permissions import check_is_administrator
+from rollbook_registry.configs.core.records import FORMAL, VersionKey
 from rollbook_registry.replication.client_reports import collect_reports
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.api.http.routes import ParameterValues
     from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.configs.listening import ListeningReport
+    from rollbook_registry.configs.core.listening import ListeningReport
     from rollbook_registry.replication.replicator import Replication
 
 REPLICA_TIMEOUT: Final = 2.0

@@ -64,14 +64,13 @@ from rollbook_registry.api.http.requests import (
 )
 from rollbook_registry.api.http.routes import HttpReply, RequestBody, ResponseSpec, Route, RouteParameter
 from rollbook_registry.api.json_size import MAX_UNCHECKED_BYTES, check_json_size
-from rollbook_registry.auth import permissions
-from rollbook_registry.auth.config_access import READ, WRITE
-from rollbook_registry.configs.catalog import ConfigClient
-from rollbook_registry.configs.gray_releases import check_not_corrupted, search_gray_releases
-from rollbook_registry.configs.records import MAX_ENCRYPTED_DATA_KEY
-from rollbook_registry.configs.search import ConfigFilter, make_name_pattern
-from rollbook_registry.configs.subscriptions import ConfigListener
-from rollbook_registry.configs.write_request import (
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.configs.core.catalog import ConfigClient
+from rollbook_registry.configs.core.records import MAX_ENCRYPTED_DATA_KEY
+from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
+from rollbook_registry.configs.core.subscriptions import ConfigListener
+from rollbook_registry.configs.core.write_request import (
     FORCED,
     MAX_SEARCH_TAG_LENGTH,
     MAX_TAGS,
@@ -81,7 +80,8 @@ from rollbook_registry.configs.write_request import (
     ConfigWrite,
     require_md5,
 )
-from rollbook_registry.pacing import run_paced
+from rollbook_registry.configs.gray_releases import check_not_corrupted, search_gray_releases
+from rollbook_registry.runtime.pacing import run_paced
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -90,9 +90,9 @@ if TYPE_CHECKING:
     from rollbook_common.net.http_fast_path import FastPathRequest
     from rollbook_registry.api.http.long_polls import LongPolls
     from rollbook_registry.api.http.routes import ImmediateHandler, ParameterValues
-    from rollbook_registry.auth.identity import ClientIdentity
-    from rollbook_registry.configs.catalog import StoredConfig
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
+    from rollbook_registry.configs.core.catalog import StoredConfig
 
 
 MAX_WRITES_BYTES: Final = 4 * MAX_CONFIG_BYTES

@@ -35,10 +35,10 @@ from rollbook.model.records import KUBERNETES_NAMESPACE_HEADER
 from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.requests import REGISTRY_KEY, authenticate_request, read_request_body
 from rollbook_registry.api.http.routes import TEXT, HttpReply, RequestBody, ResponseSpec, RouteParameter
-from rollbook_registry.auth import permissions
-from rollbook_registry.auth.config_access import WRITE
-from rollbook_registry.configs.records import FORMAL
-from rollbook_registry.configs.write_request import (
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.config_access import WRITE
+from rollbook_registry.configs.core.records import FORMAL
+from rollbook_registry.configs.core.write_request import (
     MAX_NOTE_LENGTH,
     Author,
     ConfigDetails,
@@ -50,10 +50,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook_registry.api.http.routes import ParameterValues
-    from rollbook_registry.auth.identity import ClientIdentity
-    from rollbook_registry.configs.catalog import StoredConfig
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.configs.records import ConfigRecord
+    from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.core.records import ConfigRecord
 
 
 def make_config_info(key: ConfigKey, record: ConfigRecord) -> ConfigInfo:

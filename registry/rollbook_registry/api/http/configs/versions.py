@@ -45,14 +45,14 @@ from rollbook_registry.api.http.dry_run import allow_dry_run
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response
 from rollbook_registry.api.http.routes import TEXT, ResponseSpec, Route, RouteParameter
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
+from rollbook_registry.configs.core.records import FORMAL, GrayRule, HistoryKey, VersionKey, check_gray_name
+from rollbook_registry.configs.core.write_request import ConfigDetails, require_md5
 from rollbook_registry.configs.history_reader import HistoryReader
-from rollbook_registry.configs.records import FORMAL, GrayRule, HistoryKey, VersionKey, check_gray_name
-from rollbook_registry.configs.write_request import ConfigDetails, require_md5
 
 if TYPE_CHECKING:
     from rollbook_registry.api.http.routes import ParameterValues
-    from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
+    from rollbook_registry.configs.core.catalog import StoredConfig
 
 _NUMBER_PATTERN: Final = "[1-9][0-9]{0,14}"
 _NUMBER_SCHEMA: Final = {"type": "string", "pattern": f"^{_NUMBER_PATTERN}$"}

@@ -13,14 +13,14 @@ from rollbook.model.configs import BETA
 from rollbook_common.nacos import messages
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.grpc.config_watches import ConfigWatcher, ConfigWatches
-from rollbook_registry.auth.config_access import READ, WRITE
-from rollbook_registry.pacing import paced
+from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.api.nacos.grpc.connection import NacosConnection
     from rollbook_registry.api.nacos.grpc.handlers import RequestHandler
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
 
 

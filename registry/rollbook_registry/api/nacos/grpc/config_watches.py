@@ -12,13 +12,13 @@ from rollbook.model.identifiers import DEFAULT_NAMESPACE, MAX_NAMESPACE_LENGTH
 from rollbook.patterns import check_name_pattern, compile_wildcards
 from rollbook_common.nacos import messages
 from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher, FuzzyWatches
-from rollbook_registry.configs.records import VersionKey
-from rollbook_registry.pacing import select_paced
+from rollbook_registry.configs.core.records import VersionKey
+from rollbook_registry.runtime.pacing import select_paced
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
 
 _CHANGE_TYPES: Final = {True: "ADD_CONFIG", False: "DELETE_CONFIG"}

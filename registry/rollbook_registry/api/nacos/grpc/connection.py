@@ -25,18 +25,18 @@ from rollbook_registry.api.nacos.common import NacosSubscription
 from rollbook_registry.api.nacos.grpc.config_listener import GrpcConfigListener
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.api.nacos.service_names import check_cluster_filter
-from rollbook_registry.bulk_writes import (
+from rollbook_registry.configs.core.catalog import ANY_CLIENT
+from rollbook_registry.discovery.bulk_writes import (
     MAX_ENTRIES_AT_ONCE,
     deregister_in_steps,
     register_in_steps,
     release_soon,
 )
-from rollbook_registry.configs.catalog import ANY_CLIENT
+from rollbook_registry.discovery.subscriptions.subscriptions import Subscriber
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.leases import CONNECTION_LEASE_PREFIX, LeaseKind
 from rollbook_registry.naming.service_filter import any_service
-from rollbook_registry.pacing import run_paced
-from rollbook_registry.subscriptions.subscriptions import Subscriber
+from rollbook_registry.runtime.pacing import run_paced
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -46,9 +46,9 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.grpc.config_watches import ConfigWatcher
     from rollbook_registry.api.nacos.grpc.service_watches import ServiceWatcher
     from rollbook_registry.api.nacos.service_info import ServiceInfoCache
-    from rollbook_registry.configs.catalog import ConfigClient
+    from rollbook_registry.configs.core.catalog import ConfigClient
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.steps import Steps
+    from rollbook_registry.runtime.steps import Steps
 
 log = structlog.get_logger("rollbook.nacos")
 

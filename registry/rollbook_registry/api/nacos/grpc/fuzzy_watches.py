@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 from rollbook.errors import Problem, bad_size, bad_value
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_common.nacos import messages
-from rollbook_registry.pacing import paced, run_slice
+from rollbook_registry.runtime.pacing import paced, run_slice
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
 
 K = TypeVar("K")
 K_contra = TypeVar("K_contra", contravariant=True)

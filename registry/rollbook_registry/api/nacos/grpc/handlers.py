@@ -17,10 +17,10 @@ from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.common import InstanceInput, clamp_weight, page_slice
 from rollbook_registry.api.nacos.grpc.service_watches import ServiceWatches
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
-from rollbook_registry.auth import permissions
-from rollbook_registry.auth.config_access import READ, WRITE
-from rollbook_registry.pacing import paced, run_paced, select_paced
-from rollbook_registry.steps import sort_in_steps
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.runtime.pacing import paced, run_paced, select_paced
+from rollbook_registry.runtime.steps import sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.nacos.common import NacosContext
     from rollbook_registry.api.nacos.grpc.connection import NacosConnection
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
 
     RequestHandler = Callable[..., Awaitable[messages.NacosResponse]]
 

@@ -37,10 +37,10 @@ from rollbook_registry.api.nacos.grpc.shared_connections import (
     make_shared_connection_error,
     needs_own_connection,
 )
-from rollbook_registry.auth.identity import CURRENT_IDENTITY, Role
+from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role
 from rollbook_registry.configs.center import make_configs_disabled_error
 from rollbook_registry.metrics import StaticCounter
-from rollbook_registry.pacing import run_paced
+from rollbook_registry.runtime.pacing import run_paced
 from rollbook_registry.transport.grpc.methods import GrpcMethods
 from rollbook_registry.transport.grpc.port import GrpcPort
 
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 
     from rollbook_common.grpc.framing import GrpcCall
     from rollbook_registry.api.nacos.common import NacosContext, NacosSubscription
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
     from rollbook_registry.transport.grpc.connection import GrpcServerConnection
     from rollbook_registry.transport.tls import ServerCertificateFiles

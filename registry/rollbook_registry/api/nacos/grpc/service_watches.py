@@ -17,12 +17,12 @@ from rollbook_common.nacos import messages
 from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher, FuzzyWatches
 from rollbook_registry.api.nacos.service_names import GROUP_SEPARATOR
 from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
-from rollbook_registry.pacing import run_paced, select_paced
+from rollbook_registry.runtime.pacing import run_paced, select_paced
 
 if TYPE_CHECKING:
     from rollbook_registry.api.nacos.common import NacosContext
     from rollbook_registry.api.nacos.grpc.connection import NacosConnection
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
 
 _CHANGE_TYPES: Final = {True: "ADD_SERVICE", False: "DELETE_SERVICE"}
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from rollbook_registry.api.http.routes import HttpReply
 from rollbook_registry.api.nacos.http.codecs import RequestContext, V1Codec
-from rollbook_registry.auth.identity import ClientIdentity
+from rollbook_registry.auth.core.identity import ClientIdentity
 
 if TYPE_CHECKING:
     from rollbook.model import Entry

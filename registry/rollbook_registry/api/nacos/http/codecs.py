@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_registry.api.nacos.http.parameters import Parameters
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
 
 TEXT: Final = "text/plain;charset=UTF-8"
 

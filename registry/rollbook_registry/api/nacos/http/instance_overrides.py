@@ -17,8 +17,8 @@ from rollbook.model import check_metadata
 from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.naming.merge import group_key
-from rollbook_registry.pacing import paced
-from rollbook_registry.records.kinds import Override
+from rollbook_registry.naming.record_kinds import Override
+from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -35,7 +35,7 @@ from rollbook_registry.api.nacos.service_names import (
     parse_cluster_name,
     parse_service_key,
 )
-from rollbook_registry.auth.config_access import READ
+from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.naming.services import metadata_size
 
@@ -51,8 +51,8 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.parameters import Parameters
     from rollbook_registry.api.nacos.http.server_state import NacosSwitches
     from rollbook_registry.api.nacos.udp import NacosUdpSubscribers
-    from rollbook_registry.auth.identity import ClientIdentity
-    from rollbook_registry.records.kinds import Override
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.naming.record_kinds import Override
 
 T = TypeVar("T")
 

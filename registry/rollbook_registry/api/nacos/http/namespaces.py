@@ -17,9 +17,9 @@ from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_registry.api.http.service_access import prepare_filter
 from rollbook_registry.api.nacos.http.codecs import V1
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.auth import permissions
+from rollbook_registry.auth.core import permissions
 from rollbook_registry.naming.namespaces import find_namespaces
-from rollbook_registry.records.kinds import Namespace
+from rollbook_registry.naming.record_kinds import Namespace
 
 if TYPE_CHECKING:
     from collections import Counter

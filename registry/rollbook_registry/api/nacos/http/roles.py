@@ -17,8 +17,7 @@ from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.patterns import WILDCARD, compile_wildcards
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.users import make_page, make_success, translate_login_problems
-from rollbook_registry.pacing import paced
-from rollbook_registry.records.roles import (
+from rollbook_registry.auth.core.role_records import (
     BUILT_IN_ROLES,
     READ,
     WRITE,
@@ -30,6 +29,7 @@ from rollbook_registry.records.roles import (
     is_built_in,
     strip_resource,
 )
+from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -41,15 +41,15 @@ from rollbook_registry.api.nacos.http.server_state import NacosSwitches, ServerS
 from rollbook_registry.api.nacos.http.services import ServiceHandlers
 from rollbook_registry.api.nacos.http.users import UserHandlers
 from rollbook_registry.api.nacos.service_names import grouped_service_name
-from rollbook_registry.auth import permissions
-from rollbook_registry.auth.config_access import READ, WRITE
-from rollbook_registry.auth.identity import (
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.auth.core.identity import (
     ANONYMOUS_NACOS_CLIENT,
     CURRENT_IDENTITY,
     REFUSED_NACOS_CLIENT,
     Role,
 )
-from rollbook_registry.auth.token_extraction import extract_access_token, format_nacos_auth_error
+from rollbook_registry.auth.core.token_extraction import extract_access_token, format_nacos_auth_error
 from rollbook_registry.configs.center import make_configs_disabled_error
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.call_table import FormHandler, NacosCall, PreparedCall
     from rollbook_registry.api.nacos.http.codecs import V1Codec
     from rollbook_registry.api.nacos.udp import NacosUdpSubscribers
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.auth.roles import RoleService
 

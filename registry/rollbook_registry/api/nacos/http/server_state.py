@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.common import NacosContext
     from rollbook_registry.api.nacos.http.clients import ClientHandlers
     from rollbook_registry.api.nacos.http.codecs import RequestContext
-    from rollbook_registry.settings import RegistrySettings
+    from rollbook_registry.app.settings import RegistrySettings
 
 NACOS_VERSION: Final = "2.5.1"
 """The Nacos version that the registry emulates. Tools use it to decide which endpoints to call."""

@@ -27,7 +27,7 @@ from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.parameters import parse_nacos_boolean
 from rollbook_registry.api.nacos.service_names import grouped_service_name, parse_cluster_name
 from rollbook_registry.naming.service_filter import any_service
-from rollbook_registry.pacing import select_paced
+from rollbook_registry.runtime.pacing import select_paced
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

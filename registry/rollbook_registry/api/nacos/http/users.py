@@ -15,7 +15,7 @@ from rollbook.errors import Problem
 from rollbook_registry.api.http.routes import JSON, HttpReply
 from rollbook_registry.api.nacos.http.codecs import V1, encode_json
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.auth.token_extraction import format_nacos_auth_error
+from rollbook_registry.auth.core.token_extraction import format_nacos_auth_error
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

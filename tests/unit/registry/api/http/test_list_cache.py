@@ -11,8 +11,8 @@ from rollbook.filters import NO_FILTER, InstanceFilter
 from rollbook.model.identifiers import LeaseId
 from rollbook_registry.api.http import list_cache as module
 from rollbook_registry.api.http.list_cache import ServiceListCache
-from rollbook_registry.registry import Registry
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.discovery.registry import Registry
 
 
 def make_registry(**settings):

@@ -13,11 +13,11 @@ from registrykit import ORDERS, a_ref, an_entry
 from rollbook import protocol
 from rollbook.model import EntryRef
 from rollbook.model.records import EPOCH_HEADER
+from rollbook_registry.app.server import RegistryServer
+from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.naming.leases import LeaseKind
-from rollbook_registry.records.service import RecordService
-from rollbook_registry.server import RegistryServer
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.storage.record_service import RecordService
 from serverkit import Registry, until
 
 SERVICE = "/services/orders"

@@ -13,11 +13,11 @@ from loginkit import start_with_users
 from nacoskit import Nacos
 from rollbook.model.configs import make_config_key
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT, make_user_identity
-from rollbook_registry.configs.write_request import Author
-from rollbook_registry.records import export
-from rollbook_registry.records.codec import encode_record
-from rollbook_registry.records.roles import Grant, RoleChange, RoleRecord
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, make_user_identity
+from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord
+from rollbook_registry.configs.core.write_request import Author
+from rollbook_registry.storage.core.codec import encode_record
+from rollbook_registry.tools.records import export
 from serverkit import until
 
 PASSWORD = "correct horse"

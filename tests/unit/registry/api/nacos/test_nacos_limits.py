@@ -17,11 +17,11 @@ from rollbook.model.identifiers import check_ip
 from rollbook.model.limits import MAX_METADATA_BYTES, MAX_METADATA_PAIRS
 from rollbook_common.net.address_filter import AddressFilter
 from rollbook_registry.api.nacos.http.configs import archives
-from rollbook_registry.checks.probes import Prober
-from rollbook_registry.checks.verdict import ProbeOutcome, ProbeTarget
+from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.configs import content_work
 from rollbook_registry.configs.content_work import RequestQueue
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeTarget
+from rollbook_registry.discovery.checks.probes import Prober
 from serverkit import until
 from zipkit import make_zip, upload_zip
 

@@ -24,10 +24,10 @@ from rollbook_registry.api.nacos.service_info import (
     shown_instance_id,
 )
 from rollbook_registry.api.nacos.service_persistence import ServicePersistence
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
-from rollbook_registry.records.kinds import PersistentInstanceChange, ServiceSettingsChange
-from rollbook_registry.registry import Registry
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.naming.record_kinds import PersistentInstanceChange, ServiceSettingsChange
 
 HTTP = ServiceInfoQuery(NacosTransport.HTTP)
 

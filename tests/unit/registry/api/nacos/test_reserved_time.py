@@ -10,8 +10,12 @@ import pytest
 
 from registrykit import ORDERS
 from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
-from rollbook_registry.snapshots import reserved_time
-from rollbook_registry.snapshots.reserved_time import FILE_NAME, RESERVED_MILLISECONDS, ReservedTimeRange
+from rollbook_registry.discovery.snapshots import reserved_time
+from rollbook_registry.discovery.snapshots.reserved_time import (
+    FILE_NAME,
+    RESERVED_MILLISECONDS,
+    ReservedTimeRange,
+)
 
 HOUR = 3_600_000
 INSTANCES = "/services/orders/instances"

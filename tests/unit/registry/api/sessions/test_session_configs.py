@@ -13,13 +13,13 @@ from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_registry.api.sessions.config_requests import ConfigRequestQueue
-from rollbook_registry.api.sessions.configs import ConfigFrames, ConfigServices
-from rollbook_registry.api.sessions.messages import RegistrySession, SessionTransport
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT, ClientIdentity, Role
-from rollbook_registry.configs.write_request import ConfigDetails
-from rollbook_registry.records.roles import RoleChange, RoleRecord
-from rollbook_registry.registry import Registry
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.api.sessions.core.configs import ConfigFrames, ConfigServices
+from rollbook_registry.api.sessions.core.messages import RegistrySession, SessionTransport
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, ClientIdentity, Role
+from rollbook_registry.auth.core.role_records import RoleChange, RoleRecord
+from rollbook_registry.configs.core.write_request import ConfigDetails
+from rollbook_registry.discovery.registry import Registry
 
 CODEC = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
 SUBSCRIBE = protocol.SubscribeConfig(id=1, data_id="app.yaml")

@@ -16,11 +16,11 @@ from rollbook.configs import ConfigRef
 from rollbook.model.configs import make_config_key
 from rollbook.model.identifiers import LeaseId
 from rollbook_registry.api.sessions.config_requests import ConfigRequestQueue
-from rollbook_registry.api.sessions.configs import ConfigFrames, ConfigServices
-from rollbook_registry.api.sessions.messages import RegistrySession, SessionTransport
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.registry import Registry
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.api.sessions.core.configs import ConfigFrames, ConfigServices
+from rollbook_registry.api.sessions.core.messages import RegistrySession, SessionTransport
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.discovery.registry import Registry
 
 CODEC = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
 CONFIGS = [ConfigRef(make_config_key(name)) for name in ("a.yaml", "b.yaml")]

@@ -11,9 +11,9 @@ from registrykit import an_entry
 from rollbook import protocol
 from rollbook_registry.api.sessions import connections
 from rollbook_registry.api.sessions.connections import SessionServer
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.registry import Registry
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.transport.websocket import BINARY_OPCODE, ServerWebSocket
 from socketkit import Connection, Transport, said
 

@@ -6,11 +6,11 @@ import pytest
 
 from registrykit import ORDERS, a_ref, an_entry
 from rollbook import protocol
-from rollbook_registry.api.sessions.messages import RegistrySession
-from rollbook_registry.auth.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.registry import Registry
-from rollbook_registry.settings import RegistrySettings
-from rollbook_registry.subscriptions.subscriptions import Subscriber
+from rollbook_registry.api.sessions.core.messages import RegistrySession
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.discovery.subscriptions.subscriptions import Subscriber
 
 CODEC = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
 

@@ -17,7 +17,7 @@ from rollbook.model.limits import MAX_ENTRIES_PER_FRAME, MAX_FRAME_BYTES, MAX_HE
 from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_registry.api.sessions import connections
 from rollbook_registry.api.sessions.connections import SessionConnection
-from rollbook_registry.api.sessions.messages import RegistrySession
+from rollbook_registry.api.sessions.core.messages import RegistrySession
 from rollbook_registry.transport.websocket import WebSocketUpgrade
 from serverkit import until
 from socketkit import UPGRADE

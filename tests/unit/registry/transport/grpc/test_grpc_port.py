@@ -13,8 +13,9 @@ from h2.settings import SettingCodes
 
 from grpckit import TIMEOUT, an_instance, connected, unwire, wire
 from rawkit import counted
-from rollbook_registry.transport.grpc import backpressure, connection, incomplete_messages
-from rollbook_registry.transport.grpc.incomplete_messages import IncompleteMessages
+from rollbook_registry.transport.core import incomplete_grpc_messages as incomplete_messages
+from rollbook_registry.transport.core.incomplete_grpc_messages import IncompleteMessages
+from rollbook_registry.transport.grpc import backpressure, connection
 from serverkit import until
 
 MIB = 1024 * 1024

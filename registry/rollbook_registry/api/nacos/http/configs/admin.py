@@ -13,16 +13,16 @@ from rollbook_registry.api.nacos.config_parameters import parse_config_details
 from rollbook_registry.api.nacos.http.configs.content import get_tenant, read_config_key
 from rollbook_registry.api.nacos.http.configs.transfer import NOTHING_SELECTED, CloneItem
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.configs.records import VersionKey
-from rollbook_registry.configs.write_request import ConfigDetails
+from rollbook_registry.configs.core.records import VersionKey
+from rollbook_registry.configs.core.write_request import ConfigDetails
 
 if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.api.nacos.http.configs.content import ConfigHandlers
     from rollbook_registry.api.nacos.http.configs.search import ConfigSearchHandlers
     from rollbook_registry.api.nacos.http.configs.transfer import ConfigTransferHandlers
-    from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
+    from rollbook_registry.configs.core.catalog import StoredConfig
 
 _V1_HASHES: Final = "lisentersGroupkeyStatus"
 

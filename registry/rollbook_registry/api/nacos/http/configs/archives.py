@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.errors import Problem, bad_size
 from rollbook.model.configs import make_config_key
 from rollbook_registry.api.http.multipart_forms import read_multipart_form
-from rollbook_registry.auth.config_access import WRITE
+from rollbook_registry.auth.core.config_access import WRITE
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_common.configs.archive import ConfigArchive, FileSource
-    from rollbook_registry.auth.identity import ClientIdentity
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
 
 MAX_ARCHIVE_BYTES: Final = 32 * 1024 * 1024

@@ -21,8 +21,8 @@ from rollbook.model.configs import (
 from rollbook_registry.api.http.routes import HttpReply
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.http.codecs import JSON_UTF8, TEXT, V1_CONFIGS, encode_json
-from rollbook_registry.auth.config_access import READ, WRITE
-from rollbook_registry.configs.records import FORMAL, VersionKey
+from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.configs.core.records import FORMAL, VersionKey
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Mapping
@@ -31,11 +31,11 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.call_table import PreparedCall
     from rollbook_registry.api.nacos.http.codecs import RequestContext, V1Codec
     from rollbook_registry.api.nacos.http.parameters import Parameters
-    from rollbook_registry.auth.identity import ClientIdentity
-    from rollbook_registry.configs.catalog import ConfigClient, StoredConfig
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.configs.records import ConfigRecord
-    from rollbook_registry.configs.write_request import Author, ConfigDetails
+    from rollbook_registry.configs.core.catalog import ConfigClient, StoredConfig
+    from rollbook_registry.configs.core.records import ConfigRecord
+    from rollbook_registry.configs.core.write_request import Author, ConfigDetails
 
 MAX_PUBLISH_BYTES: Final = 3 * MAX_CONFIG_BYTES + 256 * 1024
 """Size limit for a publish form. Percent-encoding can triple the size of the content."""

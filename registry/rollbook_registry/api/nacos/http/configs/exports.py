@@ -25,19 +25,19 @@ from rollbook.model.configs import guess_config_type
 from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.http.configs.archives import find_import_obstacle
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
+from rollbook_registry.configs.core.write_request import get_details
 from rollbook_registry.configs.gray_releases import check_not_corrupted, search_gray_releases
-from rollbook_registry.configs.write_request import get_details
-from rollbook_registry.pacing import SLICE_SECONDS, paced
+from rollbook_registry.runtime.pacing import SLICE_SECONDS, paced
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 
     from rollbook.model.configs import ConfigKey
     from rollbook_common.configs.archive import ArchivedConfig
-    from rollbook_registry.auth.identity import ClientIdentity
-    from rollbook_registry.configs.catalog import StoredConfig
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.configs.search import ConfigFilter
+    from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.core.search import ConfigFilter
 
 log = structlog.get_logger("rollbook.configs")
 

@@ -17,8 +17,8 @@ from rollbook_registry.api.nacos.http.configs.content import get_tenant, read_co
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id, get_history_id, is_history_id_of
 from rollbook_registry.api.nacos.http.configs.pages import EMPTY_REPLY, make_page, read_page
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey
 from rollbook_registry.configs.history_reader import HistoryReader
-from rollbook_registry.configs.records import FORMAL, HistoryKey, VersionKey
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -27,9 +27,9 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.api.nacos.http.codecs import RequestContext
-    from rollbook_registry.configs.catalog import ConfigCatalog
     from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.configs.records import ConfigRecord, GrayRule
+    from rollbook_registry.configs.core.catalog import ConfigCatalog
+    from rollbook_registry.configs.core.records import ConfigRecord, GrayRule
 
 _INSERTED: Final = "I"
 _UPDATED: Final = "U"

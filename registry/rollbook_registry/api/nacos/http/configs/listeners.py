@@ -18,17 +18,17 @@ from rollbook_registry.api.nacos.http.codecs import JSON_UTF8
 from rollbook_registry.api.nacos.http.configs.content import NOT_CACHED, find_config_client
 from rollbook_registry.api.nacos.http.configs.pages import EMPTY_REPLY
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.auth.identity import REFUSED_NACOS_CLIENT
-from rollbook_registry.configs.subscriptions import ConfigListener
-from rollbook_registry.pacing import paced
+from rollbook_registry.auth.core.identity import REFUSED_NACOS_CLIENT
+from rollbook_registry.configs.core.subscriptions import ConfigListener
+from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.api.http.long_polls import LongPolls
     from rollbook_registry.api.nacos.http.codecs import RequestContext
-    from rollbook_registry.auth.identity import ClientIdentity
-    from rollbook_registry.configs.catalog import ConfigClient, StoredConfig
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
+    from rollbook_registry.configs.core.catalog import ConfigClient, StoredConfig
 
 LISTENED_CONFIGS: Final = "Listening-Configs"
 TIMEOUT_HEADER: Final = "Long-Pulling-Timeout"

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Final
 
 import xxhash
 
-from rollbook_registry.configs.records import VersionKey
+from rollbook_registry.configs.core.records import VersionKey
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.records import HistoryKey
+    from rollbook_registry.configs.core.records import HistoryKey
 
 # IDs have 19 digits, like those that Nacos generates, and fit in a Java long.
 _FIRST_ID: Final = 10**18

@@ -19,9 +19,9 @@ from rollbook_registry.api.nacos.http.configs.history import format_gray_rule
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
 from rollbook_registry.api.nacos.http.configs.pages import EMPTY_REPLY, make_page, read_page
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, illegal_parameter
-from rollbook_registry.configs.records import VersionKey
-from rollbook_registry.configs.search import ConfigFilter
-from rollbook_registry.pacing import select_paced
+from rollbook_registry.configs.core.records import VersionKey
+from rollbook_registry.configs.core.search import ConfigFilter
+from rollbook_registry.runtime.pacing import select_paced
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_registry.api.nacos.http.codecs import RequestContext
-    from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
+    from rollbook_registry.configs.core.catalog import StoredConfig
 
 MAX_PAGE_BYTES: Final = 16 * 1024 * 1024
 """Maximum total size of the configuration content on one page."""

@@ -36,11 +36,11 @@ from rollbook_registry.api.nacos.http.configs.exports import (
 )
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.auth.config_access import WRITE
+from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.content_work import RequestQueue
+from rollbook_registry.configs.core.search import ConfigFilter
+from rollbook_registry.configs.core.write_request import ConfigDetails, get_details
 from rollbook_registry.configs.gray_releases import search_gray_releases
-from rollbook_registry.configs.search import ConfigFilter
-from rollbook_registry.configs.write_request import ConfigDetails, get_details
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -50,8 +50,8 @@ if TYPE_CHECKING:
     from rollbook_common.configs.archive import ConfigArchive
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.api.nacos.http.configs.search import ConfigSearchHandlers
-    from rollbook_registry.configs.catalog import StoredConfig
     from rollbook_registry.configs.center import ConfigCenter
+    from rollbook_registry.configs.core.catalog import StoredConfig
 
 MAX_CLONE_BYTES: Final = 4 * 1024 * 1024
 

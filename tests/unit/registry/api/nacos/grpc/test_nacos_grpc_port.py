@@ -16,8 +16,8 @@ from types import SimpleNamespace
 import pytest
 
 from grpckit import TIMEOUT, Raw, connected
-from rollbook_registry.server import RegistryServer
-from rollbook_registry.settings import RegistrySettings
+from rollbook_registry.app.server import RegistryServer
+from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.transport.grpc import port
 
 BIN = Path(sys.executable).parent

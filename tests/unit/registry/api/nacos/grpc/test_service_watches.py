@@ -9,7 +9,7 @@ import pytest
 from grpckit import connected
 from loginkit import SECRET, start_with_users
 from rollbook_common.nacos.payload import Payload, encode_payload
-from rollbook_registry.records.roles import RoleChange, RoleRecord, ServiceGrant
+from rollbook_registry.auth.core.role_records import RoleChange, RoleRecord, ServiceGrant
 from serverkit import until
 
 FINISHED = ("FINISH_FUZZY_WATCH_INIT_NOTIFY", set())

@@ -1,0 +1,214 @@
+"""File operations for the data directory: atomic replacement, appends, damaged files, and locking.
+
+These helpers assume that the process can be killed, or the disk can fill up, at any point. A partial write
+must never destroy data that was written earlier.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+from typing import TYPE_CHECKING, Final
+
+from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+MAX_DAMAGED_FILES: Final = 3
+"""Number of damaged copies to keep for each file name. Older copies are deleted."""
+
+TEMPORARY_SUFFIX: Final = ".tmp"
+PRIVATE_FILE_MODE: Final = 0o600
+
+LOCK_FILE_NAME: Final = "lock"
+"""The lock file remains after shutdown. Only an active lock on it means that the directory is in use."""
+
+
+def sync_directory(directory: Path) -> None:
+    """Sync a directory to disk. Until then, a rename in it may not survive a power failure."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+class AtomicFile:
+    """Writes to a temporary file, which atomically replaces the target on commit.
+
+    Always call :meth:`discard_file` afterward, whether or not the commit succeeded.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._temporary = path.with_name(path.name + TEMPORARY_SUFFIX)
+        self._descriptor = os.open(self._temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, PRIVATE_FILE_MODE)
+        self._committed = False
+        self.size = 0
+
+    def write_chunk(self, data: bytes | bytearray) -> None:
+        view = memoryview(data)
+        while view:
+            written = os.write(self._descriptor, view)
+            self.size += written
+            view = view[written:]
+
+    def commit_file(self) -> None:
+        # Sync before renaming, so that a failure leaves the old file intact.
+        os.fsync(self._descriptor)
+        self._close_descriptor()
+        self._temporary.replace(self._path)
+        self._committed = True
+        sync_directory(self._path.parent)
+
+    def discard_file(self) -> None:
+        with contextlib.suppress(OSError):
+            self._close_descriptor()
+        if not self._committed:
+            with contextlib.suppress(OSError):
+                self._temporary.unlink()
+
+    def _close_descriptor(self) -> None:
+        descriptor, self._descriptor = self._descriptor, -1
+        if descriptor >= 0:
+            os.close(descriptor)
+
+
+class ReplaceableFile:
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def load_bytes(self) -> bytes | None:
+        """Return the file's content, or ``None`` if the file does not exist."""
+        try:
+            return self._path.read_bytes()
+        except FileNotFoundError:
+            return None
+
+    def save_bytes(self, data: bytes) -> None:
+        file = AtomicFile(self._path)
+        try:
+            file.write_chunk(data)
+            file.commit_file()
+        finally:
+            file.discard_file()
+
+
+def remove_temporary_files(directory: Path) -> None:
+    """Remove the temporary files left behind by a process that was killed."""
+    for path in directory.glob(f"*{TEMPORARY_SUFFIX}"):
+        path.unlink(missing_ok=True)
+
+
+def rename_damaged_file(path: Path, *, name: str) -> Path:
+    """Rename a file to ``NAME.damaged-N``, and return the new path."""
+    found = sorted(find_numbered_files(path.parent, f"{name}.damaged-"))
+    number = found[-1][0] + 1 if found else 1
+    new_path = path.with_name(f"{name}.damaged-{number}")
+    path.rename(new_path)
+    for _, old in found[: max(0, len(found) + 1 - MAX_DAMAGED_FILES)]:
+        with contextlib.suppress(OSError):
+            old.unlink()
+    return new_path
+
+
+def find_numbered_files(directory: Path, prefix: str) -> Iterator[tuple[int, Path]]:
+    """Yield the number and path of each file whose name is ``prefix`` followed by a number."""
+    for path in directory.iterdir():
+        number = path.name.removeprefix(prefix)
+        if path.name.startswith(prefix) and number.isascii() and number.isdecimal():
+            yield int(number), path
+
+
+class AppendOnlyFile:
+    """An append-only file that is created when its first record is written.
+
+    Attributes:
+        limit: Maximum file size in bytes.
+        broken: Whether a partially written record could not be removed. Further appends are rejected, because
+            readers stop at that record.
+    """
+
+    def __init__(self, path: Path, *, header: bytes, limit: int) -> None:
+        self._path = path
+        self._header = header
+        self.limit = limit
+        self._descriptor = -1
+        self.size = 0
+        self.broken = False
+
+    def append_record(self, data: bytes) -> None:
+        """Append a record, removing any partial data if the write fails."""
+        if self.broken:
+            raise OSError(errno.EIO, "an earlier write left an incomplete record", str(self._path))
+        if self._descriptor < 0:
+            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND
+            self._descriptor = os.open(self._path, flags, PRIVATE_FILE_MODE)
+        if not self.size:
+            data = self._header + data
+        if self.size + len(data) > self.limit:
+            raise OSError(
+                errno.EFBIG, f"the file would exceed its limit of {self.limit} bytes", str(self._path)
+            )
+        try:
+            written = os.write(self._descriptor, data)
+        except OSError:
+            self._truncate_torn_record()
+            raise
+        if written < len(data):
+            self._truncate_torn_record()
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._path))
+        self.size += written
+
+    def close(self) -> None:
+        descriptor, self._descriptor = self._descriptor, -1
+        if descriptor >= 0:
+            with contextlib.suppress(OSError):
+                os.close(descriptor)
+
+    def _truncate_torn_record(self) -> None:
+        try:
+            os.ftruncate(self._descriptor, self.size)
+        except OSError:
+            self.broken = True
+
+
+@contextlib.contextmanager
+def lock_directory(directory: Path) -> Iterator[None]:
+    """Lock a directory for this process. The operating system releases the lock if the process dies.
+
+    Raises:
+        StoreOpenError: Another registry holds the lock, or the lock file cannot be created or locked.
+    """
+    path = directory / LOCK_FILE_NAME
+    try:
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, PRIVATE_FILE_MODE)
+    except OSError as error:
+        raise StoreOpenError(
+            StoreOutcome.READ_ONLY,
+            f"cannot create {path}: {error.strerror}; make sure that --data-dir is writable",
+        ) from error
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            holder = os.pread(descriptor, 20, 0).decode(errors="replace").strip()
+            raise StoreOpenError(
+                StoreOutcome.LOCKED,
+                f"{directory} is in use by another registry (process {holder or 'unknown'}); each registry "
+                "needs its own --data-dir",
+            ) from error
+        except OSError as error:
+            raise StoreOpenError(
+                StoreOutcome.IO_ERROR,
+                f"cannot lock {path}: {error.strerror}; put --data-dir on a file system that supports locks",
+            ) from error
+        os.ftruncate(descriptor, 0)
+        os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
+        yield
+    finally:
+        os.close(descriptor)

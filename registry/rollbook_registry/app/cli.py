@@ -1,0 +1,186 @@
+"""Entry point of the ``rollbook-registry`` command.
+
+This module owns the process-wide concerns: signal handling, logging, the event loop implementation, and
+garbage collector tuning. Keeping them out of :class:`RegistryServer` lets the server run inside another
+process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import signal
+import sys
+from typing import TYPE_CHECKING, Final
+
+from rollbook_registry.runtime.lean_imports import lean_imports
+
+with lean_imports():
+    import structlog
+
+    from rollbook import __version__
+    from rollbook.errors import Problem
+    from rollbook_common.program import logs
+    from rollbook_common.settings.declarations import OptionGroup, settings_command
+    from rollbook_registry.app.server import RegistryServer
+    from rollbook_registry.app.settings import RegistrySettings
+    from rollbook_registry.runtime.essential_tasks import TaskSupervisor
+    from rollbook_registry.runtime.garbage_collection import GarbageCollector
+    from rollbook_registry.runtime.loop_monitor import EventLoopMonitor
+    from rollbook_registry.runtime.memory_compaction import MemoryCompaction
+
+if TYPE_CHECKING:
+    from rollbook_registry.discovery.registry import Registry
+
+log = structlog.get_logger("rollbook.registry")
+
+EXIT_USAGE: Final = 2
+SERVICE_CLEANUP: Final = 20.0
+"""Seconds to allow for empty services to be removed after ``--empty-service-after`` has elapsed."""
+
+FAILED_SHUTDOWN_TIMEOUT: Final = 20.0
+"""Seconds to allow for shutdown after a task has failed, because shutdown may be waiting for that task."""
+
+
+async def run_registry(settings: RegistrySettings) -> int:
+    """Serve until a signal arrives or an essential task fails, and return the exit status."""
+    stop = asyncio.Event()
+    starting = asyncio.current_task()
+
+    def request_stop() -> None:
+        if starting is not None and not stop.is_set():
+            # Startup may be blocked on etcd or on a file lock, so cancel it rather than wait.
+            starting.cancel()
+        stop.set()
+
+    def stop_after_failure() -> None:
+        request_stop()
+        loop.call_later(FAILED_SHUTDOWN_TIMEOUT, lambda: os._exit(_report_end(supervisor)))
+
+    supervisor = TaskSupervisor(stop_after_failure)
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, request_stop)
+    # Restoring a large catalog creates no garbage, yet collections would take two thirds of the startup time.
+    # GarbageCollector enables them again once the server is running.
+    gc.disable()
+    try:
+        async with RegistryServer(settings, supervisor=supervisor) as server:
+            starting = None
+            metrics = server.registry.metrics.runtime
+            with (
+                supervisor.supervise(),
+                GarbageCollector(
+                    metrics,
+                    interval=settings.collect_interval,
+                    compaction=_make_compaction(server.registry, settings),
+                ) as collector,
+                EventLoopMonitor(
+                    metrics,
+                    max_step=settings.slow_callback,
+                    on_check=collector.collect_garbage,
+                    collector_seconds=lambda: collector.pause_seconds,
+                ),
+            ):
+                await stop.wait()
+    except asyncio.CancelledError:
+        if not stop.is_set():
+            raise
+    return _report_end(supervisor)
+
+
+def _report_end(supervisor: TaskSupervisor) -> int:
+    if supervisor.failure is None:
+        log.info("stopped")
+        return 0
+    log.error("registry_stopped", task=supervisor.failure.task, error=supervisor.failure.error)
+    return 1
+
+
+def _make_compaction(registry: Registry, settings: RegistrySettings) -> MemoryCompaction:
+    return MemoryCompaction(
+        registry.remembered_past(),
+        lambda: registry.catalog.services.instance_count,
+        delay=settings.empty_service_after + SERVICE_CLEANUP,
+    )
+
+
+OPTION_GROUPS: Final = (
+    OptionGroup(
+        "Network and TLS",
+        common="--host --http-port --session-port --grpc-port --tls-certificate-file --tls-key-file",
+        advanced="--tls-* --allowed-hosts",
+    ),
+    OptionGroup(
+        "Storage",
+        common="--data-dir --etcd-endpoints",
+        advanced="--snapshot-interval --store-timeout --etcd-* --records-moved-notice",
+    ),
+    OptionGroup(
+        "Access control",
+        common="--auth",
+        advanced="--operator-account --administrator-accounts --kubernetes-namespaces --audience "
+        "--anonymous-configs --nacos-auth --nacos-admin-password-file --nacos-token-ttl "
+        "--nacos-login-failures --service-roles --bridge-account --bridge-config-namespaces",
+    ),
+    OptionGroup(
+        "High availability",
+        common="--peers --peer-secret-file",
+        advanced="--replicas --ordinal --peer-* --orphan-ttl --isolation-timeout --snapshot-after "
+        "--digest-interval --pull-* --replication-* --max-peer-unsent",
+    ),
+    OptionGroup(
+        "Heartbeats and expiry",
+        common="--heartbeat-interval --unhealthy-after --remove-after",
+        advanced="--operator-remove-after --empty-service-after --expiry-tick --self-preservation-* "
+        "--stuck-after --outage-retention",
+    ),
+    OptionGroup("Health checks of persistent instances", advanced="--check-*"),
+    OptionGroup("Configurations", advanced="--configs --max-configs --max-config-bytes"),
+    OptionGroup(
+        "Nacos compatibility", common="--nacos", advanced="--nacos-* --max-nacos-* --udp-* --max-udp-*"
+    ),
+    OptionGroup(
+        "Catalog limits",
+        advanced="--max-instances --max-services --max-metadata-bytes --ownerless-share --max-events",
+    ),
+    OptionGroup(
+        "Connections and requests",
+        advanced="--max-connections* --request-timeout --keepalive-timeout --write-timeout --tcp-keepalive "
+        "--max-long-polls --max-list-cache",
+    ),
+    OptionGroup(
+        "Sessions",
+        advanced="--max-sessions --idle-timeout --ack-timeout --max-subscriptions --max-patterns "
+        "--max-entries --max-barriers --max-deferred",
+    ),
+    OptionGroup("Console and runtime", advanced="--dashboard-links --collect-interval --slow-callback"),
+    OptionGroup("Logging", common="--log-level --log-format"),
+)
+
+
+@settings_command(
+    "rollbook-registry",
+    RegistrySettings,
+    summary="Run the Rollbook registry, a Nacos-compatible service discovery and configuration server.",
+    version=__version__,
+    groups=OPTION_GROUPS,
+)
+def main(settings: RegistrySettings) -> None:
+    logs.configure_logging(settings.log_level, settings.log_format)
+    try:
+        if sys.platform == "win32":
+            status = asyncio.run(run_registry(settings))
+        else:
+            import uvloop  # noqa: PLC0415  # uvloop is not available on Windows
+
+            status = uvloop.run(run_registry(settings))
+    except Problem as problem:
+        log.error("cannot_start", error=problem.detail)  # noqa: TRY400  # a traceback would not help
+        sys.exit(EXIT_USAGE)
+    except (OSError, LookupError) as error:
+        log.error("cannot_start", error=str(error))  # noqa: TRY400  # a traceback would not help
+        sys.exit(1)
+    if status:
+        sys.exit(status)

@@ -1,0 +1,610 @@
+"""Assembles the registry's components, opens its ports, and orders startup and shutdown.
+
+Startup restores the snapshot and the durable records before it opens any port. Each step pushes its cleanup
+onto an exit stack, so shutdown runs in reverse order and a failed startup releases whatever it had acquired.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import secrets
+import time
+from typing import TYPE_CHECKING, Self
+
+import msgspec
+import structlog
+
+from rollbook_common.files.durable_files import lock_directory
+from rollbook_common.net.tls import make_tls_context_factory
+from rollbook_registry.api.http.configs.clients import ConfigClientsApi
+from rollbook_registry.api.http.configs.content import ConfigsApi
+from rollbook_registry.api.http.configs.versions import ConfigVersionsApi
+from rollbook_registry.api.http.diagnostics import DiagnosticsApi
+from rollbook_registry.api.http.fast_path import FastPath
+from rollbook_registry.api.http.instances import InstancesApi
+from rollbook_registry.api.http.long_polls import LongPolls
+from rollbook_registry.api.http.monitoring import MonitoringApi
+from rollbook_registry.api.http.namespace_instances import NamespaceInstancesApi
+from rollbook_registry.api.http.openapi import add_openapi_route
+from rollbook_registry.api.http.outages import OutagesApi
+from rollbook_registry.api.http.prometheus_targets import PrometheusDiscoveryApi
+from rollbook_registry.api.http.quota_check import QuotaCheckApi
+from rollbook_registry.api.http.records import RecordsApi
+from rollbook_registry.api.http.requests import ERROR_ENCODERS_KEY, Availability, make_application
+from rollbook_registry.api.http.roles import RolesApi
+from rollbook_registry.api.http.service_access import protect_routes
+from rollbook_registry.api.http.users import UsersApi
+from rollbook_registry.api.nacos.common import NacosContext
+from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
+from rollbook_registry.api.nacos.http.router import NacosHttpApi
+from rollbook_registry.api.nacos.udp import NacosUdpCodec, NacosUdpSubscribers
+from rollbook_registry.api.sessions.connections import SessionServer
+from rollbook_registry.auth.core.token_extraction import extract_access_token
+from rollbook_registry.auth.logins import LoginService
+from rollbook_registry.auth.password_check import PasswordHasher
+from rollbook_registry.auth.roles import RoleService
+from rollbook_registry.auth.selection import open_authenticator
+from rollbook_registry.configs.center import ConfigCenter
+from rollbook_registry.console.entrance import CONSOLE_PATH_SEGMENTS, ConsoleContext, ConsoleEntrance
+from rollbook_registry.discovery.checks.checker import ActiveHealthChecker, UnverifiedInstanceChecker
+from rollbook_registry.discovery.checks.instance_checks import InstanceChecks
+from rollbook_registry.discovery.checks.probes import Prober
+from rollbook_registry.discovery.outage_monitor import OutageMonitor
+from rollbook_registry.discovery.record_writer import RecordWriter
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.discovery.snapshots.core.snapshot_format import MAX_SLICE_RECORDS
+from rollbook_registry.discovery.snapshots.outage_file import OutageFile
+from rollbook_registry.discovery.snapshots.reserved_time import ReservedTimeRange
+from rollbook_registry.discovery.snapshots.snapshots import SnapshotManager
+from rollbook_registry.discovery.udp_socket import UdpPushSocket
+from rollbook_registry.metrics import add_etcd_space_metrics
+from rollbook_registry.naming.authorship import warn_of_unowned_records
+from rollbook_registry.naming.events import LeaseWritten, PodsEnded, ServiceChanged, ServiceRemoved
+from rollbook_registry.replication.client_reports import ClientReport
+from rollbook_registry.replication.core.hybrid_clock import HybridClock
+from rollbook_registry.runtime.essential_tasks import TaskSupervisor, start_essential_task, stop_task
+from rollbook_registry.storage.core.interface import StoreOutcome
+from rollbook_registry.storage.record_service import RecordService
+from rollbook_registry.storage.selection import make_store
+from rollbook_registry.storage.sqlite.local_socket import serve_store_socket
+from rollbook_registry.transport.connection_monitor import ConnectionMonitor
+from rollbook_registry.transport.core.connection_limits import HttpPortKind
+from rollbook_registry.transport.http_ports import SHUTDOWN_TIMEOUT, HttpPorts, name_port_flag
+from rollbook_registry.transport.tls import ServerCertificateFiles
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+
+    from aiohttp import web
+
+    from rollbook_registry.api.http.routes import Route
+    from rollbook_registry.app.settings import RegistrySettings
+    from rollbook_registry.auth.api_server_client import ApiServerClient
+    from rollbook_registry.auth.authenticator import Authenticator
+    from rollbook_registry.discovery.snapshots.snapshots import LoadedState
+    from rollbook_registry.replication.replicator import Replication
+
+log = structlog.get_logger("rollbook.registry")
+
+
+class RegistryServer:
+    """An asynchronous context manager that starts a registry on entry and stops it on exit."""
+
+    def __init__(
+        self,
+        settings: RegistrySettings,
+        kube_api: ApiServerClient | None = None,
+        *,
+        supervisor: TaskSupervisor | None = None,
+    ) -> None:
+        self.settings = settings
+        self.supervisor = supervisor or TaskSupervisor()
+        self.registry = Registry(settings, clock=time.monotonic, wall=time.time)
+        metrics = self.registry.metrics
+        # Export every outcome as 0 up front, so that Prometheus sees the first failure as an increase.
+        outcome_counters = {outcome: metrics.store.labels(outcome.value) for outcome in StoreOutcome}
+        self._record_store = make_store(
+            settings,
+            lambda outcome: outcome_counters[outcome].inc(),
+            replicas=max(1, len(settings.peer_addresses)),
+        )
+        self.record_service = RecordService(self.registry, self._record_store)
+        self.configs = ConfigCenter(
+            settings,
+            self.record_service,
+            clock=time.monotonic,
+            wall=time.time,
+            metrics=metrics.registry,
+        )
+        self.configs.access.services.change_listeners.append(self.registry.subscriptions.recheck_access)
+        self.long_polls = LongPolls(settings.max_long_polls)
+        self.sessions = SessionServer(self.registry, self.configs)
+        self.instance_checks = InstanceChecks(self.registry)
+        self.record_service.listeners.append(self.instance_checks.on_records_changed)
+        self.record_writer = RecordWriter(self.registry, self.record_service)
+        self.logins = LoginService(
+            self.registry.catalog.durable_records,
+            self.record_service,
+            PasswordHasher(secrets.token_bytes),
+            wall=time.time,
+            clock=time.monotonic,
+            random=secrets.token_bytes,
+            login_required=settings.needs_login,
+            ttl=settings.nacos_token_ttl,
+            max_failures=settings.nacos_login_failures,
+            has_configs=lambda: self.configs.catalog.stored_bytes > 0,
+        )
+        self.roles = RoleService(settings, self.registry.catalog.durable_records, self.record_service)
+        self.connection_monitor = ConnectionMonitor(settings, metrics, clock=time.monotonic)
+        self.certificates = (
+            ServerCertificateFiles(settings.tls_certificate_file, settings.tls_key_file)
+            if settings.tls_certificate_file is not None and settings.tls_key_file is not None
+            else None
+        )
+        self.registry.on_initial_sync = self.sessions.announce_initial_sync
+        self.availability = Availability()
+        self.time = HybridClock(time.time)
+        self.replication: Replication | None = None
+        self._outage_file = OutageFile(
+            settings.data_dir, self.registry.outages, timeout=settings.store_timeout
+        )
+        self._kube_api = kube_api
+        self._stack = contextlib.AsyncExitStack()
+        self._ports = HttpPorts(settings, self.connection_monitor, self.certificates, self._stack)
+        self.connections = self._ports.connections
+        self.application: web.Application
+        self.http_port = 0
+        self.session_port = 0
+        self.grpc_port = 0
+        self.nacos_grpc: NacosGrpcServer
+        self.udp_port = 0
+        self._add_metrics()
+
+    def _add_metrics(self) -> None:
+        metrics, store, monitor = self.registry.metrics, self._record_store, self.connection_monitor
+        metrics.add_labelled_gauge(
+            "rollbook_store_state",
+            "1 for the current state of the durable record store, and 0 for the other states",
+            "state",
+            lambda: {state.value: float(state is store.state) for state in type(store.state)},
+        )
+        metrics.add_gauge(
+            "rollbook_store_failing",
+            "1 if the durable record store is failing, otherwise 0",
+            lambda: store.failure is not None,
+        )
+        metrics.add_gauge(
+            "rollbook_store_copy_failing",
+            "1 if the local copy of the records in etcd cannot be updated, otherwise 0",
+            lambda: store.copy_failure is not None,
+        )
+        add_etcd_space_metrics(metrics, lambda: store.etcd_space)
+        metrics.add_labelled_gauge(
+            "rollbook_connections",
+            "Number of open connections, by kind",
+            "kind",
+            lambda: {kind.value: count for kind, count in monitor.limiter.counts.items()},
+        )
+        metrics.add_gauge("rollbook_sessions", "Number of open sessions", lambda: len(self.sessions))
+        if self.certificates is not None:
+            get_certificate = self.certificates.get_server_certificate
+            metrics.add_gauge(
+                "rollbook_certificate_expiry_timestamp_seconds",
+                "Unix time at which the registry's TLS certificate expires",
+                lambda: get_certificate().expires,
+            )
+            metrics.add_labelled_gauge(
+                "rollbook_connections_in_clear",
+                "Number of open plaintext connections, by port",
+                "port",
+                self._count_plaintext,
+            )
+
+    async def __aenter__(self) -> Self:
+        try:
+            with self.supervisor.supervise():
+                await self._start()
+        except BaseException:
+            await self._stack.aclose()
+            raise
+        return self
+
+    async def __aexit__(self, *exc: object) -> None:
+        await self._stack.aclose()
+
+    async def _start(self) -> None:
+        settings = self.settings
+        settings.data_dir.mkdir(parents=True, exist_ok=True)
+        authenticator = await self._stack.enter_async_context(
+            open_authenticator(settings, self.logins, self._kube_api)
+        )
+        await self._restore_snapshot()
+        await self._load_durable_records()
+        self._create_health_checkers()
+        await self._track_outages()
+        self._start_task(self.snapshots.save_snapshots_periodically(), "snapshots")
+        self._start_task(self.registry.run_background_tasks(), "expiry")
+        self._start_task(self._checker.run_checks(), "checks")
+        self._start_task(self._unverified_checks.run_unverified_checks(), "unverified")
+        self._start_task(self.connection_monitor.run_timeouts(), "connection timeouts")
+        self._start_task(self.sessions.run_session_checks(), "session checks")
+        self._start_task(self.configs.writer.run_cleanup(), "configuration clean-up")
+        if self.replication is not None:
+            self.availability.unavailable_reason = "has not loaded its data yet"
+        self.nacos_context = self._make_nacos_context()
+        routes = self.routes()
+        await self._create_http_application(routes, authenticator)
+        # The stack unwinds in reverse, so sessions are closed after the ports that are opened below.
+        self._stack.push_async_callback(self.sessions.close)
+        self.session_port = await self._open_session_port(authenticator)
+        if settings.serves_nacos_grpc and self.replication is None:
+            self.grpc_port = await self._serve_nacos_grpc(self._stack)
+        # Open the HTTP port last, because probes treat it as a sign that the registry is ready.
+        self.http_port = await self._open_http_port(routes, authenticator)
+        if self.replication is not None:
+            await self._start_replication(self.replication)
+        self._stack.push_async_callback(self.sessions.stop_sessions, "the registry is stopping")
+        self._stack.callback(self.long_polls.end_all)
+        self._stack.callback(setattr, self.availability, "unavailable_reason", "is stopping")
+        self._log_start(authenticator)
+
+    def _log_start(self, authenticator: Authenticator | None) -> None:
+        settings = self.settings
+        max_connections = self.connection_monitor.limiter.limits.max_connections
+        log.info(
+            "serving",
+            host=settings.host,
+            http=self.http_port,
+            sessions=self.session_port,
+            grpc=self.grpc_port or ("opens when ready" if settings.serves_nacos_grpc else "off"),
+            udp=self.udp_port or "off",
+            boot=self.registry.boot,
+            identity="required" if authenticator else "not required",
+            connections=max_connections,
+        )
+        if max_connections < settings.max_connections:
+            log.warning(
+                "few_descriptors",
+                connections=max_connections,
+                effect="the file descriptor limit allows fewer connections than --max-connections; raise it "
+                "with ulimit -n",
+            )
+
+    def _start_task(
+        self,
+        coroutine: Coroutine[None, None, None],
+        name: str,
+        stack: contextlib.AsyncExitStack | None = None,
+    ) -> None:
+        """Run an essential task until ``stack`` is closed or, by default, until the registry stops."""
+        (stack or self._stack).push_async_callback(stop_task, start_essential_task(coroutine, name))
+
+    def routes(self) -> list[Route]:
+        records = RecordsApi(self.registry, self.record_service, self.record_writer, self.configs)
+        monitoring = MonitoringApi(
+            self.registry.metrics, self.availability, self.replication, is_healthy=self.is_healthy
+        )
+        routes = add_openapi_route(
+            [
+                *InstancesApi(self.registry, records, self.long_polls).routes(),
+                *records.routes(),
+                *QuotaCheckApi(self.record_writer).routes(),
+                *RolesApi(
+                    self.roles,
+                    self.configs.access,
+                    self.registry.catalog.durable_records,
+                    self.settings.privileged_accounts,
+                ).routes(),
+                *UsersApi(self.logins, self.roles).routes(),
+                *ConfigsApi(self.configs, self.long_polls).routes(),
+                *ConfigVersionsApi(self.configs).routes(),
+                *ConfigClientsApi(self.configs, self.replication).routes(),
+                *DiagnosticsApi(self.registry, self.replication, self._record_store).routes(),
+                *OutagesApi(self.registry, self.configs.access.services, self._outage_file).routes(),
+                *PrometheusDiscoveryApi(self.registry).routes(),
+                *NamespaceInstancesApi(self.registry).routes(),
+                *self.sessions.routes(),
+                *monitoring.routes(),
+            ]
+        )
+        return protect_routes(routes, self.configs.access.services)
+
+    async def _restore_snapshot(self) -> None:
+        settings, registry = self.settings, self.registry
+        self._stack.enter_context(lock_directory(settings.data_dir))
+        snapshots = self.snapshots = SnapshotManager(
+            settings.data_dir,
+            interval=settings.snapshot_interval,
+            boot=registry.boot,
+            ordinal=registry.catalog.ordinal,
+            leases=lambda: registry.catalog.split_lease_writes(MAX_SLICE_RECORDS),
+            pods=lambda: registry.catalog.pod_records(registry.now()),
+            wall=time.time,
+            positions=lambda: self.replication.positions_to_save() if self.replication is not None else {},
+            count_event=lambda event: registry.metrics.snapshots.labels(event.value).inc(),
+            is_catalog_complete=lambda: self.replication is None or self.replication.ready.is_set(),
+        )
+        saved = await snapshots.load_state()
+        self._stack.push_async_callback(snapshots.close)
+        self._reserved_time = ReservedTimeRange(settings.data_dir)
+        await self._reserved_time.load_floor()
+        if settings.peers:
+            self._set_up_replication(saved)
+        else:
+            registry.apply(lambda c, now: c.restore_leases(saved.writes, saved.pods, now))
+        for event_type in (LeaseWritten, PodsEnded):
+            registry.listeners[event_type].append(snapshots.record_catalog_event)
+        # Snapshots also include leases owned by other replicas, and changes to those leases do not produce
+        # LeaseWritten events here.
+        registry.listeners[ServiceChanged].append(snapshots.mark_changed)
+        registry.commit_listeners.append(snapshots.flush_journal)
+        registry.metrics.snapshot_time.set_function(lambda: snapshots.saved_at or 0.0)
+        registry.metrics.snapshot_size.set_function(lambda: snapshots.size)
+
+    async def _load_durable_records(self) -> None:
+        settings = self.settings
+        await self.record_service.load_records()
+        self._stack.push_async_callback(self.record_service.close)
+        self._stack.push_async_callback(self.instance_checks.close)
+        await self._stack.enter_async_context(serve_store_socket(self._record_store))
+        await self.logins.prepare_first_administrator(settings.nacos_admin_password_file)
+        if settings.has_anonymous_clients:
+            await self.record_service.run_when_store_current(
+                lambda: warn_of_unowned_records(self.registry.catalog.durable_records),
+                "records without a creator",
+            )
+
+    async def _track_outages(self) -> None:
+        monitor = OutageMonitor(self.registry)  # created first, so that it logs the restored outages
+        saved = await self._outage_file.load_outages()
+        # A replica learns about outages from its peers, because its own records may be outdated. It still
+        # keeps the file current, in case it is later restarted as a standalone registry.
+        if self.replication is None:
+            self.registry.outages.restore_records(saved)
+        self._stack.push_async_callback(self._outage_file.close)
+        self._start_task(self._outage_file.keep_outages_saved(), "outage file")
+        self._start_task(monitor.run_outage_checks(), "outages")
+
+    def _create_health_checkers(self) -> None:
+        settings, registry = self.settings, self.registry
+        prober = self._stack.enter_context(
+            Prober(
+                settings.check_address_filter,
+                tls_context=make_tls_context_factory(str(settings.check_ca_file or ""), "--check-ca-file"),
+            )
+        )
+        metrics = registry.metrics.checks
+        self._checker = ActiveHealthChecker(
+            default=settings.default_check,
+            probe=prober.probe_target,
+            report=self.instance_checks.apply_verdicts,
+            metrics=metrics,
+            clock=registry.now,
+            rng=random.random,
+            concurrency=settings.check_concurrency,
+            first_rate=settings.check_first_rate,
+            is_assigned=self.instance_checks.is_assigned,
+            known_verdict=self.instance_checks.find_last_verdict,
+        )
+        metrics.in_flight.set_function(lambda: self._checker.in_flight)
+        metrics.instances.set_function(lambda: self._checker.checked_instances)
+        self.instance_checks.start(self._checker)
+        self._unverified_checks = UnverifiedInstanceChecker(
+            registry.catalog.unverified_entries,
+            check=msgspec.structs.replace(settings.default_check, type="tcp"),
+            probe=prober.probe_target,
+            report=lambda reachable: registry.apply(lambda c, now: c.apply_reachability(reachable, now)),
+            metrics=metrics,
+            clock=registry.now,
+            rng=random.random,
+        )
+
+    # --- HTTP and sessions -----------------------------------------------------------------------------
+
+    async def _create_http_application(
+        self, routes: list[Route], authenticator: Authenticator | None
+    ) -> None:
+        application = self.application = make_application(self.registry, authenticator, self.availability)
+        application.add_routes(route.make_aiohttp_route() for route in routes)
+        self._serve_console(application, routes)
+        self.nacos_http = (
+            await self._serve_nacos_http(application) if self.settings.serves_nacos_http else None
+        )
+
+    async def _open_http_port(self, routes: list[Route], authenticator: Authenticator | None) -> int:
+        fast_path = FastPath(
+            routes,
+            authenticator,
+            custom=self.nacos_http,
+            availability=self.availability,
+            count_refusal=self._count_refusal,
+            record_rejection=self.registry.metrics.rejections.record_rejection,
+        )
+        return await self._ports.open_http_port(
+            self.application, HttpPortKind.HTTP, self.settings.http_port, fast_path.try_handle_request
+        )
+
+    async def _open_session_port(self, authenticator: Authenticator | None) -> int:
+        application = make_application(self.registry, authenticator, self.availability)
+        application.add_routes(route.make_aiohttp_route() for route in self.sessions.routes())
+        if self.replication is not None:
+            application.add_routes(self._peers.routes())
+        return await self._ports.open_http_port(application, HttpPortKind.SESSION, self.settings.session_port)
+
+    def _serve_console(self, application: web.Application, routes: list[Route]) -> None:
+        console = ConsoleEntrance(
+            ConsoleContext(
+                describe_client=self._describe_client,
+                registry=self.registry,
+                replication=self.replication,
+                store=self._record_store,
+                configs=self.configs,
+                logins=self.logins,
+                roles=self.roles,
+                long_polls=self.long_polls,
+                api_routes=routes,
+            )
+        )
+        application.add_routes(console.routes())
+        for segment in CONSOLE_PATH_SEGMENTS:
+            application[ERROR_ENCODERS_KEY][segment] = console.make_error_response
+
+    # --- replicas --------------------------------------------------------------------------------------
+
+    def _set_up_replication(self, saved: LoadedState) -> None:
+        """Prepare replication, which decides whether to use the snapshot or a peer's data."""
+        # Import lazily to save a standalone registry about 1 MiB.
+        from rollbook_registry.app import replication_setup as setup  # noqa: PLC0415
+
+        replication = self.replication = setup.make_replication(self.registry, self.time, saved)
+        self._peers = setup.connect_replicas(
+            self.registry, replication, self.connection_monitor, uses_tls=self.certificates is not None
+        )
+        replication.answer_client_queries(
+            describe_listeners=self.configs.describe_clients,
+            describe_subscribers=self.registry.subscriptions.describe_subscribers,
+            describe_client=self._describe_client,
+            describe_deliveries=self.configs.deliveries.describe_pods,
+            list_rejections=self.registry.metrics.rejections.list_rejections,
+        )
+
+    def _describe_client(self, ip: str, limit: int) -> ClientReport:
+        return ClientReport(
+            configs=self.configs.list_client_configs(ip, limit),
+            services=self.registry.subscriptions.list_client_subscriptions(ip, limit),
+        )
+
+    async def _start_replication(self, replication: Replication) -> None:
+        stack = contextlib.AsyncExitStack()
+        replicating, peers, ready = (
+            start_essential_task(coroutine, name)
+            for name, coroutine in (
+                ("replication", replication.run_replication()),
+                ("peers", self._peers.maintain_peer_connections()),
+                ("ready", self._serve_when_ready(replication, stack)),
+            )
+        )
+        replication.on_isolated = self._redirect_clients
+        replication.on_serving_replicas_changed = self._distribute_checks
+
+        async def leave_cluster() -> None:
+            await stop_task(ready)
+            await stack.aclose()
+            await replication.leave_cluster()
+            await self._peers.flush_peer_connections(SHUTDOWN_TIMEOUT)
+            await stop_task(replicating)
+            await stop_task(peers)
+
+        self._stack.push_async_callback(leave_cluster)
+
+    async def _serve_when_ready(self, replication: Replication, stack: contextlib.AsyncExitStack) -> None:
+        await replication.ready.wait()
+        if self.settings.serves_nacos_grpc:
+            self.grpc_port = await self._serve_nacos_grpc(stack)
+        self.availability.unavailable_reason = ""
+        log.info("ready", why=replication.readiness().reason.value, grpc=self.grpc_port or "off")
+
+    def _distribute_checks(self) -> None:
+        """Reassign the health checks of persistent instances among the replicas that are serving."""
+        if self.replication is not None:
+            self.instance_checks.assign_health_checks(self.replication.share_health_checks())
+
+    def _redirect_clients(self) -> None:
+        self.sessions.redirect_sessions("this replica cannot reach a quorum")
+        if self.grpc_port:
+            self.nacos_grpc.reset_connections()
+
+    # --- Nacos -----------------------------------------------------------------------------------------
+
+    def _make_nacos_context(self) -> NacosContext:
+        context = NacosContext.create_nacos_context(
+            self.registry,
+            self.record_writer,
+            self.configs,
+            clock=self.time.read_milliseconds,
+            floor=self._lowest_list_time(),
+        )
+        ref_times, reserved_time = context.ref_times, self._reserved_time
+
+        def highest_time() -> int:
+            return max(self.time.read_milliseconds(), ref_times.highest_time)
+
+        def forget_service(event: ServiceRemoved) -> None:
+            ref_times.forget_ref_time(event.service)
+            context.service_persistence.forget_service_persistence(event.service)
+
+        ref_times.reserve_time = reserved_time.reserve_time
+        self._stack.push_async_callback(lambda: reserved_time.close(ref_times.highest_time))
+        if self.settings.serves_nacos_http or self.settings.serves_nacos_grpc:
+            self._start_task(reserved_time.keep_time_reserved(highest_time), "reserved time")
+        if self.replication is not None:
+            self.replication.use_hybrid_time(highest_time)
+        self.registry.listeners[ServiceRemoved].append(forget_service)
+        return context
+
+    def _lowest_list_time(self) -> int:
+        """Return an upper bound, in milliseconds, on any ``lastRefTime`` issued before the restart.
+
+        A data directory written by version 0.1.0 has no reserved time range, so the bound is also estimated
+        from the snapshot. If the clock is behind the snapshot's time, adding two snapshot intervals covers
+        the lists that were served after the snapshot was saved.
+        """
+        saved, now = self.snapshots.saved_at or 0.0, time.time()
+        guessed = int((saved if saved <= now else saved + 2 * self.settings.snapshot_interval) * 1000)
+        return max(self._reserved_time.floor, guessed)
+
+    async def _serve_nacos_http(self, application: web.Application) -> NacosHttpApi:
+        """Add the Nacos HTTP API and open the UDP port for pushes to Nacos 1.x clients."""
+        registry = self.registry
+        push = await UdpPushSocket.open_udp_socket(
+            NacosUdpCodec(self.nacos_context), self.settings, registry.metrics.udp
+        )
+        self._stack.callback(push.close)
+        registry.listeners[ServiceChanged].append(
+            lambda event: push.subscriptions.schedule_service_pushes(event.service)
+        )
+        self.configs.access.services.change_listeners.append(push.subscriptions.remove_denied)
+        self.udp_port = push.port
+        subscribers = NacosUdpSubscribers(push.subscriptions, registry.metrics)
+        registry.subscriptions.describe_udp_subscriptions = subscribers.describe_subscriptions
+        registry.subscriptions.udp_services = push.subscriptions.services
+        api = NacosHttpApi(
+            self.nacos_context,
+            subscribers,
+            self.long_polls,
+            logins=self.logins,
+            roles=self.roles,
+            is_healthy=self.is_healthy,
+        )
+        application.add_routes(api.nacos_http_routes())
+        prefix = api.prefix.strip(b"/").decode()
+        application[ERROR_ENCODERS_KEY][prefix] = api.make_nacos_error_response
+        self._start_task(api.instance_overrides.clean_up_overrides(), "Nacos overrides")
+        return api
+
+    async def _serve_nacos_grpc(self, stack: contextlib.AsyncExitStack) -> int:
+        server = self.nacos_grpc = NacosGrpcServer(
+            self.nacos_context,
+            self.connection_monitor,
+            self._count_refusal,
+            identify=lambda headers: self.logins.authenticate_token(extract_access_token(headers)).identity,
+        )
+        with name_port_flag(self.settings.host, self.settings.grpc_port, "--grpc-port"):
+            port = await server.open_grpc_port(self.settings.host, self.settings.grpc_port, self.certificates)
+        stack.push_async_callback(server.close)
+        self._start_task(server.monitor_silent_clients(), "Nacos gRPC", stack)
+        stack.push_async_callback(server.drain_connections)
+        self.registry.metrics.nacos_connections.set_function(lambda: len(server))
+        return port
+
+    # --- monitoring ------------------------------------------------------------------------------------
+
+    def _count_refusal(self, code: str) -> None:
+        self.registry.metrics.refusals.labels(code).inc()
+
+    def _count_plaintext(self) -> dict[str, int]:
+        return {kind.value: count for kind, count in self.connection_monitor.plaintext_counts.items()}
+
+    def is_healthy(self) -> bool:
+        return self.supervisor.failure is None

@@ -1,0 +1,1 @@
+"""The rules of authentication and authorization, and their records. These modules perform no I/O."""

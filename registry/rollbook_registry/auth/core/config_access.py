@@ -1,0 +1,117 @@
+"""Role-based access control for configurations.
+
+Configurations often contain credentials, so access is denied unless a role or a default grants it.
+Administrators and the operator have full access, and pods can read certain namespaces by default.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NoReturn
+
+import msgspec
+
+from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
+from rollbook.patterns import WILDCARD
+from rollbook_registry.auth.core.grant_evaluation import (
+    EVERYTHING,
+    POD_DEFAULTS_ROLE,
+    EffectiveGrant,
+    RoleBasedAccess,
+)
+from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, ClientIdentity, Role
+from rollbook_registry.auth.core.role_records import READ, WRITE, Grant
+from rollbook_registry.auth.core.service_roles import ServiceAccess
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from rollbook_registry.app.settings import RegistrySettings
+    from rollbook_registry.auth.core import role_records as roles
+    from rollbook_registry.storage.core.record_kind import RecordChange
+
+__all__ = ["READ", "WRITE", "ConfigAccess"]
+
+
+class ConfigAccess(RoleBasedAccess[ConfigKey]):
+    """Evaluates access to configurations.
+
+    Attributes:
+        services: Evaluates access to services, based on the same roles.
+    """
+
+    def __init__(
+        self, settings: RegistrySettings, *, check_records_known: Callable[[], None] = lambda: None
+    ) -> None:
+        """``check_records_known`` must raise `Problem` until the roles have been loaded."""
+        super().__init__(settings, check_records_known)
+        self.services = ServiceAccess(settings, check_records_known)
+        self._anonymous_access = settings.anonymous_configs
+        self._namespace_rules = settings.namespace_rules
+        self._bridge_namespaces = settings.bridge_config_namespaces
+
+    def apply_changes(self, changes: Sequence[RecordChange]) -> bool:
+        differs = super().apply_changes(changes)
+        if differs:
+            self.services.apply_changes(changes)
+        return differs
+
+    def check_reads_any(self, identity: ClientIdentity) -> None:
+        """Reject a client that has no grants, since an empty result would hide the lack of permission."""
+        if not self.list_grants(identity):
+            self._refuse(identity, READ, "any configuration")
+
+    def check_writes_any(self, identity: ClientIdentity) -> None:
+        """Reject a client that cannot write any configuration, so that its request need not be parsed."""
+        if not any(grant.allows(WRITE) for grant, _ in self.list_grants(identity)):
+            self._refuse(identity, WRITE, "any configuration")
+
+    def _refuse(self, identity: ClientIdentity, access: str, what: str) -> NoReturn:
+        # Return 503 if the roles have not been loaded, because a 403 makes clients stop using their cached
+        # copies.
+        self._check_records_known()
+        if identity.role in ANONYMOUS_ROLES:
+            raise Problem(
+                "unauthenticated",
+                f"authentication is required to {access} configurations",
+                field="Authorization",
+                accepted="a service account token or a login, unless --anonymous-configs grants access",
+            )
+        raise Problem(
+            "forbidden",
+            f"{identity.name} is not allowed to {access} {what}",
+            field="dataId",
+            accepted="a configuration that the client's roles cover (ask an administrator for access)",
+        )
+
+    def _select_grants(self, role: roles.RoleRecord) -> Iterable[Grant]:
+        return role.grants
+
+    def _find_default_grants(self, identity: ClientIdentity) -> Iterable[EffectiveGrant]:
+        if self._anonymous_access in {READ, WRITE}:
+            grant = msgspec.structs.replace(EVERYTHING, access=self._anonymous_access)
+            yield EffectiveGrant(grant, "--anonymous-configs")
+        if identity.role is Role.POD and POD_DEFAULTS_ROLE not in self._roles:
+            for namespace in self._default_namespaces(identity.kubernetes_namespace):
+                yield EffectiveGrant(Grant(access=READ, namespace=namespace), "default of pods")
+        if identity.role is Role.BRIDGE:
+            # Providers on both sides write Dubbo's service name mappings, which the bridge merges.
+            yield EffectiveGrant(Grant(access=WRITE, namespace=WILDCARD, group="mapping"), "--bridge-account")
+            for namespace in self._bridge_namespaces:
+                yield EffectiveGrant(Grant(access=WRITE, namespace=namespace), "--bridge-config-namespaces")
+
+    def _default_namespaces(self, kubernetes_namespace: str) -> Iterable[str]:
+        """Return the namespaces that a pod can read by default.
+
+        These are the Rollbook namespaces in which the pod can register. If there are no namespace rules, they
+        are ``public`` and the namespace named after the pod's Kubernetes namespace.
+        """
+        rules = self._namespace_rules.rules
+        if not rules:
+            return dict.fromkeys((DEFAULT_NAMESPACE, kubernetes_namespace))
+        return dict.fromkeys(
+            rule.registry_namespace(kubernetes_namespace)
+            for rule in rules
+            if rule.applies_to(kubernetes_namespace)
+        )

@@ -1,0 +1,123 @@
+"""Client identities, as established by a service account token or a login."""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from enum import Enum
+from typing import Any, Final, NamedTuple
+
+from rollbook.model.identifiers import unmap_ipv4
+from rollbook_registry.naming.authorship import ADMINISTRATOR_CREATOR, ANONYMOUS_CREATOR, OPERATOR_CREATOR
+
+
+class Role(Enum):
+    """The type of a client. `rollbook_registry.auth.core.permissions` defines what each type is allowed to do."""
+
+    ANONYMOUS = "anonymous"  # no credentials; read-only
+    NACOS_ANONYMOUS = "open"  # a Nacos client, when --nacos-auth is false
+    UNRESTRICTED = "local"  # any client when --auth is none, and the registry itself
+    ACCOUNT = "account"  # a service account token not bound to a pod; can read and subscribe
+    POD = "pod"
+    USER = "user"  # a logged-in user; can change instances that do not belong to a pod
+    ADMINISTRATOR = "administrator"
+    OPERATOR = "operator"
+    BRIDGE = "bridge"  # copies instances and configurations from and to another registry
+
+    # Enum.__hash__ is written in Python, which is too slow for the role lookups on every request.
+    __hash__ = object.__hash__
+
+
+ANONYMOUS_ROLES: Final = frozenset({Role.ANONYMOUS, Role.NACOS_ANONYMOUS, Role.UNRESTRICTED})
+"""The roles of clients that have not authenticated."""
+
+
+class ClientIdentity(NamedTuple):
+    """The identity of a client.
+
+    Attributes:
+        name: The username, or the service account followed by the pod name. It appears in logs.
+        expires: The Unix time at which the credential expires, or 0 if it never does.
+    """
+
+    role: Role
+    name: str
+    pod_uid: str = ""
+    expires: float = 0.0
+
+    @property
+    def kubernetes_namespace(self) -> str:
+        return self.name.partition("/")[0] if self.role is Role.POD else ""
+
+    @property
+    def service_account(self) -> str:
+        """The service account as ``namespace/name``, or empty unless the role is `POD` or `ACCOUNT`."""
+        return self.name.partition(" ")[0] if self.role in {Role.POD, Role.ACCOUNT} else ""
+
+
+class PrivilegedAccounts(NamedTuple):
+    """The service accounts of the operator, the administrators, and the bridge, as ``namespace/name``."""
+
+    operator: str = ""
+    administrators: frozenset[str] = frozenset()
+    bridge: str = ""
+
+
+ANONYMOUS_CLIENT: Final = ClientIdentity(Role.ANONYMOUS, "anonymous")
+UNRESTRICTED_CLIENT: Final = ClientIdentity(Role.UNRESTRICTED, "local")
+ANONYMOUS_NACOS_CLIENT: Final = ClientIdentity(Role.NACOS_ANONYMOUS, "an anonymous Nacos client")
+REFUSED_NACOS_CLIENT: Final = ClientIdentity(Role.NACOS_ANONYMOUS, "a Nacos client without a valid login")
+"""The identity of a Nacos client whose login was rejected. It is denied even anonymous access."""
+
+CURRENT_IDENTITY: Final = ContextVar("caller", default=UNRESTRICTED_CLIENT)
+"""The identity behind the current task's request. An anonymous client's name is its IP address."""
+
+_CREATOR_PREFIXES: Final = {
+    Role.NACOS_ANONYMOUS: ANONYMOUS_CREATOR,
+    Role.USER: "user",
+    Role.ADMINISTRATOR: ADMINISTRATOR_CREATOR,
+    Role.OPERATOR: OPERATOR_CREATOR,
+    Role.BRIDGE: "bridge",
+}
+
+
+def format_record_creator(identity: ClientIdentity) -> str:
+    role = _CREATOR_PREFIXES.get(identity.role)
+    return "" if role is None else f"{role}:{unmap_ipv4(identity.name)}"
+
+
+def make_user_identity(name: str, *, admin: bool, expires: float = 0.0) -> ClientIdentity:
+    return ClientIdentity(Role.ADMINISTRATOR if admin else Role.USER, name, "", expires)
+
+
+def make_identity_from_claims(claims: dict[str, Any], accounts: PrivilegedAccounts) -> ClientIdentity:
+    kubernetes = claims.get("kubernetes.io", {})
+    account = f"{kubernetes.get('namespace', '')}/{kubernetes.get('serviceaccount', {}).get('name', '')}"
+    pod = kubernetes.get("pod", {})
+    return _make_service_account_identity(
+        account, pod.get("name", ""), pod.get("uid", ""), claims.get("exp", 0), accounts
+    )
+
+
+def make_identity_from_token_review(
+    status: dict[str, Any], *, expires: float, accounts: PrivilegedAccounts
+) -> ClientIdentity:
+    user = status.get("user", {})
+    extra = user.get("extra") or {}
+    account = "/".join(user.get("username", "").removeprefix("system:serviceaccount:").split(":", 1))
+    name = (extra.get("authentication.kubernetes.io/pod-name") or [""])[0]
+    uid = (extra.get("authentication.kubernetes.io/pod-uid") or [""])[0]
+    return _make_service_account_identity(account, name, uid, expires, accounts)
+
+
+def _make_service_account_identity(
+    account: str, pod: str, uid: str, expires: float, accounts: PrivilegedAccounts
+) -> ClientIdentity:
+    if account == accounts.operator:
+        return ClientIdentity(Role.OPERATOR, account, uid, expires)
+    if account in accounts.administrators:
+        return ClientIdentity(Role.ADMINISTRATOR, account, uid, expires)
+    if account == accounts.bridge:
+        return ClientIdentity(Role.BRIDGE, account, uid, expires)
+    if uid:
+        return ClientIdentity(Role.POD, f"{account} ({pod})", uid, expires)
+    return ClientIdentity(Role.ACCOUNT, account, "", expires)

@@ -1,0 +1,231 @@
+"""Authorization rules for service discovery and administration.
+
+The rules depend on the client's `Role`. A pod can change only its own instances, Nacos clients can change
+only instances that do not belong to a pod, the bridge can change only the copies in its own session, and only
+the operator can report Kubernetes state. Each check raises a 401 or 403 `Problem` that explains the denial.
+Configurations have separate rules, in `config_access`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook.errors import Problem
+from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
+from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.naming.authorship import is_administrator_record
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from rollbook.model import Entry
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.naming.authorship import CreatedRecord
+
+_UNRESTRICTED_ROLES = {Role.UNRESTRICTED, Role.OPERATOR}
+
+_ADMINISTRATOR_ROLES = {*_UNRESTRICTED_ROLES, Role.ADMINISTRATOR}
+
+_OPERATOR_FIELDS = {"ready": None, "beats_required": False, "probed": False, "kubernetes": ""}
+"""The entry fields that only the operator can set, with their default values."""
+
+_NACOS_ROLES = {Role.USER, Role.NACOS_ANONYMOUS}
+"""The roles of Nacos clients. They cannot prove a pod's identity, so they cannot change pod instances."""
+
+
+def check_can_open_session(identity: ClientIdentity) -> None:
+    if identity.role is Role.ANONYMOUS:
+        raise Problem(
+            "unauthenticated",
+            "authentication is required",
+            field="Authorization",
+            accepted=(
+                "'Bearer' followed by a service account token for this registry's audience; or, with "
+                "--auth users, 'Basic' followed by NAME:PASSWORD in Base64, or 'Bearer' followed by the "
+                "accessToken from a login"
+            ),
+        )
+
+
+def check_can_read(identity: ClientIdentity) -> None:
+    if identity.role is Role.ANONYMOUS:
+        raise Problem(
+            "unauthenticated",
+            "this registry requires all clients to log in (--auth users)",
+            field="Authorization",
+            accepted=(
+                "'Basic' followed by NAME:PASSWORD in Base64, or 'Bearer' followed by the accessToken from "
+                "a login"
+            ),
+        )
+
+
+def check_can_write(identity: ClientIdentity) -> None:
+    check_can_open_session(identity)
+    if identity.role is Role.ACCOUNT:
+        raise Problem(
+            "forbidden",
+            f"{identity.name} is not allowed to change instances: its token is not bound to a pod",
+        )
+
+
+def check_is_operator(identity: ClientIdentity, action: str) -> None:
+    check_can_write(identity)
+    if identity.role not in _UNRESTRICTED_ROLES:
+        raise Problem(
+            "forbidden", f"{identity.name} is not allowed to {action}: only the operator can do this"
+        )
+
+
+def check_is_administrator(identity: ClientIdentity, action: str) -> None:
+    check_can_write(identity)
+    if identity.role not in _ADMINISTRATOR_ROLES:
+        raise Problem(
+            "forbidden",
+            f"{identity.name} is not allowed to {action}: only administrators can do this "
+            "(--administrator-accounts)",
+        )
+
+
+def check_can_bridge(identity: ClientIdentity, action: str) -> None:
+    check_can_write(identity)
+    if identity.role is not Role.BRIDGE and identity.role not in _ADMINISTRATOR_ROLES:
+        raise Problem(
+            "forbidden",
+            f"{identity.name} is not allowed to {action}: only the bridge (--bridge-account) and "
+            "administrators can do this",
+        )
+
+
+def check_can_write_record(identity: ClientIdentity, action: str, owner: str = "") -> None:
+    if identity.role in _NACOS_ROLES:
+        _check_has_no_owner(identity, owner)
+    else:
+        check_is_administrator(identity, action)
+
+
+def check_can_change_record(identity: ClientIdentity, record: CreatedRecord | None) -> None:
+    if identity.role in _NACOS_ROLES and record is not None and is_administrator_record(record):
+        raise Problem(
+            "forbidden",
+            "this record was created by an administrator or the operator, and only they can change it",
+            accepted="a request to the native API with an administrator token",
+        )
+
+
+def check_can_manage_users(identity: ClientIdentity) -> None:
+    check_is_administrator(identity, "manage users")
+
+
+def check_has_administrators(identity: ClientIdentity, managed: str) -> None:
+    if identity.role is Role.UNRESTRICTED:
+        raise Problem(
+            "unauthenticated",
+            f"with --auth none, the native API cannot identify administrators; manage {managed} through the "
+            "Nacos API",
+            field="--auth",
+            accepted="users",
+        )
+
+
+def check_can_set_password(identity: ClientIdentity, username: str) -> None:
+    if identity.role is not Role.USER or identity.name != username:
+        check_can_manage_users(identity)
+
+
+def can_remove_operator_entries(identity: ClientIdentity) -> bool:
+    return identity.role in _ADMINISTRATOR_ROLES
+
+
+def check_can_act_for_owner(identity: ClientIdentity, owner: str) -> None:
+    if identity.role in _UNRESTRICTED_ROLES:
+        return
+    check_can_write(identity)
+    if identity.role is Role.BRIDGE:
+        raise Problem(
+            "forbidden",
+            f"{identity.name} is the bridge, which can change only the instances in its own session",
+        )
+    if identity.role is Role.POD and owner != identity.pod_uid:
+        raise Problem(
+            "forbidden",
+            f"{identity.name} is not allowed to change instances "
+            f"{f'of pod {owner}' if owner else 'without an owner'}",
+            field="owner",
+            accepted=f"the UID of the client's own pod, {identity.pod_uid}",
+        )
+    if identity.role in _NACOS_ROLES:
+        _check_has_no_owner(identity, owner)
+
+
+def check_can_register_in_service(
+    identity: ClientIdentity, key: ServiceKey, namespace_rules: NamespaceRules
+) -> None:
+    if identity.role is Role.POD:
+        namespace_rules.check_registration(identity.kubernetes_namespace, key)
+    elif identity.role is Role.NACOS_ANONYMOUS:
+        namespace_rules.check_anonymous_registration(key)
+    elif identity.role is Role.BRIDGE and namespace_rules.is_service_reserved(key):
+        # The other registry may accept registrations from anyone, so its instances are not trusted.
+        raise Problem(
+            "forbidden",
+            f"the bridge cannot import instances into {key}, because --kubernetes-namespaces reserves it for "
+            "specific Kubernetes namespaces",
+            field="service",
+            accepted=f"a service that is not reserved; the rule *={key.namespace}/{key.name} opens this one",
+        )
+
+
+def violates_namespace_rules(
+    identity: ClientIdentity, entry: Entry, *, operator: bool, namespace_rules: NamespaceRules
+) -> bool:
+    if operator:
+        return bool(entry.owner) and not namespace_rules.allows_registration(
+            entry.kubernetes_namespace, entry.service_key
+        )
+    if identity.role is Role.BRIDGE:
+        return namespace_rules.is_service_reserved(entry.service_key)
+    return identity.role is Role.POD and not namespace_rules.allows_registration(
+        identity.kubernetes_namespace, entry.service_key
+    )
+
+
+def check_can_register_entries(
+    identity: ClientIdentity,
+    entries: Iterable[Entry],
+    *,
+    operator: bool,
+    namespace_rules: NamespaceRules = NO_NAMESPACE_RULES,
+) -> None:
+    for n, entry in enumerate(entries):
+        if identity.role is Role.BRIDGE:
+            _check_has_no_owner(identity, entry.owner)
+        else:
+            check_can_act_for_owner(identity, entry.owner)
+        if operator:
+            if entry.owner:
+                namespace_rules.check_registration(entry.kubernetes_namespace, entry.service_key)
+            continue
+        check_can_register_in_service(identity, entry.service_key, namespace_rules)
+        field = next((f for f, unset in _OPERATOR_FIELDS.items() if getattr(entry, f) != unset), "")
+        if not field:
+            continue
+        raise Problem(
+            "forbidden",
+            f"entries[{n}].{field} can only be set by the operator",
+            field=f"entries[{n}].{field}",
+            accepted="unset",
+        )
+
+
+def _check_has_no_owner(identity: ClientIdentity, owner: str) -> None:
+    if owner:
+        raise Problem(
+            "forbidden",
+            f"{identity.name} is not allowed to change instances of pod {owner}: only that pod, the "
+            "operator, and administrators can do this",
+            field="owner",
+            accepted="unset, for an instance that does not belong to a pod",
+        )

@@ -1,0 +1,129 @@
+"""Role-based access control for services, which applies only with ``--service-roles``."""
+
+from __future__ import annotations
+
+import functools
+from typing import TYPE_CHECKING, NoReturn
+
+from rollbook.errors import Problem
+from rollbook.model.identifiers import ServiceKey
+from rollbook.patterns import WILDCARD
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.grant_evaluation import (
+    EVERYTHING,
+    POD_DEFAULTS_ROLE,
+    EffectiveGrant,
+    RoleBasedAccess,
+)
+from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, ClientIdentity, Role
+from rollbook_registry.auth.core.role_records import READ, WRITE, WRITE_ONLY, Grant
+from rollbook_registry.naming.service_filter import any_service
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from rollbook_registry.app.settings import RegistrySettings
+    from rollbook_registry.auth.core import role_records as roles
+    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.storage.core.record_kind import RecordChange
+
+
+class ServiceAccess(RoleBasedAccess[ServiceKey]):
+    """Evaluates access to services. In its grants, ``data_id`` is the pattern for the service name.
+
+    These checks apply in addition to those in `permissions`, so a role never lets a client change the
+    instances of another pod or the records of an administrator.
+
+    Attributes:
+        is_enforced: Whether roles restrict access. If not, every check passes, but `list_grants` still
+            reports what would apply, so that an administrator can prepare the roles.
+        change_listeners: Called when permissions may have changed, to recheck open subscriptions.
+    """
+
+    def __init__(self, settings: RegistrySettings, check_records_known: Callable[[], None]) -> None:
+        super().__init__(settings, check_records_known)
+        self.is_enforced = settings.service_roles
+        self.change_listeners: list[Callable[[], None]] = []
+
+    def apply_changes(self, changes: Sequence[RecordChange]) -> bool:
+        differs = super().apply_changes(changes)
+        if differs and self.is_enforced:
+            for recheck in self.change_listeners:
+                recheck()
+        return differs
+
+    def check_access(self, identity: ClientIdentity, key: ServiceKey, access: str) -> None:
+        if self.is_enforced and not self.can_access(identity, key, access):
+            self._refuse(identity, access, f"service {key}")
+
+    def check_can_write_record(
+        self, identity: ClientIdentity, key: ServiceKey, action: str, owner: str = ""
+    ) -> None:
+        """Authorize a native API write to a service's settings, persistent instances, or overrides.
+
+        This takes an administrator, unless an enforced role grants a user write access to the service.
+        """
+        if self.is_enforced and identity.role is Role.USER:
+            self.check_access(identity, key, WRITE)
+            permissions.check_can_write_record(identity, action, owner)
+        else:
+            permissions.check_is_administrator(identity, action)
+
+    def make_live_filter(self, identity: ClientIdentity) -> ServiceFilter:
+        """Return a filter for a subscription, which follows later changes to the client's roles."""
+        return functools.partial(self.can_read, identity) if self.is_enforced else any_service
+
+    def make_filter(self, identity: ClientIdentity) -> ServiceFilter:
+        """Return a filter for a single response. It caches its results."""
+        if not self.is_enforced or READ in self._find_rights(identity).unlimited:
+            return any_service
+        self._check_records_known()
+        return functools.cache(self.make_live_filter(identity))
+
+    def authorize_listing(self, identity: ClientIdentity) -> ServiceFilter:
+        """Return `make_filter`, but ask an anonymous client without any grants to log in instead."""
+        if self.is_enforced and identity.role in ANONYMOUS_ROLES and not self.list_grants(identity):
+            self._refuse(identity, READ, "services")
+        return self.make_filter(identity)
+
+    def _refuse(self, identity: ClientIdentity, access: str, what: str) -> NoReturn:
+        self._check_records_known()
+        if identity.role in ANONYMOUS_ROLES:
+            raise Problem(
+                "unauthenticated",
+                f"authentication is required to {access} {what} (--service-roles)",
+                field="Authorization",
+                accepted="a service account token or a login, unless a role grants anonymous access",
+            )
+        raise Problem(
+            "forbidden",
+            f"{identity.name} is not allowed to {access} {what} (--service-roles)",
+            field="service",
+            accepted="a service that the client's roles cover (ask an administrator for access)",
+        )
+
+    def _select_grants(self, role: roles.RoleRecord) -> Iterable[Grant]:
+        return [
+            *(grant for grant in role.grants if grant.services),
+            *(
+                Grant(
+                    access=grant.access, namespace=grant.namespace, group=grant.group, data_id=grant.service
+                )
+                for grant in role.service_grants
+            ),
+        ]
+
+    def _find_default_grants(self, identity: ClientIdentity) -> Iterable[EffectiveGrant]:
+        if identity.role is Role.UNRESTRICTED:
+            yield EffectiveGrant(EVERYTHING, "--auth none")
+        if identity.role is Role.BRIDGE:
+            yield EffectiveGrant(EVERYTHING, "--bridge-account")
+        if not identity.service_account:
+            return
+        # A role that only limits the configurations of pods must not cut off their sidecars.
+        role = self._roles.get(POD_DEFAULTS_ROLE)
+        if role is None or not self._select_grants(role):
+            yield EffectiveGrant(Grant(access=READ, namespace=WILDCARD), "default of pods")
+        if identity.role is Role.POD:
+            # The namespace rules already decide where a pod can register.
+            yield EffectiveGrant(Grant(access=WRITE_ONLY, namespace=WILDCARD), "a pod's own instances")

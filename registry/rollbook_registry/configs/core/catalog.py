@@ -1,0 +1,426 @@
+"""The in-memory catalog of configurations and their history.
+
+Only committed records change the catalog, so all replicas go through the same states in the same order.
+
+A version's metadata and content are separate records, which can arrive separately during a reload from etcd.
+A version is served only when the MD5 hashes of the two match. Until then, reads fail with 503 rather than
+report a missing configuration, because clients respond to "not found" by deleting their cached copy.
+
+The same applies to every configuration that a reload changes, until the whole reload is complete. Readers
+therefore never see two revisions side by side, and the old content can be freed before the new one arrives.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from rollbook.errors import Problem
+from rollbook.model.configs import BETA, compute_md5
+from rollbook_registry.configs.core.records import (
+    FORMAL,
+    ConfigChange,
+    ConfigHistoryChange,
+    ConfigRecord,
+    ConfigTextChange,
+    HistoryKey,
+    VersionKey,
+    restore_content,
+)
+from rollbook_registry.configs.core.sizes import measure_entry, measure_record
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+    from rollbook.model.configs import ConfigKey
+    from rollbook_registry.configs.core.records import HistoryRecord
+    from rollbook_registry.storage.core.record_kind import RecordChange
+
+MIN_HISTORY_VERSIONS: Final = 30
+MIN_HISTORY_AGE: Final = 30 * 86_400.0
+"""Retention in seconds. The newest `MIN_HISTORY_VERSIONS` versions do not expire with age."""
+MAX_HISTORY_BYTES: Final = 2 * 1024 * 1024
+"""Limit on the stored size of one history. The oldest versions are dropped first, but three always remain."""
+ALWAYS_KEPT_VERSIONS: Final = 3
+
+
+class ConfigClient(NamedTuple):
+    """The client attributes that gray release rules match on: an IP address and a tag.
+
+    Attributes:
+        only_gray: Whether to return nothing, instead of the regular version, if no gray release matches.
+    """
+
+    ip: str = ""
+    tag: str = ""
+    only_gray: bool = False
+
+
+ANY_CLIENT: Final = ConfigClient()
+"""A client that matches no gray release."""
+
+
+class StoredConfig(NamedTuple):
+    """A version as it is served to clients: its metadata and its UTF-8 content."""
+
+    key: VersionKey
+    record: ConfigRecord
+    content: bytes
+
+    def __repr__(self) -> str:
+        return f"StoredConfig({self.key}, version={self.record.version})"  # content may be secret
+
+
+class CatalogGrowth(NamedTuple):
+    """A change in the number of configurations and in their size in bytes. Both can be negative."""
+
+    configs: int
+    size: int
+
+
+class _Version:
+    """The records of one version. ``served`` holds the latest metadata and content that match each other."""
+
+    __slots__ = ("content", "content_md5", "history", "history_bytes", "record", "served")
+
+    def __init__(self) -> None:
+        self.record: ConfigRecord | None = None
+        self.content = b""
+        self.content_md5 = ""
+        self.served: StoredConfig | None = None
+        self.history: dict[int, HistoryRecord] = {}  # oldest first
+        self.history_bytes = 0
+
+    def replace_entry(self, key: HistoryKey, entry: HistoryRecord | None) -> int:
+        """Add, replace, or remove a history entry. Return the change in the history's size, in bytes."""
+        number = key.version
+        growth = measure_entry(key.config, entry) - measure_entry(key.config, self.history.pop(number, None))
+        if entry is not None:
+            is_newest = not self.history or number > next(reversed(self.history))
+            self.history[number] = entry
+            if not is_newest:
+                self.history = dict(sorted(self.history.items()))
+        self.history_bytes += growth
+        return growth
+
+
+_NO_VERSION: Final = _Version()
+
+
+class ConfigCatalog:
+    """All configurations, including their gray releases and history.
+
+    Attributes:
+        counts: The number of configurations per namespace, excluding deleted configurations.
+        stored_bytes: The approximate total size of all metadata, content, and history.
+        unreadable: The configurations that exist but have a record that cannot be decoded.
+    """
+
+    def __init__(self) -> None:
+        self._configs: dict[ConfigKey, dict[str, _Version]] = {}
+        self.counts: Counter[str] = Counter()
+        self.stored_bytes = 0
+        self.unreadable: frozenset[ConfigKey] = frozenset()
+        self._reloading: set[ConfigKey] = set()
+
+    def __len__(self) -> int:
+        """Return the number of configurations that have a regular version or a gray release."""
+        return self.counts.total()
+
+    # --- changes ---------------------------------------------------------------------------------------
+
+    def apply_changes(self, changes: Iterable[RecordChange]) -> list[ConfigKey]:
+        """Apply committed records. Return the configurations in which a served version has changed."""
+        touched: dict[VersionKey, _Version] = {}
+        for change in changes:
+            if isinstance(change, ConfigHistoryChange):
+                self._apply_history_change(change)
+            elif isinstance(change, ConfigChange):
+                version = touched[change.key] = self._find_or_add_version(*change.key)
+                self.stored_bytes -= measure_record(change.key.config, version.record)
+                self.stored_bytes += measure_record(change.key.config, change.record)
+                version.record = change.record
+            elif isinstance(change, ConfigTextChange):
+                version = touched[change.key] = self._find_or_add_version(*change.key)
+                self.stored_bytes -= len(version.content)
+                version.content = change.text.content if change.text is not None else b""
+                version.content_md5 = change.text.md5 if change.text is not None else ""
+                self.stored_bytes += len(version.content)
+        changed: dict[ConfigKey, None] = {}
+        for key, version in touched.items():
+            config = key.config
+            was_served = version.served is not None or self._is_served(config)
+            if self._update_served(key, version):
+                changed[config] = None
+                is_served = version.served is not None or self._is_served(config)
+                if is_served is not was_served:
+                    self.counts[config.namespace] += is_served - was_served
+            if version.record is None:
+                self._drop_empty(config, key.gray)
+        return [key for key in changed if key not in self._reloading] if self._reloading else list(changed)
+
+    def discard_outdated(self, deletions: Sequence[RecordChange]) -> None:
+        """Free records that a reload will replace, and stop serving their configurations until it ends."""
+        for change in deletions:
+            if isinstance(change, ConfigChange | ConfigTextChange | ConfigHistoryChange):
+                self._reloading.add(change.key.config)
+        self.apply_changes(deletions)
+
+    def finish_reload(self) -> list[ConfigKey]:
+        """Serve the reloaded configurations again, and return them."""
+        reloaded, self._reloading = self._reloading, set()
+        return list(reloaded)
+
+    @property
+    def is_reloading(self) -> bool:
+        return bool(self._reloading)
+
+    def list_keys(self) -> list[ConfigKey]:
+        """Return the keys of all configurations, including those that are deleted or being reloaded."""
+        return list(self._configs.keys() | self._reloading if self._reloading else self._configs)
+
+    def exists(self, key: ConfigKey) -> bool:
+        """Return whether a configuration exists. One that is being reloaded is assumed to exist."""
+        return key in self._reloading or self._is_served(key)
+
+    def measure_growth(self, changes: Iterable[RecordChange]) -> CatalogGrowth:
+        """Return how much the catalog would grow if the changes were applied."""
+        size = 0
+        exists: dict[ConfigKey, dict[str, bool]] = {}
+        for key, new in changes:
+            versions = self._configs.get(key.config, {})
+            version = versions.get(key.gray, _NO_VERSION)
+            if isinstance(key, HistoryKey):
+                size += measure_entry(key.config, new)
+                size -= measure_entry(key.config, version.history.get(key.version))
+            elif isinstance(new, ConfigRecord):
+                # A record always changes together with its content, and holds the size of that content.
+                size += measure_record(key.config, new) + new.size
+                size -= measure_record(key.config, version.record) + len(version.content)
+                if key.config not in exists:
+                    exists[key.config] = {name: one.served is not None for name, one in versions.items()}
+                exists[key.config][key.gray] = not new.is_deleted
+        count = sum(any(after.values()) - self._is_served(config) for config, after in exists.items())
+        return CatalogGrowth(count, size)
+
+    def _find_or_add_version(self, config: ConfigKey, gray: str) -> _Version:
+        versions = self._configs.get(config)
+        if versions is None:
+            versions = self._configs[config] = {}
+        version = versions.get(gray)
+        if version is None:
+            version = versions[gray] = _Version()
+        return version
+
+    def _update_served(self, key: VersionKey, version: _Version) -> bool:
+        record, before = version.record, version.served
+        if record is None or record.is_deleted:
+            version.served = None
+        elif record.md5 == version.content_md5:
+            version.served = StoredConfig(key, record, version.content)
+        # If neither branch applies, the content has not arrived yet. A reload from etcd can deliver it in a
+        # later chunk.
+        return version.served != before
+
+    def _apply_history_change(self, change: ConfigHistoryChange) -> None:
+        config, gray, _ = change.key
+        version = self._find_or_add_version(config, gray)
+        self.stored_bytes += version.replace_entry(change.key, change.entry)
+        if version.record is None:
+            self._drop_empty(config, gray)
+
+    def _drop_empty(self, config: ConfigKey, gray: str) -> None:
+        versions = self._configs.get(config, {})
+        version = versions.get(gray)
+        if version is None or version.record is not None or version.content_md5 or version.history:
+            return
+        del versions[gray]
+        if not versions:
+            del self._configs[config]
+
+    def _is_served(self, key: ConfigKey) -> bool:
+        return any(version.served is not None for version in self._configs.get(key, {}).values())
+
+    # --- reading ---------------------------------------------------------------------------------------
+
+    def find_config(self, key: ConfigKey, client: ConfigClient = ANY_CLIENT) -> StoredConfig | None:
+        """Return the gray release that matches the client, or the regular version if none does.
+
+        Raises:
+            Problem: 503 ``store_unavailable`` if the configuration exists but its content is missing or a
+                record is unreadable. Reporting "not found" instead would make clients delete their cached
+                copies.
+        """
+        self._check_readable(key)
+        versions = self._configs.get(key)
+        if versions is None:
+            return None
+        if len(versions) > 1 or FORMAL not in versions:
+            for gray in self._grays_by_priority(versions):
+                rule = gray.record.rule
+                if rule is not None and ((rule.tag and rule.tag == client.tag) or client.ip in rule.ips):
+                    return self.find_version(gray.key)
+        if client.only_gray or FORMAL not in versions:
+            return None
+        return self._require_text(key, versions[FORMAL])
+
+    @staticmethod
+    def _grays_by_priority(versions: Mapping[str, _Version]) -> list[StoredConfig]:
+        """Return the gray releases in order of precedence. As in Nacos, IP rules come before tag rules."""
+        grays = [v.served for name, v in versions.items() if name != FORMAL and v.served is not None]
+        return sorted(grays, key=lambda gray: (gray.key.gray != BETA, gray.key.gray))
+
+    def find_version(self, key: VersionKey) -> StoredConfig | None:
+        """Return a specific version, ignoring gray release rules. Raises the same errors as `find_config`."""
+        self._check_readable(key.config)
+        version = self._configs.get(key.config, {}).get(key.gray)
+        return None if version is None else self._require_text(key.config, version)
+
+    @staticmethod
+    def _require_text(key: ConfigKey, version: _Version) -> StoredConfig | None:
+        record, served = version.record, version.served
+        # Do not fall back to the previous content, because other replicas may already serve the new content.
+        if record is not None and record.md5 and (served is None or served.record is not record):
+            raise Problem("store_unavailable", f"the content of {key} is missing or unreadable")
+        return served
+
+    def find_type(self, config: StoredConfig) -> str:
+        """Return the content type.
+
+        Gray releases are often published without a type, so they use the type of the regular version.
+        """
+        formal = self.find_record(VersionKey(config.key.config))
+        return (formal if formal is not None and not formal.is_deleted else config.record).type
+
+    def _check_complete(self) -> None:
+        """Raise 503 ``store_unavailable`` if a list would be incomplete because of a reload."""
+        if self._reloading:
+            raise Problem("store_unavailable", "configurations are being reloaded from etcd; try again")
+
+    def _check_loaded(self, key: ConfigKey) -> None:
+        if self._reloading and key in self._reloading:
+            raise Problem("store_unavailable", f"{key} is being reloaded from etcd; try again")
+
+    def _check_readable(self, key: ConfigKey) -> None:
+        self._check_loaded(key)
+        if self.unreadable and key in self.unreadable:
+            raise Problem(
+                "store_unavailable",
+                f"{key} has a record that is corrupted or was written by a newer version; look for "
+                "record_unreadable in the registry's log",
+            )
+
+    def has_config(self, key: ConfigKey) -> bool:
+        """Return whether a configuration has a regular version or a gray release."""
+        self._check_loaded(key)
+        return self._is_served(key)
+
+    def find_record(self, key: VersionKey) -> ConfigRecord | None:
+        """Return the latest record, even for a deleted version. Raises the same errors as `find_config`."""
+        self._check_readable(key.config)
+        version = self._configs.get(key.config, {}).get(key.gray)
+        return version.record if version is not None else None
+
+    def gray_versions(self, key: ConfigKey) -> list[StoredConfig]:
+        """Return the gray releases in order of precedence. A client receives the first that matches."""
+        self._check_loaded(key)
+        return self._grays_by_priority(self._configs.get(key, {}))
+
+    def version_keys(self, key: ConfigKey) -> list[VersionKey]:
+        """Return the keys of a configuration's versions, including deleted versions that are retained."""
+        self._check_loaded(key)
+        return [VersionKey(key, gray) for gray in self._configs.get(key, ())]
+
+    def list_records(self, key: ConfigKey) -> list[tuple[str, ConfigRecord]]:
+        """Return the name and latest record of each version, including deletions. This never raises."""
+        return [(gray, one.record) for gray, one in self._configs.get(key, {}).items() if one.record]
+
+    def iter_configs(self, namespace: str | None = None) -> Iterator[StoredConfig]:
+        """Yield the regular version of each configuration, in no particular order."""
+        self._check_complete()
+        for key, versions in self._configs.items():
+            formal = versions.get(FORMAL)
+            if formal is not None and formal.served is not None and namespace in {None, key.namespace}:
+                yield formal.served
+
+    def iter_version_keys(self) -> Iterator[VersionKey]:
+        """Yield the keys of all regular versions and gray releases, including deleted ones."""
+        return (VersionKey(key, gray) for key, versions in self._configs.items() for gray in versions)
+
+    def iter_deleted(self) -> Iterator[tuple[VersionKey, ConfigRecord]]:
+        """Yield the deleted versions whose records are still retained."""
+        self._check_complete()
+        for key, versions in self._configs.items():
+            for gray, version in versions.items():
+                if version.record is not None and version.record.is_deleted:
+                    yield VersionKey(key, gray), version.record
+
+    def find_removable(self, size: int) -> list[tuple[VersionKey, ConfigRecord]]:
+        """Choose deleted versions, oldest first, whose removal would free at least ``size`` bytes.
+
+        Return an empty list if removing every deleted version would not free enough.
+        """
+        removable = []
+        for key, record in sorted(self.iter_deleted(), key=lambda item: item[1].changed_at):
+            removable.append((key, record))
+            size -= self._configs[key.config][key.gray].history_bytes + measure_record(key.config, record)
+            if size <= 0:
+                return removable
+        return []
+
+    # --- history ---------------------------------------------------------------------------------------
+
+    def history(self, key: VersionKey) -> list[HistoryRecord]:
+        """Return the earlier versions, newest first."""
+        self._check_loaded(key.config)
+        version = self._configs.get(key.config, {}).get(key.gray)
+        if version is None:
+            return []
+        current = version.record.version if version.record is not None else None
+        # A history entry can be written before its successor is committed. Hide it until then.
+        return [e for e in reversed(version.history.values()) if current is None or e.version < current]
+
+    def restore_version(self, key: HistoryKey) -> StoredConfig | None:
+        """Return the version with the given number, reconstructing its content from the history if needed.
+
+        Raises:
+            Problem: 500 ``internal`` if the content cannot be reconstructed, for example because a later
+                history entry is missing.
+        """
+        self._check_loaded(key.config)
+        version = self._configs.get(key.config, {}).get(key.gray)
+        current = version.served if version is not None else None
+        if current is not None and current.record.version == key.version:
+            return current
+        content = current.content if current is not None else b""
+        for entry in self.history(VersionKey(key.config, key.gray)):
+            if entry.version < key.version:
+                break
+            if entry.is_deleted:
+                content = b""
+                continue
+            try:
+                content = restore_content(entry, content)
+            except Problem:
+                content = b""  # keep going: older versions may not depend on this content
+            if entry.version == key.version:
+                if compute_md5(content) != entry.md5:
+                    raise Problem("internal", f"the stored content of version {key.version} is corrupted")
+                return StoredConfig(VersionKey(key.config, key.gray), entry, content)
+        return None
+
+    def expired_history(self, key: VersionKey, now: float) -> list[HistoryKey]:
+        """Return the history entries that exceed the retention limits, oldest first."""
+        version = self._configs.get(key.config, {}).get(key.gray)
+        if version is None:
+            return []
+        expired = []
+        left, size = len(version.history), version.history_bytes
+        for number, entry in version.history.items():
+            is_old = left > MIN_HISTORY_VERSIONS and now - entry.replaced_at > MIN_HISTORY_AGE
+            if left <= ALWAYS_KEPT_VERSIONS or not (is_old or size > MAX_HISTORY_BYTES):
+                break
+            expired.append(HistoryKey(key.config, key.gray, number))
+            left -= 1
+            size -= measure_entry(key.config, entry)
+        return expired

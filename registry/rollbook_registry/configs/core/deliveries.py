@@ -1,0 +1,112 @@
+"""Tracks whether configurations have reached the applications behind this replica's sidecars.
+
+A status lasts as long as the session that reported it. Nothing is stored or replicated, because a sidecar
+repeats its status on each new connection, before it subscribes.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from rollbook.model.config_responses import DeliveryProblem, PodDeliveries
+from rollbook_common.api import config_delivery as delivery
+from rollbook_registry.configs.core.subscriptions import ListenerState
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from rollbook.model.configs import ConfigKey
+    from rollbook_registry.configs.core.subscriptions import ConfigListener
+
+LATE_AFTER: Final = 30.0
+"""Seconds after which a pending write or reload counts as a problem."""
+
+MAX_LISTED_PROBLEMS: Final = 1000
+
+
+class FileStatus(NamedTuple):
+    """How far the content with the hash ``md5`` has progressed."""
+
+    md5: str
+    state: str
+    reason: str
+
+
+class _SessionStatus(NamedTuple):
+    """A session's files, and its most urgent state, which counts as a problem from ``late_at`` on."""
+
+    files: Mapping[tuple[ConfigKey, str], FileStatus]
+    worst: DeliveryProblem
+    late_at: float
+    get_listener: Callable[[str], ConfigListener] | None
+
+
+class Deliveries:
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._sessions: dict[object, _SessionStatus] = {}
+
+    def set_status(
+        self,
+        session: object,
+        pod: str,
+        files: Mapping[tuple[ConfigKey, str], FileStatus],
+        get_listener: Callable[[str], ConfigListener] | None = None,
+    ) -> None:
+        """Replace a session's status.
+
+        ``files`` is keyed by configuration and tag, and ``get_listener`` returns the session's listener for a
+        tag.
+        """
+        before = self._sessions.pop(session, None)
+        if not files:
+            return
+        (key, _), (_, state, reason) = min(
+            files.items(), key=lambda item: delivery.REPORTED_STATES.index(item[1].state)
+        )
+        if before is not None and before.worst.state == state:
+            late_at = before.late_at
+        else:
+            is_pending = state in {delivery.WRITE_PENDING, delivery.RELOAD_PENDING}
+            late_at = self._clock() + (LATE_AFTER if is_pending else 0.0)
+        worst = DeliveryProblem(pod=pod, config=str(key), state=state, reason=reason)
+        self._sessions[session] = _SessionStatus(files, worst, late_at, get_listener)
+
+    def remove_session(self, session: object) -> None:
+        self._sessions.pop(session, None)
+
+    def find_status(self, session: object, key: ConfigKey, tag: str) -> FileStatus | None:
+        status = self._sessions.get(session)
+        return status.files.get((key, tag)) if status is not None else None
+
+    def find_rejected_clients(self, key: ConfigKey) -> Iterator[tuple[ConfigListener, ListenerState]]:
+        """Yield the sidecars that mount a configuration but have no subscription, because it was rejected."""
+        for files, worst, _, get_listener in self._sessions.values():
+            if worst.state != delivery.WRITE_FAILED or get_listener is None:
+                continue
+            for (mounted, tag), status in files.items():
+                if mounted == key and key not in (listener := get_listener(tag)).configs:
+                    yield listener, ListenerState(status.md5, status.md5, 0.0)
+
+    def count_problems(self) -> Counter[str]:
+        """Count the sessions with a problem by their most urgent state, including those without a pod."""
+        now = self._clock()
+        return Counter(
+            worst.state
+            for _, worst, late_at, _ in self._sessions.values()
+            if worst.state != delivery.DELIVERED and now >= late_at
+        )
+
+    def describe_pods(self) -> PodDeliveries:
+        now, report = self._clock(), PodDeliveries()
+        # One session per pod, so that a pod cannot crowd out the others by opening many sessions.
+        latest = {status.worst.pod: status for status in self._sessions.values() if status.worst.pod}
+        for pod, (_, worst, late_at, _) in latest.items():
+            if worst.state == delivery.DELIVERED:
+                report.delivered.append(pod)
+            elif now >= late_at and len(report.problems) < MAX_LISTED_PROBLEMS:
+                report.problems.append(worst)
+            else:
+                report.pending.append(pod)
+        return report

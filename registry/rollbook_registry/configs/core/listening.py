@@ -1,0 +1,131 @@
+"""Reports which clients are watching a configuration, and whether they are up to date."""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey  # msgspec needs this at run time
+from rollbook_common.api.config_delivery import DELIVERED, OUTDATED, WRITE_FAILED, WRITE_PENDING
+from rollbook_registry.configs.core.records import FORMAL
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from rollbook_registry.configs.core.catalog import ConfigCatalog
+    from rollbook_registry.configs.core.subscriptions import ConfigListener, ListenerState
+
+
+class ConfigClientState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The state of a client that is watching a configuration.
+
+    Attributes:
+        gray: The version that the client should have: ``formal``, or the name of a gray release.
+        md5: The MD5 hash of the content that the client has confirmed, or empty if it has none.
+        since: The Unix time of that confirmation.
+        state: How far the confirmed content has progressed toward the application.
+        reason: The client's explanation of that state.
+    """
+
+    name: str = ""
+    ip: str = ""
+    protocol: str = ""
+    gray: str = FORMAL
+    md5: str = ""
+    since: float = 0.0
+    state: str = DELIVERED
+    reason: str = ""
+
+    def find_state(self, current_md5: str) -> str:
+        """Return the client's state, given the hash of the content that it should have."""
+        return self.state if self.md5 == current_md5 or self.state == WRITE_FAILED else OUTDATED
+
+
+class TextCount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The number of clients that are assigned to the version ``gray`` and have ``md5`` in ``state``."""
+
+    gray: str = FORMAL
+    md5: str = ""
+    clients: int = 0
+    state: str = DELIVERED
+
+
+class ListeningReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The listeners on one replica.
+
+    ``counts`` covers all clients. ``clients`` lists a limited number of them, with up-to-date clients last.
+    """
+
+    counts: list[TextCount] = []
+    clients: list[ConfigClientState] = []
+
+
+class ListenedConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """A configuration that a client is watching, together with the client's state."""
+
+    config: ConfigKey
+    client: ConfigClientState
+
+
+def list_client_configs(
+    catalog: ConfigCatalog, listeners: Iterable[ConfigListener], ip: str, *, limit: int
+) -> list[ListenedConfig]:
+    """Return up to ``limit`` configurations that the clients at an IP address are watching."""
+    found = sorted(
+        ((key, listener) for listener in listeners if listener.client.ip == ip for key in listener.configs),
+        key=lambda item: item[0],
+    )
+    return [
+        ListenedConfig(
+            config=key, client=_describe_listener(catalog, listener, listener.configs[key], key)[1]
+        )
+        for key, listener in found[:limit]
+    ]
+
+
+def describe_listeners(
+    catalog: ConfigCatalog,
+    listeners: Iterable[tuple[ConfigListener, ListenerState]],
+    key: ConfigKey,
+    *,
+    limit: int,
+) -> ListeningReport:
+    """Count all listeners by version and content, and list at most ``limit`` of them individually."""
+    found = [_describe_listener(catalog, listener, state, key) for listener, state in listeners]
+    counts = Counter((client.gray, client.md5, client.state) for _, client in found)
+    first = heapq.nsmallest(limit, found, key=lambda item: (item[0], item[1].name, item[1].ip))
+    return ListeningReport(
+        counts=[
+            TextCount(gray=gray, md5=md5, state=state, clients=n) for (gray, md5, state), n in counts.items()
+        ],
+        clients=[client for _, client in first],
+    )
+
+
+def _describe_listener(
+    catalog: ConfigCatalog, listener: ConfigListener, state: ListenerState, key: ConfigKey
+) -> tuple[bool, ConfigClientState]:
+    """Return whether a client is up to date, and its state."""
+    try:
+        config = catalog.find_config(key, listener.client)
+    except Problem:
+        config = None  # the content has not reached this replica yet
+    progress, reason = DELIVERED, ""
+    if (status := listener.find_file_status(key)) is not None:
+        # A sidecar acknowledges new content before it reports on it.
+        _, progress, reason = status if status.md5 == state.confirmed else ("", WRITE_PENDING, "")
+    client = ConfigClientState(
+        name=listener.describe_client(),
+        ip=listener.client.ip,
+        protocol=listener.protocol,
+        gray=config.key.gray if config is not None else FORMAL,
+        md5=state.confirmed,
+        since=state.since,
+        state=progress,
+        reason=reason,
+    )
+    return client.find_state(config.record.md5 if config is not None else "") == DELIVERED, client

@@ -1,0 +1,314 @@
+"""Computes the records that a configuration change has to write.
+
+Planning checks conditions and limits against the current catalog, but performs no I/O and has no side
+effects. The writer can therefore discard a plan and request a new one when its commit conflicts with another
+change.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+
+import msgspec
+
+from rollbook.errors import Problem
+from rollbook.model.configs import DEFAULT_CONFIG_TYPE, guess_config_type
+from rollbook_registry.configs.core.catalog import StoredConfig
+from rollbook_registry.configs.core.records import (
+    FORMAL,
+    MAX_GRAY_VERSIONS,
+    ConfigChange,
+    ConfigHistoryChange,
+    ConfigRecord,
+    ConfigTextChange,
+    GrayRule,
+    HistoryKey,
+    VersionKey,
+    make_history_record,
+    pack_content,
+)
+from rollbook_registry.configs.core.write_request import (
+    NO_DETAILS,
+    Author,
+    Condition,
+    ConfigDetails,
+    ConfigWrite,
+)
+from rollbook_registry.storage.core.interface import MAX_CHANGES
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rollbook.model.configs import ConfigKey
+    from rollbook_registry.configs.core.catalog import ConfigCatalog
+    from rollbook_registry.configs.core.records import ConfigText
+    from rollbook_registry.storage.core.record_kind import RecordChange
+
+T = TypeVar("T")
+
+
+class WritePlan(NamedTuple, Generic[T]):
+    """The changes to commit, and the result to return to the caller afterward."""
+
+    changes: list[RecordChange]
+    result: T
+
+
+class NoRoom(Exception):  # noqa: N818  # used for control flow in the writer
+    """The change would exceed the limit on the total size of all configurations."""
+
+    def __init__(self, missing_bytes: int) -> None:
+        super().__init__(missing_bytes)
+        self.missing_bytes = missing_bytes
+
+
+class ConfigPlanner:
+    """Plans changes against the current state of the catalog.
+
+    Args:
+        max_configs: The maximum number of configurations, excluding deleted configurations.
+        max_bytes: The maximum total size of all content and history.
+    """
+
+    def __init__(
+        self,
+        catalog: ConfigCatalog,
+        *,
+        wall: Callable[[], float],
+        max_configs: int,
+        max_bytes: int,
+    ) -> None:
+        self._catalog = catalog
+        self._wall = wall
+        self._max_configs = max_configs
+        self._max_bytes = max_bytes
+
+    def plan_publication(
+        self,
+        key: VersionKey,
+        text: ConfigText,
+        details: ConfigDetails,
+        rule: GrayRule | None,
+        author: Author,
+        condition: Condition | None,
+    ) -> WritePlan[StoredConfig]:
+        """Plan a new version, and prune the history entries that have expired."""
+        changes, config = self._plan_version(key, text, details, rule, author, condition)
+        if changes:
+            expired = self._catalog.expired_history(key, config.record.changed_at)
+            changes += [ConfigHistoryChange(old, None) for old in expired[: MAX_CHANGES // 2]]
+        return WritePlan(changes, config)
+
+    def plan_write(self, write: ConfigWrite, author: Author) -> WritePlan[StoredConfig | None]:
+        key, content, details, condition = write
+        if content is None:
+            return WritePlan(self.plan_removal(key, None, author, condition).changes, None)
+        changes, config = self._plan_version(
+            VersionKey(key), pack_content(content), details, None, author, condition
+        )
+        return WritePlan(changes, config)
+
+    def plan_removal(
+        self, key: ConfigKey, gray: str | None, author: Author, condition: Condition | None
+    ) -> WritePlan[bool]:
+        named = self._find_current(VersionKey(key, gray or FORMAL))
+        self._check_may_replace(named, author, condition)
+        versions = [named] if named is not None else []
+        if gray is None:
+            versions += self._catalog.gray_versions(key)
+        changes = [change for version in versions for change in self._plan_deletion(version, author)]
+        return WritePlan(changes, bool(versions))
+
+    def plan_rule_change(self, key: VersionKey, rule: GrayRule, author: Author) -> WritePlan[StoredConfig]:
+        version = self._find_gray_version(key)
+        details = ConfigDetails(encrypted_data_key=version.record.encrypted_data_key)
+        text = pack_content(version.content)
+        author = author._replace(note=version.record.note)
+        record = self._make_record(key, version.record, text, details, rule, author)
+        if _is_same(version.record, record):
+            return WritePlan([], version)
+        changes = self._plan_replacement(key, record, text)
+        return WritePlan(changes, StoredConfig(key, record, version.content))
+
+    def plan_promotion(
+        self,
+        key: VersionKey,
+        author: Author,
+        condition: Condition | None,
+        formal_condition: Condition | None,
+    ) -> WritePlan[StoredConfig]:
+        """Plan to publish a gray release's content as the regular version, and to delete the release."""
+        version = self._find_gray_version(key)
+        if condition is not None:
+            condition(version)
+        formal_key = VersionKey(key.config)
+        self._check_may_replace(self._find_current(formal_key), author, formal_condition)
+        before = self._catalog.find_record(formal_key)
+        details = ConfigDetails(encrypted_data_key=version.record.encrypted_data_key)
+        text = pack_content(version.content)
+        author = author._replace(note=author.note or version.record.note)
+        record = self._make_record(formal_key, before, text, details, None, author)
+        changes = self._plan_replacement(formal_key, record, text)
+        changes += self._plan_deletion(version, author)
+        return WritePlan(changes, StoredConfig(formal_key, record, version.content))
+
+    def make_independent_entry(self, change: ConfigHistoryChange) -> ConfigHistoryChange:
+        """Rebuild a history entry with its full content, so that it stays valid whichever version follows."""
+        config, gray, _ = change.key
+        current = self._find_current(VersionKey(config, gray))
+        if current is None or change.entry is None:
+            return change
+        entry = make_history_record(
+            current.record, current.content, newer=b"", replaced_at=change.entry.replaced_at
+        )
+        return ConfigHistoryChange(change.key, entry)
+
+    # --- parts of a plan -------------------------------------------------------------------------------
+
+    def _plan_version(
+        self,
+        key: VersionKey,
+        text: ConfigText,
+        details: ConfigDetails,
+        rule: GrayRule | None,
+        author: Author,
+        condition: Condition | None,
+    ) -> WritePlan[StoredConfig]:
+        current = self._find_current(key)
+        self._check_may_replace(current, author, condition)
+        before = current.record if current is not None else self._catalog.find_record(key)
+        record = self._make_record(key, before, text, details, rule, author)
+        if current is not None and current.content and _is_same(current.record, record):
+            return WritePlan([], current)
+        self._check_limits(key, current, record.size)
+        return WritePlan(self._plan_replacement(key, record, text), StoredConfig(key, record, text.content))
+
+    def _find_gray_version(self, key: VersionKey) -> StoredConfig:
+        version = self._catalog.find_version(key)
+        if version is None or key.gray == FORMAL:
+            raise Problem("not_found", f"{key.config} has no gray release named {key.gray}", field="gray")
+        return version
+
+    def _check_may_replace(
+        self,
+        current: StoredConfig | None,
+        author: Author,
+        condition: Condition | None,
+    ) -> None:
+        if current is not None and current.record.source and not author.can_replace(current.record.source):
+            raise Problem(
+                "forbidden",
+                f"{current.key.config} is managed by {current.record.source}; make the change there instead",
+                field="dataId",
+            )
+        if condition is not None:
+            condition(current)
+
+    def _make_record(
+        self,
+        key: VersionKey,
+        before: ConfigRecord | None,
+        text: ConfigText,
+        details: ConfigDetails,
+        rule: GrayRule | None,
+        author: Author,
+    ) -> ConfigRecord:
+        now = self._wall()
+        kept = before
+        if kept is None or kept.is_deleted:
+            kept = ConfigRecord(
+                version=before.version if before is not None else 0,
+                type=self._find_default_type(key.config),
+                created_at=now,
+                created_by=author.name,
+                created_ip=author.ip,
+            )
+        given = {}
+        if details != NO_DETAILS:
+            given = {name: v for name, v in msgspec.structs.asdict(details).items() if v is not None}
+            given["type"] = given.get("type", kept.type) or DEFAULT_CONFIG_TYPE
+        # The data key only decrypts the content that it was published with, so drop it if the content
+        # changes.
+        given.setdefault("encrypted_data_key", kept.encrypted_data_key if kept.md5 == text.md5 else "")
+        return msgspec.structs.replace(
+            kept,
+            version=kept.version + 1,
+            md5=text.md5,
+            size=len(text.content),
+            source=author.source,
+            changed_at=now,
+            changed_by=author.name,
+            changed_ip=author.ip,
+            rule=rule,
+            annotation=author.annotate(kept.version + 1),
+            **given,
+        )
+
+    def _find_default_type(self, key: ConfigKey) -> str:
+        formal = self._catalog.find_record(VersionKey(key))
+        return guess_config_type(key.data_id) if formal is None or formal.is_deleted else formal.type
+
+    def _find_current(self, key: VersionKey) -> StoredConfig | None:
+        """Return the current version.
+
+        A corrupted version is returned with empty content, so that it can still be replaced or deleted.
+        """
+        try:
+            return self._catalog.find_version(key)
+        except Problem:
+            record = self._catalog.find_record(key)
+            return StoredConfig(key, record, b"") if record is not None else None
+
+    def _check_limits(self, key: VersionKey, current: StoredConfig | None, size: int) -> None:
+        if key.gray != FORMAL and current is None:
+            count = len(self._catalog.gray_versions(key.config))
+            if count >= MAX_GRAY_VERSIONS:
+                raise Problem(
+                    "limit_reached", f"{key.config} already has the maximum number of gray releases ({count})"
+                )
+        is_new = current is None and not self._catalog.has_config(key.config)
+        if is_new and len(self._catalog) >= self._max_configs:
+            raise Problem(
+                "limit_reached",
+                f"configuration limit reached: there are already {len(self._catalog)} configurations "
+                "(--max-configs)",
+            )
+        missing = self._catalog.stored_bytes + size - self._max_bytes
+        if missing > 0:
+            raise NoRoom(missing)
+
+    def _plan_replacement(
+        self, key: VersionKey, record: ConfigRecord, text: ConfigText | None
+    ) -> list[RecordChange]:
+        changes: list[RecordChange] = [ConfigChange(key, record), ConfigTextChange(key, text)]
+        current = self._find_current(key)
+        before = current.record if current is not None else self._catalog.find_record(key)
+        if before is not None:
+            entry = make_history_record(
+                before,
+                current.content if current is not None else b"",
+                newer=text.content if text is not None else b"",
+                replaced_at=record.changed_at,
+            )
+            changes.append(ConfigHistoryChange(HistoryKey(*key, before.version), entry))
+        return changes
+
+    def _plan_deletion(self, version: StoredConfig, author: Author) -> list[RecordChange]:
+        record = ConfigRecord(
+            version=version.record.version + 1,
+            changed_at=self._wall(),
+            changed_by=author.name,
+            changed_ip=author.ip,
+        )
+        return self._plan_replacement(version.key, record, None)
+
+
+def _is_same(current: ConfigRecord, wanted: ConfigRecord) -> bool:
+    return current.md5 == wanted.md5 and current == msgspec.structs.replace(
+        wanted,
+        version=current.version,
+        changed_at=current.changed_at,
+        changed_by=current.changed_by,
+        changed_ip=current.changed_ip,
+        annotation=current.annotation,
+    )

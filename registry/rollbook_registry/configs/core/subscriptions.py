@@ -1,0 +1,269 @@
+"""Tracks the clients that watch configurations, and notifies them of changes.
+
+For each subscription, the registry remembers the MD5 hash that it last sent and the hash that the client last
+confirmed. A change starts a notification round, which compares every listener of that configuration with the
+current catalog. Rounds are spread over several event loop iterations, so a large fan-out does not block other
+requests. Changes made during a round are coalesced into one further round.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple
+
+from rollbook.errors import Problem
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.configs.core.answered_polls import AnsweredPolls
+from rollbook_registry.configs.core.catalog import ANY_CLIENT, ConfigClient
+from rollbook_registry.configs.core.rollouts import Rollouts
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from rollbook.model.configs import ConfigKey
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
+    from rollbook_registry.configs.core.deliveries import FileStatus
+
+LISTENERS_PER_ITERATION: Final = 256
+"""Batch size for notifications. Keeps each event loop iteration to a few milliseconds."""
+
+
+class ConfigListener:
+    """A connection or request that watches configurations. Each protocol provides a subclass.
+
+    Attributes:
+        client: Determines which gray release the client receives.
+        identity: Determines which configurations the client can read. The default has only anonymous access.
+        name: A display name for lists of listeners, such as a pod or user with its address.
+        protocol: ``session``, ``grpc``, or ``http``.
+        configs: The state of each subscription.
+        is_poll: Whether this is a long poll, which ends at the first change and is then replaced by a new
+            listener.
+    """
+
+    is_poll: ClassVar[bool] = False
+
+    __slots__ = ("client", "configs", "identity", "name", "protocol")
+
+    def __init__(
+        self,
+        client: ConfigClient = ANY_CLIENT,
+        *,
+        identity: ClientIdentity = UNRESTRICTED_CLIENT,
+        name: str = "",
+        protocol: str = "",
+    ) -> None:
+        self.client = client
+        self.identity = identity
+        self.name = name
+        self.protocol = protocol
+        self.configs: dict[ConfigKey, ListenerState] = {}
+
+    def describe_client(self) -> str:
+        """Return the name to display in lists of listeners."""
+        return self.name
+
+    def find_file_status(self, key: ConfigKey) -> FileStatus | None:  # noqa: ARG002  # used by sessions
+        """Return the status of the file that the client writes this configuration to, if there is one."""
+        return None
+
+    def notify_config(self, key: ConfigKey, config: StoredConfig | None) -> None:
+        """Notify the client of its current version, or of a deletion if ``config`` is ``None``.
+
+        During this call, ``configs`` still reflects the previous notification. Implementations must not raise
+        or block, and must not change subscriptions except to remove this listener.
+        """
+        raise NotImplementedError
+
+    def notify_details(self, key: ConfigKey, config: StoredConfig) -> None:
+        """Notify the client that the same content was republished, possibly with a different type."""
+
+    def notify_forbidden(self, key: ConfigKey) -> None:
+        """Handle a loss of read permission. This is called instead of `notify_config`, possibly repeatedly.
+
+        A listener that stays subscribed receives notifications again once its permission is restored.
+        """
+
+
+class ListenerState(NamedTuple):
+    """The state of one subscription.
+
+    Attributes:
+        confirmed: The MD5 hash of the content that the client has confirmed.
+        notified: The MD5 hash in the most recent notification.
+        since: The Unix time of the confirmation.
+    """
+
+    confirmed: str
+    notified: str
+    since: float
+
+
+class ConfigSubscriptions:
+    def __init__(
+        self,
+        catalog: ConfigCatalog,
+        *,
+        can_read: Callable[[ClientIdentity, ConfigKey], bool],
+        call_soon: Callable[[Callable[[], None]], object],
+        clock: Callable[[], float],
+        wall: Callable[[], float],
+        observe_rollout: Callable[[float], None] = lambda _: None,
+    ) -> None:
+        """Initialize the subscriptions.
+
+        Args:
+            call_soon: Schedules a function for the next event loop iteration.
+            observe_rollout: Called with the duration of each completed rollout. See `Rollouts`.
+        """
+        self._catalog = catalog
+        self._can_read = can_read
+        self._call_soon = call_soon
+        self._listeners: dict[ConfigKey, dict[ConfigListener, None]] = {}
+        self._pending: dict[ConfigKey, deque[ConfigListener]] = {}
+        self._changed_again: set[ConfigKey] = set()
+        self._published: set[ConfigKey] = set()
+        """The keys in `_pending` that were just published, so their metadata may have changed too."""
+        self._wall = wall
+        self._rollouts = Rollouts(clock, observe_rollout)
+        self._answered_polls = AnsweredPolls(clock)
+        self.counts: Counter[str] = Counter()
+        """The number of subscriptions per protocol."""
+        self.push_counts: Counter[str] = Counter()
+
+    @property
+    def count(self) -> int:
+        return self.counts.total()
+
+    def subscribe(self, listener: ConfigListener, key: ConfigKey, md5: str) -> None:
+        """Subscribe a listener to future changes.
+
+        ``md5`` is the hash of the client's current content, or empty if it has none. Subscribing does not
+        report an existing difference, so the caller must compare the hashes first or call `notify_changes`.
+        """
+        if key not in listener.configs:
+            self._listeners.setdefault(key, {})[listener] = None
+            self.counts[listener.protocol] += 1
+            listener.configs[key] = ListenerState(md5, md5, self._wall())
+            if listener.is_poll:
+                self._answered_polls.remove(key, listener)
+            return
+        # Nacos clients confirm new content by repeating their listen request.
+        self.confirm_text(listener, key, md5)
+        self.set_notified(listener, key, md5)
+
+    def unsubscribe(self, listener: ConfigListener, key: ConfigKey) -> None:
+        state = listener.configs.pop(key, None)
+        if state is None:
+            return
+        if listener.is_poll and state.notified != state.confirmed:
+            self._answered_polls.add(key, listener, state)
+        self.counts[listener.protocol] -= 1
+        self._rollouts.remove_listener(key, listener)
+        listeners = self._listeners[key]
+        del listeners[listener]
+        if not listeners:
+            del self._listeners[key]
+
+    def remove_listener(self, listener: ConfigListener) -> None:
+        for key in list(listener.configs):
+            self.unsubscribe(listener, key)
+
+    def confirm_text(self, listener: ConfigListener, key: ConfigKey, md5: str) -> None:
+        """Record that the client now has the content with this hash."""
+        state = listener.configs.get(key)
+        if state is None:
+            return
+        if md5 != state.confirmed:
+            listener.configs[key] = ListenerState(md5, state.notified, self._wall())
+        if md5 == state.notified:
+            self._rollouts.remove_listener(key, listener)
+
+    def set_notified(self, listener: ConfigListener, key: ConfigKey, md5: str) -> None:
+        """Record the hash that was last sent to the client, whether by a notification or in a response."""
+        state = listener.configs.get(key)
+        if state is not None:
+            listener.configs[key] = ListenerState(state.confirmed, md5, state.since)
+
+    def notify_changes(self, keys: Iterable[ConfigKey], *, published: bool = False) -> None:
+        """Schedule a notification for each listener whose content has changed since its last notification.
+
+        Set ``published`` if the configurations have just been written. Listeners whose content is unchanged
+        are then notified of the metadata.
+        """
+        was_idle = not self._pending
+        for key in keys:
+            if key in self._pending:
+                self._changed_again.add(key)
+            else:
+                self._begin_round(key)
+            if published and key in self._pending:
+                self._published.add(key)
+        if was_idle and self._pending:
+            self._call_soon(self._notify_some)
+
+    def notify_all_changes(self) -> None:
+        """Recheck every subscription. Used after a permission change, or if changes may have been missed."""
+        self.notify_changes(list(self._listeners))
+
+    def _notify_some(self) -> None:
+        left = LISTENERS_PER_ITERATION
+        try:
+            while self._pending and left:
+                key, listeners = next(iter(self._pending.items()))
+                while listeners and left:
+                    left -= 1
+                    self._notify_listener(listeners.popleft(), key)
+                if not listeners:
+                    self._end_round(key)
+        finally:
+            # Reschedule even after an error, so that one failing listener cannot stop all notifications.
+            if self._pending:
+                self._call_soon(self._notify_some)
+
+    def _end_round(self, key: ConfigKey) -> None:
+        del self._pending[key]
+        if key in self._changed_again:
+            self._changed_again.remove(key)
+            self._begin_round(key)
+        if key not in self._pending:
+            self._published.discard(key)
+        self._rollouts.end_notifications(key)
+
+    def _begin_round(self, key: ConfigKey) -> None:
+        if listeners := self._listeners.get(key):
+            self._pending[key] = deque(listeners)
+            self._rollouts.begin_notifications(key)
+
+    def _notify_listener(self, listener: ConfigListener, key: ConfigKey) -> None:
+        state = listener.configs.get(key)
+        if state is None:
+            return
+        if not self._can_read(listener.identity, key):
+            listener.notify_forbidden(key)
+            return
+        try:
+            # Look up the version at send time, so that rapid changes are coalesced into one notification.
+            config = self._catalog.find_config(key, listener.client)
+        except Problem:
+            return  # the content is still in transit, and its arrival starts another round
+        md5 = config.record.md5 if config is not None else ""
+        if md5 != state.notified:
+            self._rollouts.wait_for_listener(key, listener)
+            self.push_counts[listener.protocol] += 1
+            listener.notify_config(key, config)
+            self.set_notified(listener, key, md5)
+        elif config is not None and key in self._published:
+            listener.notify_details(key, config)
+
+    def find_clients(self, key: ConfigKey) -> list[tuple[ConfigListener, ListenerState]]:
+        """Return a configuration's listeners and their states, including clients between long polls."""
+        listening = [(listener, listener.configs[key]) for listener in self._listeners.get(key, ())]
+        return listening + self._answered_polls.find_clients(key)
+
+    def listeners_of(self, key: ConfigKey) -> list[ConfigListener]:
+        return list(self._listeners.get(key, ()))
+
+    def all_listeners(self) -> list[ConfigListener]:
+        return list(dict.fromkeys(listener for some in self._listeners.values() for listener in some))

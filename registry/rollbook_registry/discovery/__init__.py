@@ -1,0 +1,1 @@
+"""Service discovery, which runs the catalog on the event loop and delivers and saves its changes."""

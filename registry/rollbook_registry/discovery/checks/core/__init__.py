@@ -1,0 +1,1 @@
+"""The scheduling and the verdicts of health checks. These modules perform no I/O."""

@@ -1,0 +1,247 @@
+"""The write path for service discovery records, shared by all APIs.
+
+The APIs authorize the caller before calling into this module, which adds the checks that depend on the record
+itself. It enforces quotas, and it prevents Nacos clients from changing records that an administrator or the
+operator created.
+
+Each write returns once the store has committed the record and the catalog has applied it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import Counter
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from rollbook.errors import Problem
+from rollbook.model import check_metadata
+from rollbook.model.records import ServiceSettings
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role, format_record_creator
+from rollbook_registry.discovery.bulk_writes import split_into_steps
+from rollbook_registry.naming.authorship import anonymous_creator_address
+from rollbook_registry.naming.diagnostics import find_listed_instance
+from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID
+from rollbook_registry.naming.record_kinds import (
+    NamespaceChange,
+    Override,
+    OverrideChange,
+    PersistentInstanceChange,
+    ServiceSettingsChange,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from rollbook.model import Entry, EntryRef, Instance
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook.model.records import PersistentInstance
+    from rollbook_registry.discovery.registry import Registry
+    from rollbook_registry.naming.authorship import CreatedRecord
+    from rollbook_registry.naming.quotas import Demand
+    from rollbook_registry.naming.record_kinds import Namespace
+    from rollbook_registry.runtime.steps import Steps
+    from rollbook_registry.storage.record_service import RecordService
+
+
+class RecordWriter:
+    def __init__(self, registry: Registry, record_service: RecordService) -> None:
+        self._catalog = registry.catalog
+        self._records = registry.catalog.durable_records
+        self._record_service = record_service
+        # Count in-flight writes toward the quotas, so that concurrent requests cannot exceed them.
+        self._pending_instances: dict[EntryRef, Entry] = {}
+        self._pending_services: dict[ServiceKey, None] = {}
+        # Ownership checks are pointless if the native API is open, since anyone could change any record
+        # through it.
+        self._checks_creators = registry.settings.needs_identity
+
+    def _check_may_change(self, record: CreatedRecord | None) -> None:
+        if self._checks_creators:
+            permissions.check_can_change_record(CURRENT_IDENTITY.get(), record)
+
+    def _current_creator(self) -> str:
+        return format_record_creator(CURRENT_IDENTITY.get()) if self._checks_creators else ""
+
+    def check_planned_records(
+        self, entries: list[Entry], services: list[ServiceKey], namespaces: dict[str, Namespace]
+    ) -> Steps[None]:
+        """Raise 429 ``limit_reached`` if the planned persistent instances and services exceed a quota.
+
+        ``namespaces`` contains quota changes that will be applied before those records are written.
+        """
+        trusted = _may_use_reserved_quota()
+        demand: Demand = Counter()
+        keys, counted = set(services), set[object]()
+        for part in split_into_steps(entries):
+            demand.update(self._catalog.measure_demand(PERSISTENT_LEASE_ID, part, counted))
+            keys.update(entry.service_key for entry in part)
+            yield
+        with self._catalog.use_namespace_quotas(namespaces):
+            self._catalog.check_demand(demand, trusted=trusted)
+            self._catalog.check_service_limits(keys, trusted=trusted)
+
+    # --- persistent instances --------------------------------------------------------------------------
+
+    def find_persistent_instance(self, ref: EntryRef) -> PersistentInstance | None:
+        return self._records.persistent_instances.get(ref)
+
+    async def write_persistent_instance(self, instance: PersistentInstance) -> Instance:
+        entry = instance.entry
+        ref = entry.ref
+        self._check_may_change(self.find_persistent_instance(ref))
+        instance = msgspec.structs.replace(instance, made_by=self._current_creator())
+        self._catalog.check_instance_limits(
+            PERSISTENT_LEASE_ID, [*self._pending_instances.values(), entry], trusted=_may_use_reserved_quota()
+        )
+        self._pending_instances[ref] = entry
+        try:
+            await self._record_service.write_records(PersistentInstanceChange(ref, instance))
+        finally:
+            if self._pending_instances.get(ref) is entry:
+                del self._pending_instances[ref]
+        return self._get_written_instance(ref)
+
+    async def update_persistent_instance(
+        self, ref: EntryRef, update: Callable[[PersistentInstance], PersistentInstance]
+    ) -> Instance:
+        def update_instance(stored: PersistentInstanceChange) -> PersistentInstanceChange:
+            before = stored.instance
+            if before is None:
+                raise Problem("unknown_instance", f"instance {ref.key} of service {ref.service} was deleted")
+            self._check_may_change(before)
+            return PersistentInstanceChange(
+                ref, msgspec.structs.replace(update(before), made_by=before.made_by)
+            )
+
+        await self._record_service.update_record(PersistentInstanceChange(ref, None), update_instance)
+        return self._get_written_instance(ref)
+
+    async def delete_persistent_instance(self, ref: EntryRef) -> None:
+        self._check_may_change(self.find_persistent_instance(ref))
+        await self._record_service.write_records(PersistentInstanceChange(ref, None))
+
+    def _get_written_instance(self, ref: EntryRef) -> Instance:
+        listed = find_listed_instance(self._catalog, ref)
+        if listed is None or self.find_persistent_instance(ref) is None:
+            raise Problem(
+                "conflict", "the instance was stored, but a concurrent request has already deleted it"
+            )
+        return listed
+
+    # --- overrides -------------------------------------------------------------------------------------
+
+    async def write_override(self, ref: EntryRef, override: Override) -> None:
+        self._check_pod_not_ended(ref)
+        await self._record_service.write_records(
+            OverrideChange(ref, msgspec.structs.replace(override, at=time.time()))
+        )
+
+    def check_may_override(self, ref: EntryRef) -> None:
+        self._check_may_change(self.find_persistent_instance(ref))
+        self._check_pod_not_ended(ref)
+
+    async def update_override(self, ref: EntryRef, update: Callable[[Override], Override]) -> None:
+        self.check_may_override(ref)
+
+        def update_stored(stored: OverrideChange) -> OverrideChange:
+            override = update(stored.override or Override())
+            return OverrideChange(ref, msgspec.structs.replace(override, at=time.time()))
+
+        await self._record_service.update_record(OverrideChange(ref, None), update_stored)
+
+    async def delete_override_if(self, ref: EntryRef, *, condition: Callable[[Override], bool]) -> bool:
+        """Delete the stored override if it satisfies ``condition``. Return whether it was deleted."""
+        deleted = False
+
+        def delete_stored(stored: OverrideChange) -> OverrideChange | None:
+            nonlocal deleted
+            deleted = stored.override is not None and condition(stored.override)
+            return OverrideChange(ref, None) if deleted else None
+
+        await self._record_service.update_record(OverrideChange(ref, None), delete_stored)
+        return deleted
+
+    def _check_pod_not_ended(self, ref: EntryRef) -> None:
+        # The cleanup task would immediately delete an override for a pod that is gone.
+        if ref.owner and self._catalog.pods.pod_state(ref.owner) == "fenced":
+            raise Problem("pod_gone", f"cannot create an override: pod {ref.owner} no longer exists")
+
+    # --- service settings --------------------------------------------------------------------------------
+
+    async def write_service_settings(self, key: ServiceKey, settings: ServiceSettings) -> None:
+        self._check_may_change(self._records.service_settings.get(key))
+        self._check_settings_limits(key, settings)
+        settings = msgspec.structs.replace(settings, made_by=self._current_creator())
+        with self._reserve_service_quota(key):
+            await self._record_service.write_records(ServiceSettingsChange(key, settings))
+
+    async def update_service_settings(
+        self, key: ServiceKey, update: Callable[[ServiceSettings], ServiceSettings]
+    ) -> None:
+        def update_stored(stored: ServiceSettingsChange) -> ServiceSettingsChange:
+            self._check_may_change(stored.settings)
+            settings = update(stored.settings or ServiceSettings())
+            self._check_settings_limits(key, settings)
+            return ServiceSettingsChange(
+                key, msgspec.structs.replace(settings, made_by=self._current_creator())
+            )
+
+        with self._reserve_service_quota(key):
+            await self._record_service.update_record(ServiceSettingsChange(key, None), update_stored)
+
+    async def delete_service_settings(self, key: ServiceKey) -> None:
+        self._check_may_change(self._records.service_settings.get(key))
+        await self._record_service.write_records(ServiceSettingsChange(key, None))
+
+    async def write_resource_settings(self, key: ServiceKey, settings: ServiceSettings | None) -> None:
+        """Write the service settings from a custom resource, or delete them if ``settings`` is ``None``.
+
+        A custom resource has no fields for instance cluster settings or ``ephemeral``. Nacos clients set
+        those, so their stored values are preserved.
+        """
+
+        def update_stored(stored: ServiceSettingsChange) -> ServiceSettingsChange:
+            before = stored.settings or ServiceSettings()
+            wanted = msgspec.structs.replace(
+                settings or ServiceSettings(),
+                ephemeral=before.ephemeral,
+                # Drop health checks set by an anonymous client. They would otherwise be trusted as if the
+                # operator had set them.
+                clusters={} if anonymous_creator_address(before) else before.clusters,
+                made_by=self._current_creator() if settings is not None else "",
+            )
+            return ServiceSettingsChange(
+                key, None if settings is None and wanted == ServiceSettings() else wanted
+            )
+
+        with self._reserve_service_quota(key):
+            await self._record_service.update_record(ServiceSettingsChange(key, None), update_stored)
+
+    def _check_settings_limits(self, key: ServiceKey, settings: ServiceSettings) -> None:
+        check_metadata(settings.metadata)
+        self._catalog.check_settings_limits(key, settings, trusted=_may_use_reserved_quota())
+
+    @contextlib.contextmanager
+    def _reserve_service_quota(self, key: ServiceKey) -> Iterator[None]:
+        self._catalog.check_service_limits([*self._pending_services, key], trusted=_may_use_reserved_quota())
+        self._pending_services[key] = None
+        try:
+            yield
+        finally:
+            self._pending_services.pop(key, None)
+
+    # --- namespaces ------------------------------------------------------------------------------------
+
+    async def write_namespace_record(self, namespace: str, record: Namespace | None) -> None:
+        self._check_may_change(self._records.namespaces.get(namespace))
+        if record is not None:
+            record = msgspec.structs.replace(record, made_by=self._current_creator())
+        await self._record_service.write_records(NamespaceChange(namespace, record))
+
+
+def _may_use_reserved_quota() -> bool:
+    return CURRENT_IDENTITY.get().role is not Role.NACOS_ANONYMOUS

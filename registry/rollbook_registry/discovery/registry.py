@@ -1,0 +1,403 @@
+"""The registry's core, which connects the catalog to its clock, lease expiry, and subscriptions.
+
+Every change goes through :meth:`Registry.apply` or one of its fast paths for plain HTTP clients. These
+methods run a catalog command and then dispatch the resulting events synchronously. Subscriptions, expiry,
+snapshots, replication, logs, and metrics therefore see each change before any other code runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import secrets
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import structlog
+
+from rollbook.clock import StallAwareClock
+from rollbook.errors import Problem
+from rollbook_common.program.wording import format_count
+from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
+from rollbook_registry.metrics import RegistryMetrics, add_catalog_metrics
+from rollbook_registry.naming import diagnostics
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.diagnostics import EventHistory
+from rollbook_registry.naming.events import (
+    EntryEvent,
+    EventReason,
+    InstanceRegistered,
+    LeaseChanged,
+    LeaseDeadline,
+    LeaseWritten,
+    PodsEnded,
+    ServiceChanged,
+    ServiceRemoved,
+)
+from rollbook_registry.naming.expiry import LeaseExpiry, SelfPreservation, SelfPreservationLimits
+from rollbook_registry.naming.health_history import HealthHistory
+from rollbook_registry.naming.outages import LOSS_REASONS, OutageTracker
+from rollbook_registry.naming.state import ExpiryTimings
+from rollbook_registry.naming.timer_wheel import TimerWheel
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection, Iterator
+    from typing import Protocol
+
+    from rollbook.model import Entry, EntryRef
+    from rollbook.model.identifiers import LeaseId, ServiceKey
+    from rollbook_registry.app.settings import RegistrySettings
+    from rollbook_registry.naming.outages import OutageState
+
+    class OtherReplicas(Protocol):
+        def handle_http_heartbeat(self, lease: LeaseId, ref: EntryRef, term: int) -> None: ...
+
+        def serving_replicas(self) -> set[int]: ...
+
+        def share_outages(self, state: OutageState) -> None: ...
+
+        def add_replica_barrier(
+            self, keys: Collection[ServiceKey], pod: str, on_acknowledged: Callable[[], None]
+        ) -> Callable[[], int]: ...
+
+
+log = structlog.get_logger("rollbook.registry")
+
+T = TypeVar("T")
+
+MAX_ENDED_POD_AGE: Final = 600.0
+"""Maximum age, in seconds, of the terminated pods reported to subscribers during initial sync.
+
+Subscribers may still have these pods in lists that they cached before the registry restarted.
+"""
+CLEANUP_INTERVAL: Final = 5.0
+CLOCK_STEP: Final = 0.001
+"""Resolution of :meth:`Registry.now`, in seconds.
+
+Every instance stores the time of its last heartbeat. Timestamps within one step share a single float object,
+which saves memory.
+"""
+
+_INFO_REASONS: Final = {
+    EventReason.SILENT,
+    EventReason.EXPIRED,
+    EventReason.RECOVERED,
+    EventReason.PROTECTED,
+    EventReason.ADDRESS_FENCED,
+    EventReason.FORCED,
+    EventReason.HIDDEN,
+    EventReason.OVERRIDDEN,
+    EventReason.OVERRIDE_LIFTED,
+}
+
+
+class Registry:
+    def __init__(
+        self, settings: RegistrySettings, *, clock: Callable[[], float], wall: Callable[[], float]
+    ) -> None:
+        """``clock`` must return monotonic time and ``wall`` must return Unix time, both in seconds."""
+        self.settings = settings
+        self.namespace_rules = settings.namespace_rules
+        self.boot = secrets.token_hex(4)
+        self.metrics = RegistryMetrics()
+        self.catalog = Catalog(
+            ExpiryTimings(
+                unhealthy_after=settings.unhealthy_after,
+                remove_after=settings.remove_after,
+                operator_remove_after=settings.operator_remove_after,
+                empty_service_ttl=settings.empty_service_after,
+                reconnection_grace=settings.nacos_reconnection,
+            ),
+            settings.quotas,
+            ordinal=settings.replica_ordinal,
+            has_replicas=bool(settings.peers),
+        )
+        self.history = EventHistory(settings.max_events)
+        self.health_history = HealthHistory(self.catalog.services, clock)
+        self.outages = OutageTracker(
+            self.catalog.services, self.history, retention=settings.outage_retention, wall=wall
+        )
+        self.subscriptions = Subscriptions(
+            boot=self.boot,
+            get_service=self.catalog.get_service,
+            services_in=self.catalog.services.services_in,
+            wall=wall,
+            clock=clock,
+            on_acknowledged=self.metrics.push_seconds.observe,
+            on_coalesced=self.metrics.coalesced_changes.inc,
+            get_settings=self.catalog.durable_records.subscriber_settings,
+        )
+        self._clock = clock
+        self._wall = wall
+        self._started = clock()
+        # A gap counts as a stall only if it exceeds both one second and four ticks.
+        self._stall_free_clock = StallAwareClock(self._started, max_step=max(1.0, 4 * settings.expiry_tick))
+        self._latest_now = self._started
+        self.expiry = LeaseExpiry(
+            self.catalog,
+            TimerWheel(self._started, tick=settings.expiry_tick),
+            SelfPreservation(
+                SelfPreservationLimits(
+                    share=settings.self_preservation_share,
+                    floor=settings.self_preservation_floor,
+                    window=settings.self_preservation_window,
+                ),
+                random.Random(),  # noqa: S311  # not used for security
+            ),
+        )
+        add_catalog_metrics(self.metrics, self)
+        self._cleaned_up_at = self._started
+        self._deferred_commands: deque[tuple[Callable[[Catalog, float], object], int]] = deque()
+        self._deferred_entries = 0
+        self._command_deferred = asyncio.Event()
+        self._log = log.bind()
+        # Check the log level only once, because every registration emits debug events.
+        self._logs_debug: bool = self._log.is_enabled_for(logging.DEBUG)
+        self.listeners: dict[type, list[Callable[[Any], None]]] = {
+            InstanceRegistered: [
+                self.expiry.schedule_lease_check,
+                self._record_entry_event,
+                self._notify_service_listeners,
+            ],
+            ServiceChanged: [
+                self.subscriptions.queue_service_change,
+                self.health_history.record_change,
+            ],
+            ServiceRemoved: [self.subscriptions.handle_service_removal, self.health_history.record_removal],
+            LeaseDeadline: [self.expiry.schedule_lease_check],
+            EntryEvent: [self._record_entry_event],
+            LeaseChanged: [self.expiry.cancel_lease_check, self._log_lease_change],
+            LeaseWritten: [],
+            PodsEnded: [self._remember_ended_pods],
+        }
+        self.on_initial_sync: Callable[[], None] = lambda: None
+        self.initial_sync_by_time = True
+        """Whether the initial sync ends after ``remove_after``. If false, replication decides when."""
+        self.other_replicas: OtherReplicas | None = None
+        self.initial_sync_conditions: list[Callable[[], bool]] = []
+        self.recently_ended_pods: dict[str, None] = {}
+        self.commit_listeners: list[Callable[[], None]] = []
+        """Callbacks that run after a command's events are dispatched and before its response is sent."""
+
+    def now(self) -> float:
+        """Return the current time on the catalog's clock, which excludes process stalls."""
+        now = self._stall_free_clock.read_clock(self._clock())
+        if not 0.0 <= now - self._latest_now < CLOCK_STEP:
+            self._latest_now = now
+        return self._latest_now
+
+    def remembered_past(self) -> list[dict[Any, Any] | deque[Any]]:
+        """Return the containers of events, health counts, and ended leases, which outlive their instances."""
+        return [
+            *self.history.containers(),
+            *self.health_history.containers(),
+            *self.catalog.ended_containers(),
+        ]
+
+    def apply(self, command: Callable[[Catalog, float], T]) -> T:
+        try:
+            return command(self.catalog, self.now())
+        finally:
+            self._dispatch_events()
+
+    def register_http_instance(self, lease: LeaseId, entry: Entry, *, interned: bool = False) -> int:
+        """Call :meth:`.Catalog.register_http_instance` without the closure that :meth:`apply` would need."""
+        try:
+            return self.catalog.register_http_instance(
+                lease, entry, term=0, now=self.now(), interned=interned
+            )
+        finally:
+            self._dispatch_events()
+
+    def deregister_http_instance(self, lease: LeaseId, ref: EntryRef, reply: T) -> Awaitable[T] | None:
+        """Call :meth:`.Catalog.deregister_single_entry`, returning ``None`` if it removed nothing.
+
+        Otherwise, return an awaitable that resolves to ``reply`` once the removal is journaled. Deferring the
+        write lets all removals from one event loop iteration share it.
+        """
+        if not self.catalog.deregister_single_entry(lease, ref, self.now()):
+            return None
+        self._dispatch_events(commit=False)
+        return self._commit_and_return(reply)
+
+    async def _commit_and_return(self, reply: T) -> T:
+        for flush in self.commit_listeners:
+            flush()
+        return reply
+
+    def count_drift(self) -> dict[diagnostics.DriftKind, int]:
+        return diagnostics.count_drifting_pods(
+            self.catalog, self.now(), stuck_after=self.settings.stuck_after
+        )
+
+    def record_http_heartbeat(self, lease: LeaseId, ref: EntryRef, *, term: int) -> None:
+        if self.other_replicas is None:
+            self.apply(lambda c, now: c.renew_http_instance(lease, ref, term=term, now=now))
+        else:
+            self.other_replicas.handle_http_heartbeat(lease, ref, term)
+
+    def add_barrier(
+        self, keys: Collection[ServiceKey], on_acknowledged: Callable[[], None], *, pod: str = ""
+    ) -> Callable[[], int]:
+        """Call ``on_acknowledged`` once the current subscribers on all replicas have the current lists.
+
+        ``pod`` is the UID of the draining pod, if there is one. The returned function removes the barrier and
+        returns the number of outstanding acknowledgments.
+        """
+        if self.other_replicas is None:
+            return self.subscriptions.add_subscriber_barrier(keys, on_acknowledged)
+        left = 2
+
+        def count_down() -> None:
+            nonlocal left
+            left -= 1
+            if not left:
+                on_acknowledged()
+
+        remove_remote = self.other_replicas.add_replica_barrier(keys, pod, count_down)
+        remove_local = self.subscriptions.add_subscriber_barrier(keys, count_down)
+        return lambda: remove_local() + remove_remote()
+
+    def defer_command(self, command: Callable[[Catalog, float], object], *, entries: int = 1) -> None:
+        """Queue a command to run in the background, so that it does not delay the current request.
+
+        Raises:
+            Problem: 429 ``limit_reached`` if the queue is full. The client retries with its next heartbeat.
+        """
+        limit = self.settings.max_deferred
+        if self._deferred_entries + entries > limit:
+            raise Problem(
+                "limit_reached",
+                f"cannot queue {format_count(entries, 'more instance')} from heartbeats: "
+                f"{self._deferred_entries} are "
+                f"already waiting to be registered, and the limit is {limit} (--max-deferred)",
+            )
+        self._deferred_commands.append((command, entries))
+        self._deferred_entries += entries
+        self._command_deferred.set()
+
+    async def run_background_tasks(self) -> None:
+        # Startup may have waited for etcd. Advance the clock now so that the wait is not logged as a stall.
+        self._stall_free_clock.advance_clock(self._clock())
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._run_expiry_loop(), name="expiry")
+            tasks.create_task(self._run_deferred_commands(), name="deferred")
+
+    def maintenance_steps(self) -> Iterator[None]:
+        now = self._read_clock()
+        was_active = self.expiry.self_preservation.active
+        for _ in self.expiry.expiry_steps(now):
+            self._dispatch_events()
+            yield
+            self._read_clock()
+        self._log_self_preservation(before=was_active)
+        self.health_history.record_pending()
+        if now - self._cleaned_up_at >= CLEANUP_INTERVAL:
+            self._cleaned_up_at = now
+            self.catalog.clean_up(now)
+        self._dispatch_events()
+        if self.initial_sync_by_time and now - self._started >= self.settings.remove_after:
+            self.complete_initial_sync()
+
+    def complete_initial_sync(self) -> None:
+        if self.subscriptions.initial_sync_complete or not all(
+            condition() for condition in self.initial_sync_conditions
+        ):
+            return
+        self.subscriptions.end_initial_sync()
+        self.recently_ended_pods.clear()
+        log.info("settled", services=len(self.catalog.services), leases=self.catalog.lease_count)
+        self.on_initial_sync()
+
+    def _read_clock(self) -> float:
+        stalled_before = self._stall_free_clock.stalled_seconds
+        now = self._stall_free_clock.advance_clock(self._clock())
+        if self._stall_free_clock.stalled_seconds > stalled_before:
+            missed = self._stall_free_clock.stalled_seconds - stalled_before
+            self.metrics.uncounted_seconds.inc(missed)
+            log.warning(
+                "stalled",
+                seconds=round(missed, 3),
+                effect="the stall does not count toward heartbeat timeouts",
+            )
+        return now
+
+    async def _run_expiry_loop(self) -> None:
+        tick = self.settings.expiry_tick
+        while True:
+            due = self._clock() + tick
+            await asyncio.sleep(tick)
+            self.metrics.loop_lag.set(max(0.0, self._clock() - due))
+            for _ in self.maintenance_steps():
+                await asyncio.sleep(0)
+
+    async def _run_deferred_commands(self) -> None:
+        while True:
+            await self._command_deferred.wait()
+            self._command_deferred.clear()
+            while self._deferred_commands:
+                command, entries = self._deferred_commands.popleft()
+                self._deferred_entries -= entries
+                try:
+                    self.apply(command)
+                except Problem as problem:
+                    log.info("heartbeat_not_registered", code=problem.code, detail=problem.detail)
+                await asyncio.sleep(0)
+
+    def _dispatch_events(self, *, commit: bool = True) -> None:
+        events = self.catalog.take_combined_events()
+        if not events:
+            return  # most heartbeats produce no events
+        listeners = self.listeners
+        for event in events:
+            for listener in listeners[type(event)]:
+                listener(event)
+        if self.outages.is_watching:
+            self.outages.record_changes(events)
+        if commit:
+            for flush in self.commit_listeners:
+                flush()
+
+    def _notify_service_listeners(self, event: InstanceRegistered) -> None:
+        for listener in self.listeners[ServiceChanged]:
+            listener(event)
+
+    def _remember_ended_pods(self, event: PodsEnded) -> None:
+        if not self.subscriptions.initial_sync_complete:
+            self.recently_ended_pods.update(
+                dict.fromkeys(p.uid for p in event.pods if p.age <= MAX_ENDED_POD_AGE)
+            )
+
+    def _log_lease_change(self, event: LeaseChanged) -> None:
+        if self._logs_debug:
+            self._log.debug("lease", lease=event.lease, term=event.term, reason=event.reason.value)
+
+    def _log_self_preservation(self, *, before: bool) -> None:
+        protection = self.expiry.self_preservation
+        if protection.active and not before:
+            self._log.warning(
+                "protection_begins",
+                kept=protection.kept_count,
+                effect="many leases stopped sending heartbeats at the same time, so self-preservation is "
+                "keeping most of their instances registered",
+            )
+        elif before and not protection.active:
+            self._log.warning("protection_ends")
+
+    def _record_entry_event(self, event: EntryEvent | InstanceRegistered) -> None:
+        reason = event.reason
+        service = self.catalog.services.get(event.service)
+        self.history.add_event(event, at=self._wall(), version=service.version if service else 0)
+        self.metrics.events.counts[reason,] += 1
+        if reason in LOSS_REASONS and isinstance(event, EntryEvent):
+            self.outages.record_loss(event)
+        if reason not in _INFO_REASONS:
+            if self._logs_debug:
+                self._log.debug(reason.value, service=str(event.service), instance=event.key)
+            return
+        self._log.info(reason.value, service=str(event.service), instance=event.key)
+        if reason is EventReason.SILENT:
+            self.metrics.expirations.labels("unhealthy").inc()
+        elif reason is EventReason.EXPIRED:
+            self.metrics.expirations.labels("removed").inc()

@@ -1,0 +1,122 @@
+"""Encoding of instance lists and deltas as protocol frames.
+
+Most subscribers of a service are at the same version and need the same bytes, so each frame is encoded once
+and cached until the service changes again.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from rollbook import protocol
+from rollbook.model.digest import format_digest
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rollbook.model import Instance
+    from rollbook.model.identifiers import InstanceKey, ServiceKey
+    from rollbook_registry.naming.durable_records import SubscriberSettings
+    from rollbook_registry.naming.services import Service
+
+NO_VERSION: Final = -1
+"""The version of a subscriber that has no list yet and therefore needs a full one."""
+_MAX_VERSION_DIGITS: Final = 18
+
+
+class ListEncoding(Protocol):
+    """A wire format for frames. Subscribers with the same ``subprotocol`` share encoded frames."""
+
+    @property
+    def encode_frame(self) -> Callable[[protocol.RegistryFrame], bytes]: ...
+
+    @property
+    def subprotocol(self) -> str: ...
+
+
+class EncodedList:
+    """A cache of the frames for a service's current version, keyed by base version and subprotocol."""
+
+    __slots__ = ("_initial_sync_complete", "_version", "changed_at", "encoded_frames")
+
+    def __init__(self) -> None:
+        self.changed_at = 0.0
+        self.encoded_frames: dict[tuple[int, str], bytes] = {}
+        self._version = NO_VERSION
+        self._initial_sync_complete = False
+
+    def frames_for_version(
+        self, version: int, *, initial_sync_complete: bool
+    ) -> dict[tuple[int, str], bytes]:
+        if version != self._version or initial_sync_complete != self._initial_sync_complete:
+            self._version, self._initial_sync_complete = version, initial_sync_complete
+            self.encoded_frames = {}
+        return self.encoded_frames
+
+
+class ListFrames:
+    def __init__(self, boot: str, get_settings: Callable[[ServiceKey], SubscriberSettings]) -> None:
+        self._boot = boot
+        self._get_settings = get_settings
+        self.initial_sync_complete = False
+
+    def format_revision(self, version: int) -> str:
+        return f"{self._boot}.{version}"
+
+    def parse_revision(self, revision: str) -> int | None:
+        """Return the version in a revision, or ``None`` if this process did not issue the revision."""
+        boot, _, version = revision.rpartition(".")
+        is_valid = version.isascii() and version.isdecimal() and len(version) <= _MAX_VERSION_DIGITS
+        return int(version) if boot == self._boot and is_valid else None
+
+    def encode_list(
+        self,
+        encoded: EncodedList,
+        key: ServiceKey,
+        service: Service | None,
+        base_version: int,
+        encoding: ListEncoding,
+    ) -> bytes:
+        frames = encoded.frames_for_version(
+            service.version if service else 0, initial_sync_complete=self.initial_sync_complete
+        )
+        data = frames.get((base_version, encoding.subprotocol))
+        if data is None:
+            changes = service.changes_since(base_version) if service and base_version != NO_VERSION else None
+            if changes is None and base_version != NO_VERSION:
+                # The base version is no longer in the change log, so fall back to the full list.
+                return self.encode_list(encoded, key, service, NO_VERSION, encoding)
+            frame = self._make_frame(key, service, base_version, changes, encoded.changed_at)
+            data = frames[base_version, encoding.subprotocol] = encoding.encode_frame(frame)
+        return data
+
+    def _make_frame(
+        self,
+        key: ServiceKey,
+        service: Service | None,
+        base_version: int,
+        changes: tuple[list[Instance], list[InstanceKey]] | None,
+        changed_at: float,
+    ) -> protocol.Snapshot | protocol.Delta:
+        fields = self._common_fields(key, service)
+        if changes is None:
+            instances = list(service.instances.values()) if service else []
+            return protocol.Snapshot(**fields, settled=self.initial_sync_complete, instances=instances)
+        put, drop = changes
+        base = self.format_revision(base_version)
+        return protocol.Delta(**fields, base=base, put=put, drop=drop, at=changed_at)
+
+    def make_unchanged_frame(self, key: ServiceKey, service: Service | None) -> protocol.Current:
+        return protocol.Current(**self._common_fields(key, service), settled=self.initial_sync_complete)
+
+    def _common_fields(self, key: ServiceKey, service: Service | None) -> dict[str, Any]:
+        settings = self._get_settings(key)
+        return {
+            "namespace": key.namespace,
+            "group": key.group,
+            "service": key.name,
+            "revision": self.format_revision(service.version if service else 0),
+            "digest": format_digest(service.digest if service else 0),
+            "protect_threshold": settings.protect_threshold,
+            "balancing": settings.balancing,
+        }

@@ -1,0 +1,78 @@
+"""Determines who created a durable record.
+
+Records name their creator in ``made_by``, such as ``administrator:ops/admin`` or ``anonymous:10.0.0.7``. The
+registry uses this to keep Nacos clients from changing records that an administrator or the operator created.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from rollbook.model.records import (
+    NACOS_OVERRIDE_REASON,
+    RESOURCE_METADATA_KEY,
+    PersistentInstance,
+    ServiceSettings,
+)
+from rollbook_registry.naming.record_kinds import Namespace
+
+if TYPE_CHECKING:
+    from rollbook_registry.naming.durable_records import DurableRecords
+
+log = structlog.get_logger("rollbook.registry")
+
+ANONYMOUS_CREATOR: Final = "anonymous"
+ADMINISTRATOR_CREATOR: Final = "administrator"
+OPERATOR_CREATOR: Final = "operator"
+
+CreatedRecord = PersistentInstance | ServiceSettings | Namespace
+
+
+def is_administrator_record(record: CreatedRecord) -> bool:
+    """Return whether an administrator or the operator, rather than a Nacos client, created the record.
+
+    Records written by version 0.1.0 do not name their creator. Such a record is attributed to an
+    administrator if it contains something that the Nacos APIs of that version could not write: the operator's
+    marker, a health check, load balancing settings, quotas, or service settings without ``ephemeral``. Any
+    other record may have come from a Nacos client, so Nacos clients can still change it.
+    """
+    if record.made_by:
+        return record.made_by.partition(":")[0] in {ADMINISTRATOR_CREATOR, OPERATOR_CREATOR}
+    match record:
+        case PersistentInstance():
+            return record.check is not None or RESOURCE_METADATA_KEY in record.entry.metadata
+        case ServiceSettings():
+            native = record.check is not None or record.balancing is not None or record.ephemeral is None
+            return native or RESOURCE_METADATA_KEY in record.metadata
+        case Namespace():
+            return record.max_services is not None or record.max_instances is not None
+
+
+def describe_override_creator(reason: str) -> str:
+    """Describe the creator of an override, based on its ``reason``."""
+    return "a Nacos client" if reason == NACOS_OVERRIDE_REASON else "an administrator"
+
+
+def anonymous_creator_address(record: CreatedRecord) -> str:
+    """Return the creator's IP address if the creator was an anonymous client, or an empty string."""
+    role, _, name = record.made_by.partition(":")
+    return name if role == ANONYMOUS_CREATOR else ""
+
+
+async def warn_of_unowned_records(durable_records: DurableRecords) -> None:
+    """Warn about records that Nacos clients can change because version 0.1.0 did not store their creator."""
+    records: list[CreatedRecord] = [
+        *durable_records.persistent_instances.values(),
+        *durable_records.service_settings.values(),
+        *durable_records.namespaces.values(),
+    ]
+    unowned = sum(not (record.made_by or is_administrator_record(record)) for record in records)
+    if unowned:
+        log.warning(
+            "records_without_maker",
+            records=unowned,
+            effect="anonymous Nacos clients can change these records because their creator is unknown",
+            remedy="write your records again with an administrator token, or set --nacos-auth true",
+        )

@@ -1,0 +1,114 @@
+"""The in-memory copy of the durable records, indexed by kind.
+
+Any code can read these records, but only the catalog modifies them, and only after the store has committed
+the change.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from rollbook.model import EntryRef
+from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing
+from rollbook_registry.auth.core.role_records import ROLES
+from rollbook_registry.auth.core.user_records import SIGNING_KEYS, USERS
+from rollbook_registry.naming.merge import ListedInstance
+from rollbook_registry.naming.record_kinds import (
+    NAMESPACES,
+    OVERRIDES,
+    PERSISTENT_INSTANCES,
+    SERVICE_SETTINGS,
+)
+
+if TYPE_CHECKING:
+    from rollbook.model import Instance
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook.model.records import ServiceSettings
+    from rollbook_registry.naming.merge import ListedInstances
+    from rollbook_registry.storage.core.record_kind import KeyT, RecordKind, RecordT
+
+
+class SubscriberSettings(NamedTuple):
+    """The part of a service's settings that is sent to subscribers."""
+
+    protect_threshold: float | None = None
+    balancing: Balancing = DEFAULT_BALANCING
+
+
+DEFAULT_SUBSCRIBER_SETTINGS: Final = SubscriberSettings()
+
+
+def instance_ref(service: ServiceKey, instance: Instance) -> EntryRef:
+    return EntryRef(
+        service=service.name,
+        namespace=service.namespace,
+        group=service.group,
+        ip=instance.ip,
+        port=instance.port,
+        cluster=instance.cluster,
+        owner=instance.owner,
+    )
+
+
+class DurableRecords:
+    def __init__(self) -> None:
+        self._by_kind: dict[str, dict[Any, Any]] = {}
+        self.persistent_instances = self.of_kind(PERSISTENT_INSTANCES)
+        self.overrides = self.of_kind(OVERRIDES)
+        self.service_settings = self.of_kind(SERVICE_SETTINGS)
+        self.namespaces = self.of_kind(NAMESPACES)
+        self.users = self.of_kind(USERS)
+        self.signing_keys = self.of_kind(SIGNING_KEYS)
+        self.roles = self.of_kind(ROLES)
+        self.service_metadata_size = 0
+        """Total size of the metadata of all services, in bytes."""
+
+    def of_kind(self, kind: RecordKind[KeyT, RecordT]) -> dict[KeyT, RecordT]:
+        return self._by_kind.setdefault(kind.name, {})
+
+    def set_record(
+        self, kind: RecordKind[KeyT, RecordT], key: KeyT, record: RecordT | None
+    ) -> RecordT | None:
+        """Store a record, or delete it if ``record`` is ``None``. Return the previous record."""
+        records = self.of_kind(kind)
+        previous = records.pop(key, None)
+        if record is not None:
+            records[key] = record
+        return previous
+
+    def apply_overrides(self, listed: ListedInstances) -> ListedInstances:
+        if not self.overrides:
+            return listed
+        return tuple(
+            ListedInstance(one.service, self.override_instance(one.service, one.instance)) for one in listed
+        )
+
+    def override_instance(self, service: ServiceKey, instance: Instance) -> Instance:
+        override = self.overrides.get(instance_ref(service, instance))
+        if override is None:
+            return instance
+        return msgspec.structs.replace(
+            instance,
+            enabled=instance.enabled if override.enabled is None else override.enabled,
+            weight=instance.weight if override.weight is None else override.weight,
+            metadata=instance.metadata | override.metadata if override.metadata else instance.metadata,
+        )
+
+    def settings_for_instance(self, ref: EntryRef) -> ServiceSettings | None:
+        """Return the service's settings, using the instance cluster's health check if it defines one."""
+        settings = self.service_settings.get(ref.service_key)
+        cluster = settings.clusters.get(ref.cluster) if settings is not None else None
+        if settings is None or cluster is None or cluster.check is None:
+            return settings
+        return msgspec.structs.replace(settings, check=cluster.check)
+
+    def protect_threshold(self, service: ServiceKey) -> float | None:
+        return self.subscriber_settings(service).protect_threshold
+
+    def subscriber_settings(self, service: ServiceKey) -> SubscriberSettings:
+        settings = self.service_settings.get(service)
+        if settings is None:
+            return DEFAULT_SUBSCRIBER_SETTINGS
+        return SubscriberSettings(settings.protect_threshold, settings.balancing or DEFAULT_BALANCING)

@@ -1,0 +1,253 @@
+"""Defines the service discovery record kinds, and lists all kinds in `RECORD_KINDS`.
+
+The remaining kinds are defined in `users`, `logouts`, `roles`, and `configs.records`. See `record_kind` for
+how to add a kind.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from rollbook.errors import Problem, bad_value
+from rollbook.model import Entry, EntryRef, check_entry, check_metadata, identifiers
+from rollbook.model.balancing_settings import check_balancing
+from rollbook.model.limits import MAX_DESCRIPTION_LENGTH, MAX_WEIGHT
+from rollbook.model.records import (
+    MIN_CHECK_INTERVAL,
+    Check,
+    PersistentInstance,
+    ServiceSettings,
+    check_cluster_settings,
+)
+from rollbook.model.records import Namespace as Namespace  # noqa: PLC0414  # re-exported
+from rollbook.model.records import Override as Override  # noqa: PLC0414  # re-exported
+from rollbook_registry.auth.core.logout_records import LOGOUTS
+from rollbook_registry.auth.core.role_records import ROLES
+from rollbook_registry.auth.core.user_records import SIGNING_KEYS, USERS
+from rollbook_registry.configs.core.records import CONFIG_HISTORY, CONFIG_TEXTS, CONFIGS
+from rollbook_registry.storage.core.record_kind import (
+    RecordChange,
+    RecordKind,
+    UnreadableReason,
+    UnreadableRecordError,
+)
+
+if TYPE_CHECKING:
+    from rollbook.model.identifiers import ServiceKey
+
+MAX_QUOTA: Final = 2**53
+
+
+class PersistentInstanceChange(NamedTuple):
+    ref: EntryRef
+    instance: PersistentInstance | None
+
+
+class OverrideChange(NamedTuple):
+    ref: EntryRef
+    override: Override | None
+
+
+class ServiceSettingsChange(NamedTuple):
+    service: ServiceKey
+    settings: ServiceSettings | None
+
+
+class NamespaceChange(NamedTuple):
+    namespace: str
+    record: Namespace | None
+
+
+# --- keys ------------------------------------------------------------------------------------------------
+
+
+def _format_service_key(service: ServiceKey) -> str:
+    return f"{service.namespace}/{service.group}/{service.name}"
+
+
+def _parse_service_key(parts: list[str]) -> ServiceKey:
+    return identifiers.make_service_key(parts[2], namespace=parts[0], group=parts[1])
+
+
+def _format_instance_key(ref: EntryRef) -> str:
+    return f"{_format_service_key(ref.service_key)}/{ref.key}"
+
+
+def _parse_instance_key(parts: list[str]) -> EntryRef:
+    service = _parse_service_key(parts)
+    ip, port, cluster, owner = identifiers.parse_instance_key(parts[3])
+    ref = EntryRef(
+        service=service.name,
+        ip=ip,
+        port=port,
+        namespace=service.namespace,
+        group=service.group,
+        cluster=identifiers.check_cluster(cluster),
+        owner=owner,
+    )
+    # Reject alternative spellings of an address, which would allow two records for one instance.
+    if _format_instance_key(ref) != "/".join(parts):
+        raise Problem(
+            "bad_value", f"the key is not in its canonical form, which is {_format_instance_key(ref)}"
+        )
+    return ref
+
+
+# --- checks ----------------------------------------------------------------------------------------------
+
+
+def check_description(field: str, value: str) -> None:
+    if len(value) > MAX_DESCRIPTION_LENGTH:
+        raise bad_value(field, value, f"a string of at most {MAX_DESCRIPTION_LENGTH} characters")
+
+
+def check_namespace_limits(record: Namespace) -> None:
+    for field in ("title", "description"):
+        check_description(field, getattr(record, field))
+    for field in ("max_services", "max_instances"):
+        quota = getattr(record, field)
+        if quota is not None and not 0 <= quota <= MAX_QUOTA:
+            raise bad_value(field, quota, "a non-negative integer, or unset to use the registry's limit")
+
+
+def _check_override_limits(override: Override) -> None:
+    check_metadata(override.metadata)
+    check_description("reason", override.reason)
+
+
+def _check_settings_limits(settings: ServiceSettings) -> None:
+    check_metadata(settings.metadata)
+    check_cluster_settings(settings.clusters)
+
+
+def _check_stored_instance(ref: EntryRef, definition: PersistentInstance) -> None:
+    # Handwritten records leave `ephemeral` at its default, so validate the entry with that default.
+    entry = msgspec.structs.replace(definition.entry, ephemeral=True)
+    check_entry(entry, "entry.", least_port=identifiers.NO_PORT)
+    _check_stored_health_check(definition.check, "check")
+    if entry.ref != ref:
+        raise UnreadableRecordError(
+            UnreadableReason.OTHER_INSTANCE, f"the value describes a different instance: {entry.ref}"
+        )
+
+
+def _check_stored_override(_: EntryRef, override: Override) -> None:
+    if override.weight is not None and not 0 <= override.weight <= MAX_WEIGHT:
+        raise Problem(
+            "bad_value", f"invalid weight {override.weight}: must be a number between 0 and {MAX_WEIGHT:g}"
+        )
+
+
+def _check_stored_settings(_: ServiceKey, settings: ServiceSettings) -> None:
+    threshold = settings.protect_threshold
+    if threshold is not None and not 0 <= threshold <= 1:
+        raise Problem("bad_value", f"invalid protect_threshold {threshold}: must be a number between 0 and 1")
+    _check_stored_health_check(settings.check, "check")
+    for name, cluster in settings.clusters.items():
+        _check_stored_health_check(cluster.check, f"clusters.{name}.check")
+    if settings.balancing is not None:
+        check_balancing(settings.balancing, "balancing.")
+
+
+def _check_stored_health_check(check: Check | None, field: str) -> None:
+    """Reject only values that would prevent the check from running, since other limits vary by version."""
+    if check is None:
+        return
+    if not check.interval >= MIN_CHECK_INTERVAL:
+        raise Problem(
+            "bad_value",
+            f"invalid {field}.interval {check.interval}: must be at least {MIN_CHECK_INTERVAL} seconds",
+        )
+    for name in ("timeout", "failures", "successes"):
+        if not getattr(check, name) > 0:
+            raise Problem(
+                "bad_value", f"invalid {field}.{name} {getattr(check, name)}: must be a positive number"
+            )
+    if check.port is not None and not 1 <= check.port <= identifiers.MAX_PORT:
+        raise Problem(
+            "bad_value",
+            f"invalid {field}.port {check.port}: must be an integer between 1 and {identifiers.MAX_PORT}",
+        )
+
+
+# --- kinds -----------------------------------------------------------------------------------------------
+
+
+PERSISTENT_INSTANCES: Final = RecordKind(
+    name="instance",
+    key_format="NAMESPACE/GROUP/SERVICE/IP:PORT:CLUSTER",
+    change=PersistentInstanceChange,
+    model=PersistentInstance,
+    format_key=_format_instance_key,
+    parse_key=_parse_instance_key,
+    check_stored=_check_stored_instance,
+    apply=lambda catalog, ref, instance, now: catalog.apply_persistent_instance(ref, instance, now),
+    nested_models=(Entry,),
+)
+OVERRIDES: Final = RecordKind(
+    name="override",
+    key_format="NAMESPACE/GROUP/SERVICE/IP:PORT:CLUSTER",
+    change=OverrideChange,
+    model=Override,
+    format_key=_format_instance_key,
+    parse_key=_parse_instance_key,
+    check_stored=_check_stored_override,
+    check_limits=_check_override_limits,
+    apply=lambda catalog, ref, override, _: catalog.apply_override(ref, override),
+)
+SERVICE_SETTINGS: Final = RecordKind(
+    name="service",
+    key_format="NAMESPACE/GROUP/SERVICE",
+    change=ServiceSettingsChange,
+    model=ServiceSettings,
+    format_key=_format_service_key,
+    parse_key=_parse_service_key,
+    check_stored=_check_stored_settings,
+    check_limits=_check_settings_limits,
+    apply=lambda catalog, service, settings, now: catalog.apply_service_settings(service, settings, now),
+)
+NAMESPACES: Final = RecordKind(
+    name="namespace",
+    key_format="NAMESPACE",
+    change=NamespaceChange,
+    model=Namespace,
+    format_key=str,
+    parse_key=lambda parts: identifiers.check_namespace(parts[0]),
+    check_limits=check_namespace_limits,
+)
+
+RECORD_KINDS: Final[list[RecordKind[Any, Any]]] = [
+    PERSISTENT_INSTANCES,
+    OVERRIDES,
+    SERVICE_SETTINGS,
+    NAMESPACES,
+    USERS,
+    SIGNING_KEYS,
+    LOGOUTS,
+    ROLES,
+    CONFIGS,
+    CONFIG_TEXTS,
+    CONFIG_HISTORY,
+]
+
+
+def find_kind(name: str) -> RecordKind[Any, Any] | None:
+    for kind in RECORD_KINDS:
+        if kind.name == name:
+            return kind
+    return None
+
+
+def kind_of_change(change: RecordChange) -> RecordKind[Any, Any]:
+    return _kind_of_type(type(change))  # type: ignore[arg-type]  # mypy considers tuple classes unhashable
+
+
+@functools.cache
+def _kind_of_type(change_type: type[RecordChange]) -> RecordKind[Any, Any]:
+    for kind in RECORD_KINDS:
+        if kind.change is change_type:
+            return kind
+    raise TypeError(f"{change_type} is not the change type of any record kind")

@@ -1,0 +1,1 @@
+"""The replication protocol. These modules perform no I/O."""

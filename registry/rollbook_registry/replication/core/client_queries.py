@@ -1,0 +1,126 @@
+"""Queries the other replicas about their clients, such as the subscribers of a service.
+
+Each replica knows only the clients that are connected to it, so a cluster-wide view requires asking every
+peer. Older replicas ignore queries that they do not recognize, so callers must use a timeout and accept
+partial results.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING
+
+from rollbook.model.config_responses import PodDeliveries
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.api.rejections import Rejection, RejectionReport
+from rollbook_registry.configs.core.listening import ListeningReport
+from rollbook_registry.discovery.subscriptions.progress import SubscriberReport
+from rollbook_registry.replication.client_reports import ClientReport
+from rollbook_registry.replication.core.messages import (
+    ClientAnswer,
+    ClientRequest,
+    ConfigClientsAnswer,
+    ConfigClientsRequest,
+    DeliveriesAnswer,
+    DeliveriesRequest,
+    RejectionsAnswer,
+    RejectionsRequest,
+    SubscribersAnswer,
+    SubscribersRequest,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rollbook_registry.replication.core.membership import Membership, ReplicaPeer
+    from rollbook_registry.replication.core.outbox import Outbox
+
+Question = ConfigClientsRequest | SubscribersRequest | ClientRequest | DeliveriesRequest | RejectionsRequest
+Answer = ConfigClientsAnswer | SubscribersAnswer | ClientAnswer | DeliveriesAnswer | RejectionsAnswer
+Report = ListeningReport | SubscriberReport | ClientReport | PodDeliveries | RejectionReport
+
+
+@dataclasses.dataclass(eq=False)
+class ClientQuery:
+    """A query that has been sent to the other replicas.
+
+    Attributes:
+        waiting: The replicas that have not responded yet.
+        reports: The responses so far, by ordinal.
+    """
+
+    number: int
+    waiting: set[int]
+    on_complete: Callable[[], None]
+    reports: dict[int, Report] = dataclasses.field(default_factory=dict)
+
+
+class ClientQueries:
+    """Sends queries to peers and responds to theirs.
+
+    The ``describe_*`` attributes are callbacks that produce this replica's reports. Their second argument
+    limits the number of items listed.
+    """
+
+    def __init__(self, membership: Membership, outbox: Outbox) -> None:
+        self._membership = membership
+        self._outbox = outbox
+        self._last_number = 0
+        self._queries: dict[int, ClientQuery] = {}
+        self.describe_listeners: Callable[[ConfigKey, int], ListeningReport] = lambda *_: ListeningReport()
+        self.describe_subscribers: Callable[[ServiceKey, int], SubscriberReport] = lambda *_: (
+            SubscriberReport()
+        )
+        self.describe_client: Callable[[str, int], ClientReport] = lambda *_: ClientReport()
+        self.describe_deliveries: Callable[[], PodDeliveries] = PodDeliveries
+        self.list_rejections: Callable[[], list[Rejection]] = list
+
+    def start_query(
+        self,
+        make_request: Callable[[int], Question],
+        *,
+        on_complete: Callable[[], None],
+        now: float,
+    ) -> ClientQuery:
+        """Send a query, and call ``on_complete`` once all serving replicas have responded.
+
+        ``make_request`` receives the query's ID. The caller must call :meth:`end_query` afterward.
+        """
+        self._last_number = number = self._last_number + 1
+        waiting = self._membership.serving_replicas(now) - {self._membership.ordinal}
+        query = self._queries[number] = ClientQuery(number, waiting, on_complete)
+        request = make_request(number)
+        for ordinal in waiting:
+            self._outbox.send_to(ordinal, request)
+        if not waiting:
+            on_complete()
+        return query
+
+    def end_query(self, query: ClientQuery) -> None:
+        self._queries.pop(query.number, None)
+
+    def handle_request(self, peer: ReplicaPeer, request: Question) -> None:
+        answer: Answer
+        match request:
+            case ConfigClientsRequest(n=n, limit=limit):
+                config = ConfigKey(request.namespace, request.group, request.data_id)
+                answer = ConfigClientsAnswer(n=n, report=self.describe_listeners(config, limit))
+            case SubscribersRequest(n=n, limit=limit):
+                service = ServiceKey(request.namespace, request.group, request.service)
+                answer = SubscribersAnswer(n=n, report=self.describe_subscribers(service, limit))
+            case ClientRequest(n=n, limit=limit):
+                answer = ClientAnswer(n=n, report=self.describe_client(request.ip, limit))
+            case DeliveriesRequest(n=n):
+                answer = DeliveriesAnswer(n=n, report=self.describe_deliveries())
+            case RejectionsRequest(n=n):
+                answer = RejectionsAnswer(n=n, report=RejectionReport(rejections=self.list_rejections()))
+        self._outbox.send_to(peer.ordinal, answer)
+
+    def handle_answer(self, peer: ReplicaPeer, answer: Answer) -> None:
+        query = self._queries.get(answer.n)
+        if query is not None and peer.ordinal in query.waiting:
+            query.waiting.remove(peer.ordinal)
+            query.reports[peer.ordinal] = answer.report
+            if not query.waiting:
+                query.on_complete()

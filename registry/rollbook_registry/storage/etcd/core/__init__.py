@@ -1,0 +1,1 @@
+"""The formats and decisions of the etcd store. These modules perform no I/O."""

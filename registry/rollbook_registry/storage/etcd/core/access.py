@@ -1,0 +1,127 @@
+"""Connection settings for etcd: credentials, TLS, and the order in which endpoints are tried."""
+
+from __future__ import annotations
+
+import codecs
+import dataclasses
+import errno
+import ssl
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from rollbook_common.files.text_files import BYTE_ORDER_MARK, check_pem_encoding, read_text
+from rollbook_common.net.tls import FileReloader
+from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from pathlib import Path
+
+log = structlog.get_logger("rollbook.store")
+
+MIN_ENDPOINT_BACKOFF: Final = 0.5
+MAX_ENDPOINT_BACKOFF: Final = 8.0
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class EtcdAccess:
+    endpoints: tuple[str, ...]
+    ca_file: Path | None = None
+    certificate_file: Path | None = None
+    key_file: Path | None = None
+    user: str = ""
+    password_file: Path | None = None
+
+    def read_passwords(self) -> tuple[str, ...]:
+        """Return the passwords to try, in order.
+
+        If the file starts with a byte order mark, return the password both without and with the mark. The
+        etcd user may have been created from the same file, in which case the mark is part of its password.
+        """
+        if self.password_file is None:
+            return ("",)
+        try:
+            password = read_text(self.password_file).split("\n", 1)[0].rstrip("\r")
+        except ValueError as error:
+            raise OSError(errno.EINVAL, str(error), str(self.password_file)) from None
+        marked = self.password_file.read_bytes().startswith(codecs.BOM_UTF8)
+        return (password, BYTE_ORDER_MARK + password) if marked else (password,)
+
+
+class EtcdTlsContext:
+    """A TLS context that is reloaded whenever one of its certificate files changes."""
+
+    def __init__(self, access: EtcdAccess) -> None:
+        self._access = access
+        self._files = [
+            path for path in (access.ca_file, access.certificate_file, access.key_file) if path is not None
+        ]
+        self._context = FileReloader(
+            *self._files, load=self._load_tls_context, on_failure=_log_unusable_etcd_certificate
+        )
+
+    def get_tls_context(self) -> ssl.SSLContext:
+        """Return the most recent valid context. Raise `OSError` if the files have never been usable."""
+        return self._context.load_current()
+
+    def _load_tls_context(self) -> ssl.SSLContext:
+        access = self._access
+        for file in self._files:
+            check_pem_encoding(file)
+        context = ssl.create_default_context(
+            cafile=str(access.ca_file) if access.ca_file is not None else None
+        )
+        if access.certificate_file is not None:
+            context.load_cert_chain(access.certificate_file, access.key_file)
+        return context
+
+    def check_certificate_files(self) -> None:
+        try:
+            self.get_tls_context()
+        except OSError as error:
+            named = ", ".join(map(str, self._files))
+            raise StoreOpenError(
+                StoreOutcome.REFUSED,
+                f"cannot load {named} ({error}): --etcd-ca-file, --etcd-certificate-file, and "
+                "--etcd-key-file must be matching PEM files",
+            ) from error
+
+
+def _log_unusable_etcd_certificate(error: Exception) -> None:
+    log.error(
+        "etcd_certificate_unusable",
+        reason=str(error),
+        effect="the previously loaded certificates remain in use",
+    )
+
+
+class EtcdEndpoints:
+    """Orders endpoints by preference: the member that last responded comes first, and failures back off."""
+
+    def __init__(self, urls: Sequence[str], *, clock: Callable[[], float], rng: Callable[[], float]) -> None:
+        first = int(rng() * len(urls))
+        self._urls = [*urls[first:], *urls[:first]]
+        self._clock = clock
+        self._backoffs: dict[str, float] = {}
+        self._retry_times: dict[str, float] = {}
+
+    def list_by_preference(self) -> list[str]:
+        now = self._clock()
+        # If every endpoint is backing off, start with the one whose backoff ends first.
+        return sorted(self._urls, key=lambda url: max(0.0, self._retry_times.get(url, 0.0) - now))
+
+    def mark_endpoint_available(self, url: str) -> None:
+        if self._backoffs.pop(url, None) is not None:
+            self._retry_times.pop(url, None)
+        if self._urls[0] != url:
+            self._urls.remove(url)
+            self._urls.insert(0, url)
+
+    def mark_endpoint_failed(self, url: str) -> None:
+        backoff = self._backoffs[url] = min(
+            MAX_ENDPOINT_BACKOFF, 2 * self._backoffs.get(url, MIN_ENDPOINT_BACKOFF / 2)
+        )
+        self._retry_times[url] = self._clock() + backoff
+        self._urls.remove(url)
+        self._urls.append(url)

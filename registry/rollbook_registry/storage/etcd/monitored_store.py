@@ -1,0 +1,212 @@
+"""The etcd store of a running registry, which also monitors etcd's space and, if allowed, reclaims it.
+
+Monitoring only reads each member's status. Compaction, defragmentation, and alarms affect every application
+that uses an etcd cluster, so they require ``--etcd-maintenance``. `space_planner` decides when they are due.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Any, Final
+
+import structlog
+
+from rollbook.errors import Problem
+from rollbook_common.api.store_failures import EtcdSpace
+from rollbook_registry.runtime.essential_tasks import start_essential_task
+from rollbook_registry.storage.core.interface import StoreExhaustedError, StoreOutcome
+from rollbook_registry.storage.etcd.client import EtcdError
+from rollbook_registry.storage.etcd.core.space_planner import (
+    CLEANUP_SHARE,
+    Compact,
+    Defragment,
+    SpacePlanner,
+)
+from rollbook_registry.storage.etcd.maintenance_api import EtcdMaintenanceApi
+from rollbook_registry.storage.etcd.store import EtcdStore
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from rollbook_registry.storage.core.interface import KeyChange
+    from rollbook_registry.storage.etcd.core.access import EtcdAccess
+    from rollbook_registry.storage.etcd.core.space_planner import SpaceAction, SpaceSurvey
+
+log = structlog.get_logger("rollbook.registry")
+
+SURVEY_INTERVAL: Final = 5.0
+URGENT_SURVEY_INTERVAL: Final = 1.0
+MIN_SURVEY_INTERVAL: Final = 0.05
+
+SURVEYS_PER_STEP: Final = 4
+"""The number of surveys that this replica's writes trigger between two compactions."""
+
+_NO_SPACE_DETAIL: Final = f"nothing was written ({StoreOutcome.DISK_FULL})"
+
+
+class MonitoredEtcdStore(EtcdStore):
+    """An `EtcdStore` that reports etcd's space.
+
+    Args:
+        access: The endpoints and credentials.
+        maintains: Whether to compact, defragment, and disarm etcd.
+        ordinal: This replica's ordinal. Replicas with lower ordinals defragment first.
+        options: See `EtcdStore`.
+    """
+
+    def __init__(self, access: EtcdAccess, *, maintains: bool, ordinal: int = 0, **options: Any) -> None:
+        super().__init__(access, **options)
+        self._maintenance = EtcdMaintenanceApi(self._client, access.endpoints)
+        self._planner = SpacePlanner(ordinal=ordinal) if maintains else None
+        self._space: EtcdSpace | None = None
+        self._survey_requested = asyncio.Event()
+        self._surveyed = asyncio.Event()
+        self._unsurveyed_bytes = 0
+        self._unclaimed_bytes = 0
+        self._monitor: asyncio.Task[None] | None = None
+
+    @property
+    def etcd_space(self) -> EtcdSpace | None:
+        return self._space
+
+    async def open_store(self, sink: Callable[[Sequence[KeyChange]], None] | None) -> None:
+        await super().open_store(sink)
+        self._monitor = start_essential_task(self._monitor_space(), "etcd space")
+
+    async def write_batch(
+        self, changes: Sequence[KeyChange], *, expect: Mapping[str, bytes | None] | None = None
+    ) -> None:
+        if self._planner is None:
+            return await super().write_batch(changes, expect=expect)
+        # A burst of large writes can fill the quota between two periodic surveys.
+        self._unsurveyed_bytes += sum(len(change.value or b"") for change in changes)
+        if self._unsurveyed_bytes >= self._planner.history_step // SURVEYS_PER_STEP:
+            self._survey_requested.set()
+        deadline = asyncio.get_running_loop().time() + self._timeout
+        while True:
+            try:
+                return await super().write_batch(changes, expect=expect)
+            except Problem as problem:
+                if not problem.detail.startswith(_NO_SPACE_DETAIL):
+                    raise
+                # Only preconditions make it safe for a retry to follow writes that were submitted later.
+                may_retry = bool(expect) and await self._wait_for_recovery(deadline)
+                if self._space is not None and self._space.exhausted:
+                    # Ask only one caller to free the missing space, until the next survey shows the effect.
+                    missing, self._unclaimed_bytes = self._unclaimed_bytes, 0
+                    raise StoreExhaustedError(
+                        f"{problem.detail}; live data fills etcd's quota, so delete configurations or raise "
+                        "quota-backend-bytes",
+                        missing_bytes=missing,
+                    ) from problem
+                if not may_retry:
+                    raise
+
+    async def _wait_for_recovery(self, deadline: float) -> bool:
+        """Return whether the alarm ends before ``deadline``. Stop waiting once it is clear that it cannot."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                while self._space is None or not self._space.exhausted:
+                    if self._space is None or not self._space.alarm:
+                        self._survey_requested.set()
+                    await self._surveyed.wait()
+                    if self._space is not None and not self._space.alarm:
+                        return True
+        return False
+
+    async def close(self) -> None:
+        if self._monitor is not None:
+            self._monitor.cancel()
+            await asyncio.gather(self._monitor, return_exceptions=True)
+        await super().close()
+
+    async def _monitor_space(self) -> None:
+        while True:
+            self._survey_requested.clear()
+            self._unsurveyed_bytes = 0
+            try:
+                interval = await self._check_space()
+            except Exception:
+                # This is a bug or a response from something other than etcd. The next attempt may succeed.
+                log.exception("etcd_space_check_failed")
+                interval = SURVEY_INTERVAL
+            await asyncio.sleep(MIN_SURVEY_INTERVAL)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(interval):
+                    await self._survey_requested.wait()
+
+    async def _check_space(self) -> float:
+        """Survey the members, take at most one action, and return the seconds until the next survey."""
+        survey = await self._maintenance.survey_members()
+        loop, planner = asyncio.get_running_loop(), self._planner
+        action = planner.plan_action(survey, loop.time()) if planner is not None else None
+        self._report_space(survey)
+        if planner is None:
+            return SURVEY_INTERVAL
+        # Deletions are not reflected in the members' sizes until they have been compacted.
+        self._unclaimed_bytes = planner.missing_bytes if action is None else 0
+        surveyed, self._surveyed = self._surveyed, asyncio.Event()
+        surveyed.set()
+        if action is None:
+            is_urgent = survey.has_alarm or any(m.size >= CLEANUP_SHARE * m.quota > 0 for m in survey.members)
+            return URGENT_SURVEY_INTERVAL if is_urgent else SURVEY_INTERVAL
+        started = loop.time()
+        succeeded = await self._take_action(action, survey)
+        planner.record_result(action, succeeded=succeeded, duration=loop.time() - started, now=loop.time())
+        return 0.0 if succeeded else SURVEY_INTERVAL
+
+    def _report_space(self, survey: SpaceSurvey) -> None:
+        if not survey.members:
+            self._space = None
+            return
+        fullest = max(survey.members, key=lambda m: (m.size / m.quota if m.quota else 0.0, m.size))
+        was_almost_full = self._space is not None and self._space.is_almost_full
+        self._space = EtcdSpace(
+            size=fullest.size,
+            in_use=fullest.in_use,
+            quota=fullest.quota,
+            alarm=survey.has_alarm,
+            maintained=self._planner is not None,
+            exhausted=self._planner is not None and self._planner.missing_bytes > 0,
+        )
+        if self._space.is_almost_full and not was_almost_full:
+            log.warning("etcd_almost_full", size=fullest.size, in_use=fullest.in_use, quota=fullest.quota)
+        if survey.has_alarm and self._health.failure is None:
+            self._health.report_failure(StoreOutcome.DISK_FULL, "etcd has raised a NOSPACE alarm")
+
+    async def _take_action(self, action: SpaceAction, survey: SpaceSurvey) -> bool:
+        preference = self._client.endpoints.list_by_preference()
+        url = min((member.url for member in survey.members), key=preference.index)
+        try:
+            if isinstance(action, Compact):
+                await self._maintenance.compact_member(url, action.revision)
+                log.info("etcd_compacted", revision=action.revision)
+                if survey.has_alarm:
+                    await self._refresh_usage(survey, action.revision)
+            elif isinstance(action, Defragment):
+                await self._defragment(action)
+            else:
+                await self._maintenance.disarm_space_alarms(url)
+                log.warning("etcd_alarm_disarmed", size=max(member.size for member in survey.members))
+        except EtcdError as error:
+            log.warning("etcd_maintenance_failed", action=type(action).__name__.lower(), detail=str(error))
+            return False
+        return True
+
+    async def _refresh_usage(self, survey: SpaceSurvey, revision: int) -> None:
+        """Make the members report the space that a compaction has freed.
+
+        A member counts pages as free only after a later commit, and there is none during an alarm. Repeating
+        the compaction forces one.
+        """
+        for member in (*survey.members, *survey.members):
+            await self._maintenance.compact_member(member.url, revision)
+
+    async def _defragment(self, action: Defragment) -> None:
+        member = action.member
+        # A member holds much of the data that it copies in memory, so it must discard old revisions first.
+        if action.revision:
+            await self._maintenance.compact_member(member.url, action.revision)
+        await self._maintenance.defragment_member(member.url)
+        log.info("etcd_defragmented", endpoint=member.url, previous_size=member.size)

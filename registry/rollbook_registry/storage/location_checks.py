@@ -1,0 +1,125 @@
+"""Stops a registry from starting on one store while its records are in another.
+
+An empty registry is worse than one that is down. Clients keep their cached data during an outage, but they
+take a 404 as proof that a configuration has been deleted.
+
+Directories that earlier versions used have no marker and no baseline (see `move_state`). For those, the
+checks rely on the renamed database, the local copy of etcd, and on which of the files was written last.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome
+from rollbook_registry.storage.etcd.local_copy import ETCD_COPY_FILE
+from rollbook_registry.storage.move_state import moved_path, read_marker, summarize_database
+from rollbook_registry.storage.sqlite.store import RECORDS_FILE
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+    from pathlib import Path
+
+    from rollbook_registry.app.settings import RegistrySettings
+    from rollbook_registry.storage.move_state import DatabaseSummary
+
+log = structlog.get_logger("rollbook.registry")
+
+GUIDE: Final = "docs/guides/high-availability.md"
+
+
+def check_start_without_etcd(settings: RegistrySettings) -> None:
+    """Raise `StoreOpenError` if the records are known to be in etcd."""
+    if settings.records_moved_notice:
+        raise StoreOpenError(StoreOutcome.REFUSED, settings.records_moved_notice)
+    file = settings.data_dir / RECORDS_FILE
+    place = find_other_place(file)
+    if place:
+        raise StoreOpenError(
+            StoreOutcome.REFUSED,
+            f"the durable records were moved from {file} to {place}, so this registry would start without "
+            "them; set --etcd-endpoints again (with Helm, roll back to the last revision that used etcd). To "
+            f"return to SQLite, run `rollbook-records move-back {file}` (with Helm, set "
+            f"store.etcd.moveBack=true), as described in {GUIDE}",
+        )
+
+
+def find_other_place(file: Path) -> str:
+    """Return where the records of a database have gone, or an empty string if a registry can use it."""
+    if not file.exists() and (place := read_marker(file)):
+        return place
+    moved_file, copy_file = moved_path(file), file.with_name(ETCD_COPY_FILE)
+    if not moved_file.exists() and not copy_file.exists():
+        return ""
+    own, copy = summarize_database(file), summarize_database(copy_file)
+    if not file.exists():
+        is_elsewhere = copy.records > 0 or moved_file.exists()
+    elif own.is_in_use or not own.modified_at:  # If the file is unreadable, the store explains why.
+        is_elsewhere = False
+    elif own.is_unused:
+        is_elsewhere = not (copy.is_unused and summarize_database(moved_file).is_unused)
+    else:
+        is_elsewhere = not copy.is_unused and copy.modified_at > own.modified_at
+        if not is_elsewhere:
+            # The file has been written since the move, perhaps by a deliberate import, so it stays usable.
+            log.warning(
+                "records_may_be_in_etcd",
+                file=str(file),
+                effect="this registry has used etcd before, and records that exist only there are not "
+                f"served; to merge them, run `rollbook-records move-back {file}`",
+            )
+    return _describe_origin(copy) if is_elsewhere else ""
+
+
+def _describe_origin(copy: DatabaseSummary) -> str:
+    return f"etcd (prefix {copy.origin.removeprefix('etcd ')})" if copy.origin else "etcd"
+
+
+async def check_start_with_etcd(
+    settings: RegistrySettings,
+    *,
+    copy: DatabaseSummary,
+    count_etcd_records: Callable[[], Awaitable[int | None]],
+    etcd_contains: Callable[[Path], Awaitable[bool]],
+) -> None:
+    """Raise `StoreOpenError` if the records are in the SQLite database or in a different etcd.
+
+    Args:
+        settings: The settings of the registry.
+        copy: The summary of the local copy of etcd.
+        count_etcd_records: Returns the number of records in etcd that no registry generated, or ``None`` if
+            etcd does not respond.
+        etcd_contains: Returns whether etcd responds and contains every record of a database.
+    """
+    file, copy_file = settings.data_dir / RECORDS_FILE, settings.data_dir / ETCD_COPY_FILE
+    own = await asyncio.to_thread(summarize_database, file)
+    was_used_last = not own.is_unused and (not copy.records or own.modified_at > copy.modified_at)
+    if own.is_in_use or (was_used_last and not await etcd_contains(file)):
+        raise StoreOpenError(
+            StoreOutcome.REFUSED,
+            f"{file} contains {own.records} records that have not been moved to etcd; run `rollbook-records "
+            f"move {file}`, or move the file away to start without them",
+        )
+    if not own.is_unused:
+        log.warning("records_file_ignored", file=str(file), effect="only the records in etcd are served")
+    if copy.is_unused or not copy.origin:  # A copy without an origin is incomplete.
+        return
+    previous = await asyncio.to_thread(read_marker, file)
+    has_new_prefix = copy.origin != f"etcd {settings.etcd_prefix}"
+    has_new_address = previous and not any(url in previous for url in settings.etcd_endpoints)
+    if not has_new_prefix and not has_new_address:
+        return
+    count = await count_etcd_records()
+    # While etcd is down, the registry can serve a copy of the same prefix, but it would discard any other.
+    if count == 0 or (count is None and has_new_prefix):
+        previous = previous or _describe_origin(copy)
+        raise StoreOpenError(
+            StoreOutcome.REFUSED,
+            f"this registry last stored {copy.records} records in {previous}, but the configured etcd "
+            f"{'has none' if count == 0 else 'did not respond'} under the prefix {settings.etcd_prefix}; "
+            "check --etcd-endpoints and --etcd-prefix. To take the records along, run `rollbook-records move "
+            f"{copy_file}` (with Helm, set store.etcd.moved=true). To start without them, delete that file",
+        )

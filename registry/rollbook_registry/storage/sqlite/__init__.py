@@ -1,0 +1,1 @@
+"""The SQLite store, which keeps the durable records of a single registry."""

@@ -1,0 +1,1 @@
+"""Maintenance commands that ship in the registry image."""

@@ -1,0 +1,1 @@
+"""The ``rollbook-records`` command, which exports, imports, and moves durable records."""

@@ -1,0 +1,293 @@
+"""Formats of snapshot and journal."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from registrykit import a_ref, an_entry
+from rollbook.model import EntryRef
+from rollbook.model.identifiers import LeaseId
+from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_format
+from rollbook_registry.discovery.snapshots.core.journal_format import JournalEntry, LeaseRemoval, Removals
+from rollbook_registry.discovery.snapshots.core.snapshot_format import (
+    MAX_SLICE_RECORDS,
+    FileFault,
+    SnapshotHeader,
+    UnusableFileError,
+)
+from rollbook_registry.naming.leases import EntryRecord, LeaseKind, LeaseWrite, PodRecord
+
+HEADER = SnapshotHeader(saved=1000.0, boot="abcd", ordinal=2, generation=7)
+
+
+def a_record(port=8080, **fields):
+    return EntryRecord(entry=an_entry(port), order=port, since=port, **fields)
+
+
+def a_write(id_="a", *, term=1, n=1, ports=(), **fields):
+    put = [a_record(port) for port in ports]
+    return LeaseWrite(id=LeaseId(id_), kind=LeaseKind.SESSION, term=term, n=n, put=put, **fields)
+
+
+ports = st.lists(st.integers(1, 65535), max_size=5, unique=True)
+writes = st.builds(
+    lambda id_, ports, **fields: a_write(id_, ports=ports, **fields),
+    st.text(max_size=5),
+    ports,
+    term=st.integers(0, 2**40),
+    n=st.integers(0, 2**40),
+    owner=st.text(max_size=5),
+    epoch=st.integers(0, 2**40),
+    attached=st.booleans(),
+    whole=st.booleans(),
+)
+pods = st.builds(
+    PodRecord,
+    uid=st.text(max_size=5),
+    fenced=st.booleans(),
+    age=st.floats(0, 1e6),
+    ips=st.lists(st.text(max_size=5), max_size=2),
+)
+leases = st.lists(st.tuples(st.integers(0, 5), writes), max_size=10)
+
+
+def encoded(leases=(), pods=()):
+    return b"".join(snapshot_format.encode_snapshot(HEADER, leases=leases, pods=pods))
+
+
+WHOLE = encoded([(0, a_write("a", ports=[1, 2])), (1, a_write("b"))], [PodRecord(uid="p", fenced=True)])
+
+
+@given(leases, st.lists(pods, max_size=10))
+def test_a_snapshot_is_read_as_it_was_written(leases, pods):
+    assert snapshot_format.decode_snapshot(encoded(leases, pods)) == (HEADER, leases, pods)
+
+
+def test_slices_are_limited_and_encoded_one_by_one():
+    encoded_leases = []
+
+    def lease_writes():
+        for n in range(5 * MAX_SLICE_RECORDS):
+            encoded_leases.append(n)
+            yield 0, a_write(str(n), ports=[1])
+
+    before = 0
+    for part in snapshot_format.encode_snapshot(HEADER, leases=lease_writes(), pods=[]):
+        assert len(encoded_leases) - before <= MAX_SLICE_RECORDS
+        assert len(part) < 500 * MAX_SLICE_RECORDS
+        before = len(encoded_leases)
+    assert before == 5 * MAX_SLICE_RECORDS
+
+
+@given(st.data())
+def test_a_changed_byte_makes_a_snapshot_unusable(data):
+    place = data.draw(st.integers(0, len(WHOLE) - 1))
+    by = data.draw(st.integers(1, 255))
+    bad = bytearray(WHOLE)
+    bad[place] ^= by
+    with pytest.raises(UnusableFileError):
+        snapshot_format.decode_snapshot(bytes(bad))
+
+
+def test_a_truncated_snapshot_is_unusable():
+    for length in range(len(WHOLE)):
+        with pytest.raises(UnusableFileError):
+            snapshot_format.decode_snapshot(WHOLE[:length])
+
+
+@pytest.mark.parametrize(
+    ("data", "fault"),
+    [
+        (b"", FileFault.TRUNCATED),
+        (b"RLBK", FileFault.TRUNCATED),
+        (b"PK\x03\x04 something else entirely", FileFault.FOREIGN),
+        (snapshot_format.MAGIC + b"\x00\x09" + WHOLE[10:], FileFault.FUTURE),
+        (snapshot_format.MAGIC + b"\x00\x00" + WHOLE[10:], FileFault.DAMAGED),
+        (WHOLE[:-1], FileFault.DAMAGED),
+        (WHOLE + b"\x00", FileFault.DAMAGED),
+    ],
+)
+def test_the_error_has_the_reason(data, fault):
+    with pytest.raises(UnusableFileError) as caught:
+        snapshot_format.decode_snapshot(data)
+    assert caught.value.fault is fault
+    assert str(caught.value)
+
+
+def test_valid_checksums_do_not_make_invalid_contents_usable(monkeypatch):
+    class Other(msgspec.Struct, array_like=True):
+        leases: str
+        pods: int
+
+    begin = snapshot_format.make_file_header(
+        snapshot_format.MAGIC, snapshot_format.VERSION
+    ) + snapshot_format._encode_snapshot_frame(HEADER)
+    for other in (Other("x", 1), {"a": 1}, [[[0, {"id": 7}]]]):
+        parts = [begin, snapshot_format._encode_snapshot_frame(other)]
+        monkeypatch.setattr(snapshot_format, "_encode_snapshot_parts", lambda *_, parts=parts: iter(parts))
+        with pytest.raises(UnusableFileError) as caught:
+            snapshot_format.decode_snapshot(encoded())
+        assert caught.value.fault is FileFault.DAMAGED
+
+
+# --- the journal ---------------------------------------------------------------------------------------
+
+refs = ports.map(lambda ports: [a_ref(port) for port in ports])
+removals = st.lists(
+    st.builds(
+        JournalEntry,
+        at=st.floats(0, 1e9),
+        leases=st.lists(
+            st.builds(
+                LeaseRemoval,
+                id=st.text(max_size=5),
+                term=st.integers(0, 9),
+                n=st.integers(0, 9),
+                drop=refs,
+                ended=st.booleans(),
+            ),
+            max_size=4,
+        ),
+        pods=st.lists(pods, max_size=4),
+    ),
+    max_size=6,
+)
+
+
+@given(removals)
+def test_a_journal_is_read_as_it_was_written(removals):
+    data = journal_format.JOURNAL_HEADER + b"".join(map(journal_format.encode_journal_entry, removals))
+    assert journal_format.decode_journal(data) == (removals, 0)
+
+
+@given(removals, st.data())
+def test_a_torn_journal_is_read_up_to_the_torn_entry(removals, data):
+    frames = [journal_format.encode_journal_entry(removed) for removed in removals]
+    whole = journal_format.JOURNAL_HEADER + b"".join(frames)
+    length = data.draw(st.integers(0, len(whole)))
+    found = journal_format.decode_journal(whole[:length])
+    complete = 0
+    end = len(journal_format.JOURNAL_HEADER)
+    while complete < len(frames) and end + len(frames[complete]) <= length:
+        end += len(frames[complete])
+        complete += 1
+    assert found.entries == removals[:complete]
+    assert found.torn_bytes == (length - end if length >= len(journal_format.JOURNAL_HEADER) else length)
+
+
+@given(removals, st.data())
+def test_a_damaged_journal_yields_only_written_entries(removals, data):
+    whole = bytearray(
+        journal_format.JOURNAL_HEADER + b"".join(map(journal_format.encode_journal_entry, removals))
+    )
+    place = data.draw(st.integers(0, len(whole) - 1))
+    whole[place] ^= data.draw(st.integers(1, 255))
+    try:
+        found = journal_format.decode_journal(bytes(whole))
+    except UnusableFileError:
+        assert place < len(journal_format.JOURNAL_HEADER)
+    else:
+        assert found.entries == removals[: len(found.entries)]
+        assert len(found.entries) < len(removals)
+        assert found.torn_bytes > 0
+
+
+def test_only_removals_are_journalled():
+    assert journal_format.make_lease_removal(a_write(ports=[1], whole=True)) is None
+    assert journal_format.make_lease_removal(a_write(attached=True)) is None
+    assert journal_format.make_lease_removal(a_write(term=2, n=3, drop=[a_ref(1)])) == LeaseRemoval(
+        "a", 2, 3, [a_ref(1)]
+    )
+    assert journal_format.make_lease_removal(a_write(term=2, n=3, ended=True)) == LeaseRemoval(
+        "a", 2, 3, [], ended=True
+    )
+
+
+def test_a_yielded_lease_is_no_removal():
+    assert journal_format.make_lease_removal(a_write(ended=True, reason="yielded")) is None
+
+
+# --- removals ------------------------------------------------------------------------------------------
+
+
+def after(*gone, at=0.0, pods=(), age=0.0):
+    removals = Removals()
+    removals.add_journal_entry(JournalEntry(at, list(gone), list(pods)), age=age)
+    return removals
+
+
+def left(pieces, *gone):
+    return [
+        (origin, write.id, [record.entry.port for record in write.put])
+        for origin, write in after(*gone).restore_whole_leases(pieces)
+    ]
+
+
+def test_a_removal_applies_to_older_entries_only():
+    piece = (0, a_write(term=2, n=5, ports=[1, 2]))
+    assert left([piece]) == [(0, "a", [1, 2])]
+    for version in ((2, 6), (3, 1)):
+        assert left([piece], LeaseRemoval("a", *version, [a_ref(1)])) == [(0, "a", [2])]
+    for version in ((2, 5), (2, 4), (1, 9)):
+        assert left([piece], LeaseRemoval("a", *version, [a_ref(1)])) == [(0, "a", [1, 2])]
+    assert left([piece], LeaseRemoval("b", 9, 9, [a_ref(1)])) == [(0, "a", [1, 2])]
+
+
+def test_the_latest_removal_counts_in_any_order():
+    piece = (0, a_write(term=2, n=5, ports=[1]))
+    early, late = LeaseRemoval("a", 2, 4, [a_ref(1)]), LeaseRemoval("a", 2, 6, [a_ref(1)])
+    assert left([piece], early, late) == left([piece], late, early) == [(0, "a", [])]
+
+
+def test_a_lease_that_ended_later_is_removed():
+    assert left([(0, a_write(n=5, ports=[1]))], LeaseRemoval("a", 1, 6, ended=True)) == []
+    assert left([(0, a_write(term=2, n=1, ports=[1]))], LeaseRemoval("a", 1, 6, ended=True)) == [
+        (0, "a", [1])
+    ]
+
+
+def test_pieces_of_a_lease_are_joined_by_their_versions():
+    pieces = [
+        (1, a_write(n=5, ports=[1, 2])),
+        (0, a_write("b", ports=[9])),
+        # In between this replica took it over, 1 and 3 were removed, and 3 was registered again.
+        (0, a_write(term=2, n=8, ports=[3], epoch=4)),
+        (0, a_write(term=2, n=8, ports=[4], epoch=4)),
+    ]
+    removals = after(LeaseRemoval("a", 2, 7, [a_ref(1), a_ref(3)]))
+    whole = {write.id: (origin, write) for origin, write in removals.restore_whole_leases(pieces)}
+    origin, write = whole["a"]
+    assert origin == 0
+    assert write.version == (2, 8)
+    assert write.epoch == 4
+    assert write.whole
+    assert [record.entry.port for record in write.put] == [2, 3, 4]
+    assert [record.entry.port for record in whole["b"][1].put] == [9]
+
+
+def test_the_age_of_pods_includes_the_downtime():
+    record = PodRecord(uid="p", age=5.0)
+    assert after(pods=[record], age=60.0).terminating_pods == [PodRecord(uid="p", age=65.0)]
+    assert after(pods=[record], age=-60.0).terminating_pods == [record]
+
+
+def test_a_fenced_pod_stays_fenced():
+    fenced, closed = PodRecord(uid="p", fenced=True, ips=["10.0.0.1"]), PodRecord(uid="p", age=9.0)
+    assert (
+        after(pods=[closed, fenced]).terminating_pods
+        == after(pods=[fenced, closed]).terminating_pods
+        == [fenced]
+    )
+
+
+def test_the_greater_age_of_a_pod_counts():
+    ages = [PodRecord(uid="p", age=age) for age in (3.0, 8.0, 5.0)]
+    assert after(pods=ages).terminating_pods == [PodRecord(uid="p", age=8.0)]
+
+
+def test_entry_references_are_encoded_alike():
+    ref = msgspec.msgpack.decode(msgspec.msgpack.encode(a_ref(1)), type=EntryRef)
+    assert left([(0, a_write(ports=[1]))], LeaseRemoval("a", 1, 2, [ref])) == [(0, "a", [])]

@@ -1,0 +1,654 @@
+"""A restart restores the catalog without removed instances, even if the disk fails."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import random
+import shutil
+import threading
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from killkit import check_life, lives, make_snapshot_manager, save_and_remove
+from registrykit import a_ref, an_entry
+from rollbook.model.identifiers import LeaseId
+from rollbook_common.files import durable_files as files
+from rollbook_registry.discovery.snapshots import snapshots as module
+from rollbook_registry.discovery.snapshots.core.snapshot_format import MAX_SLICE_RECORDS, SnapshotHeader
+from rollbook_registry.discovery.snapshots.snapshots import SnapshotDirectory, SnapshotEvent
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.leases import LeaseKind, PodRecord
+from rollbook_registry.naming.state import ExpiryTimings
+
+WALL = 1_000_000.0
+
+
+def at(lease):
+    """Each lease is on a machine of its own."""
+    return {"ip": f"10.0.0.{ord(lease)}"}
+
+
+class SnapshotHarness:
+    """A catalog with its snapshots in a directory, joined as in the registry."""
+
+    def __init__(self, directory, **options):
+        self.directory = directory
+        self.catalog = Catalog(ExpiryTimings())
+        self.counted = []
+        self.wall = WALL
+        self.snapshots = make_snapshot_manager(
+            self.catalog,
+            directory,
+            **{"wall": lambda: self.wall, "count_event": self.counted.append, **options},
+        )
+
+    async def begin(self):
+        self.saved = await self.snapshots.load_state()
+        self.do(lambda c: c.restore_leases(self.saved.writes, self.saved.pods, 0.0))
+        return self
+
+    def do(self, command):
+        command(self.catalog)
+        for event in self.catalog.take_events():
+            self.snapshots.record_catalog_event(event)
+        self.snapshots.flush_journal()
+
+    def register(self, lease, *ports, **fields):
+        def command(catalog):
+            if catalog.get_lease(LeaseId(lease)) is None:
+                catalog.attach_lease(LeaseId(lease), kind=LeaseKind.SESSION, term=0, holder=lease, now=0.0)
+            catalog.register_entries(
+                LeaseId(lease), [an_entry(port, **at(lease), **fields) for port in ports], 0.0
+            )
+
+        self.do(command)
+
+    def deregister(self, lease, *ports, **fields):
+        self.do(
+            lambda c: c.deregister_entries(
+                LeaseId(lease), [a_ref(port, **at(lease), **fields) for port in ports], 0.0
+            )
+        )
+
+    @property
+    def held(self):
+        return held(self.catalog)
+
+
+def held(catalog):
+    """Return the registered instances as sorted (lease, port)."""
+    return sorted(
+        (id_, ref.port) for id_ in catalog.own_lease_ids() for ref in catalog.get_lease(id_).entries
+    )
+
+
+def on_disk(directory, wall=WALL):
+    """What a registry that starts now would begin with."""
+    found = SnapshotDirectory(directory).load_files(wall)
+    assert not found.problems
+    return sorted((w.id, r.entry.port) for _, w in found.state.writes for r in w.put)
+
+
+@pytest.fixture
+async def begin(tmp_path):
+    """Begin keeping a directory, as often as a test restarts; all of it ends with the test."""
+    harnesses = []
+
+    async def begin(**options):
+        harness = SnapshotHarness(tmp_path, **options)
+        harnesses.append(harness)
+        return await harness.begin()
+
+    yield begin
+    for harness in harnesses:
+        harness.snapshots._changed = False
+        await harness.snapshots.close()
+
+
+async def test_without_files_the_catalog_is_empty_and_nothing_is_logged(begin, tmp_path):
+    harness = await begin()
+    assert harness.saved[:3] == ([], [], None)
+    assert harness.counted == [SnapshotEvent.NO_SNAPSHOT]
+    assert list(tmp_path.iterdir()) == []
+
+
+async def test_a_restart_restores_the_saved_catalog(begin):
+    harness = await begin()
+    harness.register("a", 1, 2)
+    harness.register("b", 3, owner="pod-b")
+    harness.do(lambda c: c.mark_pods_terminating(["pod-c"], 0.0))
+    await harness.snapshots.close()
+    again = await begin()
+    assert again.held == [("a", 1), ("a", 2), ("b", 3)]
+    assert "pod-c" in again.catalog.pods
+    assert again.counted == [SnapshotEvent.LOADED]
+    assert all(write.whole for _, write in again.saved.writes)
+    assert again.saved.header == SnapshotHeader(
+        saved=WALL, boot="boot", ordinal=0, generation=again.saved.header.generation
+    )
+
+
+async def test_instances_removed_after_the_snapshot_do_not_come_back(begin):
+    harness = await begin()
+    for lease in "abcd":
+        harness.register(lease, 1, 2)
+    harness.register("e", 3, 4, owner="pod-e")
+    harness.register("f", 5, owner="pod-f")
+    assert await harness.snapshots.save_snapshot()
+    harness.deregister("a", 1)
+    harness.do(lambda c: c.release_lease(LeaseId("b"), 0.0))
+    harness.do(lambda c: c.mark_pods_terminating(["pod-e"], 0.0))
+    harness.wall += 100
+    # No goodbye: it was killed.
+    again = await begin(wall=lambda: WALL + 160)
+    assert again.held == harness.held == [("a", 2), ("c", 1), ("c", 2), ("d", 1), ("d", 2), ("f", 5)]
+    assert again.saved.pods == [PodRecord(uid="pod-e", age=160.0)]
+
+
+async def test_instances_removed_during_an_attach_do_not_come_back(begin):
+    harness = await begin()
+    harness.register("a", 1, 2)
+    assert await harness.snapshots.save_snapshot()
+
+    def attach_without(catalog):
+        # One command, one record: a whole one, in which the drop would not show by itself.
+        catalog._acquire_lease(LeaseId("a"), kind=LeaseKind.SESSION, term=1, epoch=0, now=0.0)
+        catalog.deregister_entries(LeaseId("a"), [a_ref(1, **at("a"))], 0.0)
+
+    harness.do(attach_without)
+    assert (await begin()).held == [("a", 2)]
+
+
+async def test_instances_registered_again_after_a_removal_are_saved(begin):
+    harness = await begin()
+    harness.register("a", 1)
+    assert await harness.snapshots.save_snapshot()
+    harness.deregister("a", 1)
+    harness.register("a", 1)
+    assert on_disk(harness.directory) == []
+    assert await harness.snapshots.save_snapshot()
+    assert on_disk(harness.directory) == [("a", 1)]
+
+
+async def test_fences_outlive_a_snapshot_that_cannot_be_used(begin, tmp_path):
+    harness = await begin()
+    harness.register("a", 1)
+    assert await harness.snapshots.save_snapshot()
+    harness.do(lambda c: c.mark_pods_terminating(["pod-e"], 0.0))
+    (tmp_path / "snapshot").write_bytes(b"RLBKSNAP something else")
+    again = await begin()
+    assert again.held == []
+    assert "pod-e" in again.catalog.pods
+
+
+async def test_ages_continue_during_downtime_and_never_decrease(begin):
+    harness = await begin()
+    harness.do(lambda c: c.apply_pod_records([PodRecord(uid="p", fenced=True, age=50.0)], 0.0))
+    await harness.snapshots.close()
+    assert (await begin(wall=lambda: WALL + 1000)).saved.pods == [PodRecord(uid="p", fenced=True, age=1050.0)]
+    assert (await begin(wall=lambda: WALL - 1000)).saved.pods == [PodRecord(uid="p", fenced=True, age=1050.0)]
+
+
+async def test_a_large_lease_is_saved_in_pieces_and_restored_whole(begin):
+    harness = await begin()
+    ports = range(1, 4 * MAX_SLICE_RECORDS)
+    harness.register("a", *ports)
+    assert all(
+        len(write.put) <= MAX_SLICE_RECORDS
+        for _, write in harness.catalog.split_lease_writes(MAX_SLICE_RECORDS)
+    )
+    assert await harness.snapshots.save_snapshot()
+    again = await begin()
+    assert len(again.saved.writes) == 1
+    assert again.held == [("a", port) for port in ports]
+
+
+async def test_without_changes_nothing_is_saved(begin, monkeypatch):
+    harness = await begin(interval=0.01)
+    saves = asyncio.Queue()
+    save = harness.snapshots.save_snapshot
+
+    async def counted():
+        saves.put_nowait(await save())
+
+    monkeypatch.setattr(harness.snapshots, "save_snapshot", counted)
+    running = asyncio.create_task(harness.snapshots.save_snapshots_periodically())
+    harness.register("a", 1)
+    await asyncio.wait_for(saves.get(), 5)
+    await asyncio.sleep(0.1)
+    assert saves.empty()
+    harness.deregister("a", 1)
+    await asyncio.wait_for(saves.get(), 5)
+    running.cancel()
+
+
+@pytest.mark.parametrize(
+    ("took", "interval", "seconds"),
+    [(0.0, 30.0, 1.0), (0.01, 30.0, 1.0), (0.1, 30.0, 5.0), (2.0, 30.0, 30.0), (0.0, 0.5, 0.5)],
+)
+def test_small_catalogs_are_saved_soon_and_saving_never_exceeds_its_share(took, interval, seconds):
+    assert module.snapshot_pause(took, interval) == pytest.approx(seconds)
+
+
+async def test_a_change_is_saved_long_before_the_interval_is_over(begin, monkeypatch):
+    monkeypatch.setattr(module, "MIN_PAUSE", 0.01)
+    harness = await begin(interval=3600)
+    running = asyncio.create_task(harness.snapshots.save_snapshots_periodically())
+    harness.register("a", 1)
+    async with asyncio.timeout(30):
+        while SnapshotEvent.SAVED not in harness.counted:
+            await asyncio.sleep(0.01)
+    running.cancel()
+
+
+async def test_removals_are_written_to_the_journal_at_the_end_of_the_loop_iteration(begin, tmp_path):
+    harness = await begin()
+    harness.register("a", 1, 2)
+    assert await harness.snapshots.save_snapshot()
+    # The test does not call flush_journal.
+    harness.catalog.deregister_entries(LeaseId("a"), [a_ref(1, **at("a"))], 0.0)
+    for event in harness.catalog.take_events():
+        harness.snapshots.record_catalog_event(event)
+    await asyncio.sleep(0)
+    assert on_disk(tmp_path) == [("a", 2)]
+
+
+async def test_a_removal_is_in_the_journal_before_its_response(start, tmp_path):
+    server = (await start()).server
+    server.registry.apply(
+        lambda c, now: c.attach_lease(LeaseId("a"), kind=LeaseKind.SESSION, term=0, holder="a", now=now)
+    )
+    server.registry.apply(lambda c, now: c.register_entries(LeaseId("a"), [an_entry(1), an_entry(2)], now))
+    assert await server.snapshots.save_snapshot()
+    # Nothing else has its turn between the command and the look at the disk.
+    server.registry.apply(lambda c, now: c.deregister_entries(LeaseId("a"), [a_ref(1)], now))
+    assert on_disk(tmp_path) == [("a", 2)]
+
+
+async def test_many_removals_are_one_write(begin, monkeypatch):
+    harness = await begin()
+    harness.register("a", *range(1, 100))
+    writes = []
+    write = os.write
+    monkeypatch.setattr(os, "write", lambda fd, data: writes.append(len(data)) or write(fd, data))
+    harness.do(lambda c: c.mark_pods_terminating([f"pod-{n}" for n in range(100)], 0.0))
+    assert len(writes) == 1
+
+
+# --- what cannot be used -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("data", "reason"),
+    [
+        (b"", "truncated"),
+        (b"ELF or so", "foreign"),
+        (b"RLBKSNAP\xff\xff and more", "future_version"),
+        (b"RLBKSNAP\x00\x01" + bytes(50), "damaged"),
+    ],
+)
+async def test_an_unusable_snapshot_is_renamed_and_logged_once(begin, tmp_path, monkeypatch, data, reason):
+    lines = []
+    monkeypatch.setattr(
+        module.log, "warning", lambda event, **fields: lines.append((event, fields)), raising=False
+    )
+    (tmp_path / "snapshot").write_bytes(data)
+    harness = await begin()
+    assert harness.held == []
+    assert harness.counted == [SnapshotEvent.SET_ASIDE, SnapshotEvent.NO_SNAPSHOT]
+    ((event, fields),) = lines
+    assert event == "set_aside"
+    assert fields["file"] == str(tmp_path / "snapshot")
+    assert fields["reason"] == reason
+    assert "snapshot.damaged-1" in fields["detail"]
+    assert (tmp_path / "snapshot.damaged-1").read_bytes() == data
+    harness.register("a", 1)
+    assert await harness.snapshots.save_snapshot()
+    assert on_disk(tmp_path) == [("a", 1)]
+
+
+async def test_any_changed_byte_leads_to_a_start_with_all_or_nothing(begin, tmp_path):
+    harness = await begin()
+    harness.register("a", 1, 2)
+    harness.register("b", 3)
+    assert await harness.snapshots.save_snapshot()
+    good = (tmp_path / "snapshot").read_bytes()
+    for place in range(len(good)):
+        bad = bytearray(good)
+        bad[place] ^= 1 << place % 8
+        (tmp_path / "snapshot").write_bytes(bad)
+        loaded = SnapshotDirectory(tmp_path).load_files(WALL)
+        assert loaded.state.writes == []
+        assert [note.event for note in loaded.problems] == [SnapshotEvent.SET_ASIDE]
+    assert len(list(tmp_path.glob("snapshot.damaged-*"))) == files.MAX_DAMAGED_FILES
+    assert (tmp_path / f"snapshot.damaged-{len(good)}").exists()
+
+
+async def test_a_torn_journal_counts_up_to_where_it_is_torn(begin, tmp_path):
+    harness = await begin()
+    harness.register("a", 1, 2, 3)
+    assert await harness.snapshots.save_snapshot()
+    harness.deregister("a", 1)
+    harness.deregister("a", 2)
+    (path,) = tmp_path.glob("journal-*")
+    path.write_bytes(path.read_bytes()[:-5])
+    again = await begin()
+    assert again.held == [("a", 2), ("a", 3)]
+    assert again.counted == [SnapshotEvent.JOURNAL_TORN, SnapshotEvent.LOADED]
+    # And what is removed now does not end up behind the tear.
+    again.deregister("a", 3)
+    assert (await begin()).held == [("a", 2)]
+
+
+async def test_a_foreign_journal_is_set_aside(begin, tmp_path):
+    (tmp_path / "journal-3").write_bytes(b"not one of ours")
+    harness = await begin()
+    assert harness.counted == [SnapshotEvent.SET_ASIDE, SnapshotEvent.NO_SNAPSHOT]
+    assert (tmp_path / "journal.damaged-1").exists()
+
+
+async def test_half_written_files_are_cleaned_up(begin, tmp_path):
+    (tmp_path / "snapshot.tmp").write_bytes(b"half")
+    await begin()
+    assert not (tmp_path / "snapshot.tmp").exists()
+
+
+async def test_what_cannot_be_read_is_set_aside_and_no_later_snapshot_fails(begin, tmp_path):
+    (tmp_path / "snapshot").mkdir()
+    harness = await begin()
+    assert harness.counted == [SnapshotEvent.UNREADABLE, SnapshotEvent.NO_SNAPSHOT]
+    assert (tmp_path / "snapshot.damaged-1").is_dir()
+    harness.register("a", 1)
+    assert await harness.snapshots.save_snapshot()
+
+
+# --- a disk that fails ---------------------------------------------------------------------------------
+
+
+def failing(monkeypatch, name, error=errno.ENOSPC):
+    """Let a system call fail until ``failing`` is False."""
+    real = getattr(os, name)
+    state = {"failing": True}
+
+    def call(*arguments, **options):
+        if state["failing"]:
+            raise OSError(error, os.strerror(error))
+        return real(*arguments, **options)
+
+    monkeypatch.setattr(os, name, call)
+    return state
+
+
+@pytest.mark.parametrize("name", ["open", "write", "fsync"])
+async def test_a_failing_disk_is_logged_once_counted_and_tried_again(begin, tmp_path, monkeypatch, name):
+    lines = []
+    monkeypatch.setattr(module.log, "error", lambda event, **fields: lines.append(event), raising=False)
+    harness = await begin()
+    harness.register("a", 1, 2)
+    assert await harness.snapshots.save_snapshot()
+    disk = failing(monkeypatch, name)
+    for _ in range(3):
+        assert not await harness.snapshots.save_snapshot()
+    assert lines == ["save_failed"]
+    assert harness.counted.count(SnapshotEvent.SAVE_FAILED) == 3
+    disk["failing"] = False
+    # The former snapshot, with its journals, is what counts meanwhile.
+    harness.deregister("a", 1)
+    assert on_disk(tmp_path) == [("a", 2)]
+    assert not list(tmp_path.glob("*.tmp"))
+    assert await harness.snapshots.save_snapshot()
+    assert on_disk(tmp_path) == [("a", 2)]
+    assert len(list(tmp_path.glob("journal-*"))) <= 1
+
+
+async def test_a_hanging_disk_does_not_stop_the_registry(begin, tmp_path, monkeypatch):
+    """As while a file system is frozen for a volume snapshot."""
+    harness = await begin()
+    harness.register("a", 1, 2, 3)
+    assert await harness.snapshots.save_snapshot()
+    goes_on, write = threading.Event(), os.write
+    monkeypatch.setattr(os, "write", lambda *arguments: goes_on.wait(20) and write(*arguments))
+    harness.deregister("a", 1)
+    harness.deregister("a", 2)
+    assert harness.counted.count(SnapshotEvent.JOURNAL_FAILED) == 2
+    goes_on.set()
+    assert await harness.snapshots.save_snapshot()
+    assert on_disk(tmp_path) == [("a", 3)]
+
+
+async def test_a_removal_missing_in_the_journal_triggers_a_snapshot_at_once(begin, tmp_path, monkeypatch):
+    monkeypatch.setattr(module, "MIN_PAUSE", 0.01)
+    harness = await begin()
+    harness.register("a", 1, 2)
+    assert await harness.snapshots.save_snapshot()
+    disk = failing(monkeypatch, "write")
+    harness.deregister("a", 1)
+    assert SnapshotEvent.JOURNAL_FAILED in harness.counted
+    disk["failing"] = False
+    assert on_disk(tmp_path) == [("a", 1), ("a", 2)]
+    running = asyncio.create_task(harness.snapshots.save_snapshots_periodically())
+    async with asyncio.timeout(10):
+        while harness.counted.count(SnapshotEvent.SAVED) < 2:
+            await asyncio.sleep(0.01)
+    running.cancel()
+    assert on_disk(tmp_path) == [("a", 2)]
+
+
+async def test_an_append_that_was_cut_short_is_taken_back(begin, tmp_path, monkeypatch):
+    harness = await begin()
+    harness.register("a", 1, 2, 3)
+    assert await harness.snapshots.save_snapshot()
+    harness.deregister("a", 1)
+    write = os.write
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "write", lambda fd, data: write(fd, data[:10]))
+        harness.deregister("a", 2)
+    assert SnapshotEvent.JOURNAL_FAILED in harness.counted
+    harness.deregister("a", 3)
+    assert on_disk(tmp_path) == [("a", 2)]
+
+
+async def test_a_long_journal_asks_for_a_snapshot_and_never_fills_the_disk(begin, tmp_path, monkeypatch):
+    monkeypatch.setattr(module, "LONG_JOURNAL", 2_000)
+    monkeypatch.setattr(module, "MAX_JOURNALS", 5_000)
+    harness = await begin()
+    await harness.snapshots.save_snapshot()
+    disk = failing(monkeypatch, "fsync")
+    for n in range(1000):
+        harness.do(lambda c, n=n: c.mark_pods_terminating([f"pod-{n}"], 0.0))
+        if n % 20 == 0:
+            assert not await harness.snapshots.save_snapshot()
+    assert sum(path.stat().st_size for path in tmp_path.glob("journal-*")) <= 5_000
+    assert harness.snapshots._save_requested.is_set() is False, (
+        "as long as the disk fails, hurrying is no use"
+    )
+    disk["failing"] = False
+    assert await harness.snapshots.save_snapshot()
+    for n in range(100):
+        harness.do(lambda c, n=n: c.mark_pods_terminating([f"other-{n}"], 0.0))
+    assert harness.snapshots._save_requested.is_set()
+    harness.snapshots.flush_journal()
+    assert len(SnapshotDirectory(tmp_path).load_files(WALL).state.pods) == 1100
+
+
+async def test_a_mistake_while_saving_does_not_end_it(begin, monkeypatch):
+    monkeypatch.setattr(module, "MIN_PAUSE", 0.01)
+    harness = await begin(interval=0.01)
+    leases = harness.snapshots._leases
+    calls = []
+
+    def wrong():
+        calls.append(1)
+        if len(calls) == 1:
+            raise KeyError("a mistake")
+        return leases()
+
+    harness.snapshots._leases = wrong
+    running = asyncio.create_task(harness.snapshots.save_snapshots_periodically())
+    harness.register("a", 1)
+    async with asyncio.timeout(10):
+        while SnapshotEvent.SAVED not in harness.counted:
+            await asyncio.sleep(0.01)
+    running.cancel()
+    assert SnapshotEvent.SAVE_FAILED in harness.counted
+
+
+async def test_a_save_that_is_cancelled_leaves_the_former_one_and_is_done_again_at_the_end(begin, tmp_path):
+    harness = await begin()
+    harness.register("a", 1)
+    assert await harness.snapshots.save_snapshot()
+    harness.register("b", 2)
+    reached = asyncio.Event()
+    leases = harness.snapshots._leases
+
+    def slow():
+        reached.set()
+        yield from leases()
+
+    harness.snapshots._leases = slow
+    saving = asyncio.create_task(harness.snapshots.save_snapshot())
+    await reached.wait()
+    saving.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await saving
+    assert saving.cancelled()
+    assert on_disk(tmp_path) == [("a", 1)]
+    await harness.snapshots.close()
+    assert on_disk(tmp_path) == [("a", 1), ("b", 2)]
+    assert not list(tmp_path.glob("*.tmp"))
+
+
+async def test_files_are_readable_by_their_owner_only(begin, tmp_path):
+    harness = await begin()
+    harness.register("a", 1, 2)
+    await harness.snapshots.save_snapshot()
+    harness.deregister("a", 1)
+    assert {path.stat().st_mode & 0o777 for path in tmp_path.iterdir()} == {0o600}
+
+
+# --- any order of events -------------------------------------------------------------------------------
+
+keys = st.tuples(st.sampled_from("abc"), st.integers(1, 6))
+steps = st.one_of(
+    st.tuples(st.just("register"), keys),
+    st.tuples(st.just("deregister"), keys),
+    st.tuples(st.just("release"), keys),
+    st.tuples(st.just("attach"), keys),
+    st.tuples(st.just("close"), st.integers(1, 6)),
+    st.tuples(st.sampled_from(["save", "fail", "kill", "kill before cleaning up"]), st.none()),
+)
+
+
+class Life:
+    """Runs steps, some of them between the slices of a snapshot, and knows what a restart must bring back."""
+
+    def __init__(self, directory):
+        self.directory = directory
+        self.closed = set()
+        self.since = {}
+        """The number of the snapshot since which each instance has been registered without a break."""
+        self.count = 0
+        self.kept = 0
+
+    async def run(self, steps):
+        self.steps = iter(steps)
+        self.harness = await SnapshotHarness(self.directory, leases=self.leases).begin()
+        for step in self.steps:
+            await self.step(step)
+        await self.kill()
+
+    def leases(self):
+        for piece in self.harness.catalog.split_lease_writes(2):
+            yield piece
+            step = next(self.steps, None)
+            if step is not None and step[1] is not None:
+                self.change(step)
+            elif step is not None and step[0] == "fail":
+                raise OSError(errno.EIO, "disk")
+
+    async def step(self, step):
+        if step[1] is not None:
+            self.change(step)
+        elif step[0].startswith("kill"):
+            if step[0] != "kill":
+                # Dies when the snapshot is in its place, and the old journals are still there.
+                self.harness.snapshots._disk.remove_old_journals = lambda before: None
+                await self.save()
+            await self.kill()
+        else:
+            await self.save()
+
+    async def save(self):
+        self.count += 1
+        if await self.harness.snapshots.save_snapshot():
+            self.kept = self.count
+
+    def change(self, step):
+        what, about = step
+        harness = self.harness
+        if what == "close":
+            uid = f"pod-{about}"
+            self.closed.add(uid)
+            harness.do(lambda c: c.mark_pods_terminating([uid], 0.0))
+        else:
+            lease, port = about
+            id_, owner = LeaseId(lease), f"pod-{port}" if port % 2 else ""
+            if what == "register" and owner not in self.closed:
+                harness.register(lease, port, owner=owner)
+            elif what == "attach":
+                harness.do(
+                    lambda c: c.attach_lease(id_, kind=LeaseKind.SESSION, term=0, holder=object(), now=0.0)
+                )
+            elif (
+                harness.catalog.get_lease(id_) is not None
+                and harness.catalog.get_lease(id_).holder is not None
+            ):
+                if what == "deregister":
+                    harness.deregister(lease, port, owner=owner)
+                elif what == "release":
+                    harness.do(lambda c: c.release_lease(id_, 0.0))
+        there = set(harness.held)
+        self.since = {key: self.since.get(key, self.count) for key in there}
+
+    async def kill(self):
+        """Die, and begin again with what is on the disk."""
+        before = set(self.harness.held)
+        self.harness.snapshots._worker.shutdown()
+        self.harness = await SnapshotHarness(self.directory, leases=self.leases).begin()
+        after = set(self.harness.held)
+        assert after <= before, "something that was removed is back"
+        # What was there before the snapshot that counts was begun, and all the time since, must be back.
+        assert {key for key, since in self.since.items() if since < self.kept} <= after
+        assert self.closed == {uid for uid in self.closed if uid in self.harness.catalog.pods}
+        assert not {SnapshotEvent.SET_ASIDE, SnapshotEvent.JOURNAL_TORN, SnapshotEvent.UNREADABLE} & set(
+            self.harness.counted
+        )
+        self.since = {key: self.since[key] for key in after}
+
+
+@settings(max_examples=150)
+@given(steps=st.lists(steps, max_size=60))
+def test_nothing_that_was_removed_comes_back_and_nothing_that_was_saved_is_missing(steps, tmp_path_factory):
+    directory = tmp_path_factory.mktemp("life")
+    asyncio.run(Life(directory).run(steps))
+    shutil.rmtree(directory)
+
+
+# --- killed --------------------------------------------------------------------------------------------
+
+
+@pytest.mark.thorough
+def test_after_a_kill_at_any_moment_removed_instances_stay_removed(tmp_path):
+    events: list[tuple[str, str, list[tuple[str, int]]]] = []
+
+    def after(new_events):
+        events.extend(new_events)
+        check_life(tmp_path, events)
+
+    lives(tmp_path, save_and_remove, count=25, seed=random.randrange(10**6), after=after)
+    assert {what for what, _, _ in events} == {"saved", "entries", "lease", "pod"}

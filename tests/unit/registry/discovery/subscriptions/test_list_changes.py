@@ -1,0 +1,220 @@
+"""Clients that apply changes have exactly the registry's list."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from registrykit import ORDERS, SimulatedCatalog, an_entry
+from rollbook import protocol
+from rollbook._session.core.state import SessionState
+from rollbook.events import ListChanged
+from rollbook.model.digest import compute_list_digest, format_digest
+from rollbook.model.identifiers import LeaseId
+from rollbook_registry.discovery.subscriptions.subscriptions import Subscriber, Subscriptions
+from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
+
+if TYPE_CHECKING:
+    from rollbook.model import Instance
+
+
+class Line(Subscriber):
+    """A subscriber that is sent what there is for it, until it takes no more."""
+
+    def __init__(self, codec, down):
+        super().__init__(codec)
+        self.down = down
+
+    def send_frame(self, data):
+        assert not self.blocked
+        self.down.append(data)
+
+
+class Wire:
+    """A subscriber's session, its client, and what is on its way between them."""
+
+    def __init__(self, world, subprotocol):
+        self.world = world
+        self.codec = protocol.FrameCodec(subprotocol)
+        self.client = SessionState(LeaseId("reader"))
+        self.client.follow_service(ORDERS)
+        self.mirror: dict[str, Instance] = {}
+        self.snapshots = 0
+        self.connect()
+
+    def connect(self):
+        self.up: deque[bytes] = deque()
+        self.down: deque[bytes] = deque()
+        self.answers: list = []
+        self.subscriber = Line(self.codec, self.down)
+        self.client.on_connected(0.0)
+        self.send()
+
+    def reconnect(self):
+        self.world.subscriptions.remove_subscriber(self.subscriber)
+        self.client.on_disconnected()
+        self.connect()
+
+    def send(self):
+        self.up.extend(self.codec.encode_frame(f) for f in self.client.take_outgoing_frames())
+        for event in self.client.take_session_events():
+            assert isinstance(event, ListChanged)
+            # A client that applies only the events has the same list.
+            for instance in event.change.put:
+                self.mirror[instance.key] = instance
+            for key in event.change.drop:
+                del self.mirror[key]
+        assert self.mirror == {i.key: i for i in self.client.views[ORDERS].instances}
+
+    def registry_reads(self):
+        subscriptions = self.world.subscriptions
+        frame = self.codec.decode_client_frame(self.up.popleft())
+        if isinstance(frame, protocol.Ack):
+            subscriptions.acknowledge_revision(self.subscriber, ORDERS, frame.revision)
+        else:
+            subscriptions.subscribe_service(
+                self.subscriber, ORDERS, revision=frame.revision, digest=frame.digest
+            )
+            current = subscriptions.unchanged_list_frame(ORDERS, self.subscriber)
+            if current is not None:
+                self.send_response(self.codec.encode_frame(current))
+
+    def send_response(self, data):
+        # At once, or before anything else that is sent.
+        (self.answers if self.subscriber.blocked else self.down).append(data)
+
+    def registry_writes(self):
+        self.world.subscriptions.send_pending(1)
+
+    def block(self):
+        self.subscriber.blocked = True
+
+    def unblock(self):
+        self.subscriber.blocked = False
+        self.down.extend(self.answers)
+        self.answers.clear()
+        self.world.subscriptions.resume_subscriber(self.subscriber)
+
+    def client_reads(self):
+        frame = self.codec.decode_registry_frame(self.down.popleft())
+        self.snapshots += isinstance(frame, protocol.Snapshot)
+        self.client.on_frame_received(frame, 0.0)
+        view = self.client.views[ORDERS]
+        if frame.revision == view.revision:
+            assert view.digest == (frame.digest or view.digest)
+        self.send()
+
+    def settle(self):
+        self.unblock()
+        for _ in range(50):
+            while self.up:
+                self.registry_reads()
+            self.world.subscriptions.send_pending(1000)
+            while self.down:
+                self.client_reads()
+            if not self.up:
+                return
+        raise AssertionError("they never come to rest")
+
+
+class World:
+    def __init__(self, wires):
+        self.state = SimulatedCatalog()
+        self.subscriptions = Subscriptions(
+            boot="b1", get_service=self.state.catalog.get_service,
+            services_in=self.state.catalog.services.services_in, wall=lambda: 0.0, clock=lambda: 0.0,
+            on_acknowledged=lambda _: None, on_coalesced=lambda _: None,
+        )  # fmt: skip
+        self.subscriptions.end_initial_sync()
+        self.wires = [Wire(self, s) for s in wires]
+
+    def deliver_events(self):
+        for event in self.state.take():
+            if isinstance(event, ServiceChanged):
+                self.subscriptions.queue_service_change(event)
+            elif isinstance(event, ServiceRemoved):
+                self.subscriptions.handle_service_removal(event)
+
+
+ports = st.integers(1, 4)
+steps = st.one_of(
+    st.tuples(st.just("put"), ports, st.sampled_from([1.0, 2.0])),
+    st.tuples(st.just("drop"), ports),
+    st.tuples(st.just("pass"), st.sampled_from([1.0, 20.0, 70.0])),
+    *[
+        st.tuples(st.just(what), st.integers(0, 1))
+        for what in ("read", "write", "get", "refresh", "all", "reconnect", "block", "unblock")
+    ],
+)
+
+
+@settings(max_examples=200)
+@given(st.lists(steps, min_size=20, max_size=60))
+def test_clients_that_apply_changes_have_exactly_the_list_however_slow(steps):
+    world = World([protocol.MSGPACK_SUBPROTOCOL, protocol.JSON_SUBPROTOCOL])
+    for what, argument, *more in steps:
+        if what == "put":
+            world.state.enter("a", an_entry(argument, weight=more[0]))
+        elif what == "drop":
+            world.state.deregister("a", an_entry(argument).ref)
+        elif what == "pass":
+            world.state.wait(argument)
+        else:
+            wire = world.wires[argument]
+            if what == "read" and wire.up:
+                wire.registry_reads()
+            elif what == "write":
+                wire.registry_writes()
+            elif what == "get" and wire.down:
+                wire.client_reads()
+            elif what == "refresh":
+                wire.client.refresh_list(ORDERS)
+                wire.send()
+            elif what == "all":
+                wire.settle()
+            elif what in {"reconnect", "block", "unblock"}:
+                getattr(wire, what)()
+        world.deliver_events()
+    for wire in world.wires:
+        wire.settle()
+        service = world.state.catalog.get_service(ORDERS)
+        listed = service.instances if service else {}
+        view = wire.client.views[ORDERS]
+        assert {i.key: i for i in view.instances} == listed
+        assert view.digest == format_digest(compute_list_digest(listed.values()))
+
+
+@pytest.mark.parametrize("subprotocol", protocol.SUBPROTOCOLS)
+def test_a_fast_client_needs_only_one_whole_list(subprotocol):
+    world = World([subprotocol])
+    (wire,) = world.wires
+    wire.settle()
+    for n in range(300):
+        world.state.enter("a", an_entry(n % 7 + 1, weight=float(n)))
+        world.deliver_events()
+        wire.settle()
+    assert wire.snapshots == 1
+    assert len(wire.mirror) == 7
+
+
+def test_a_list_that_returned_to_a_known_state_is_not_taken_for_a_later_one():
+    world = World([protocol.MSGPACK_SUBPROTOCOL])
+    (wire,) = world.wires
+    world.state.enter("a", an_entry(1))
+    world.deliver_events()
+    wire.settle()
+    # A delta is on its way; the client, who has not seen it, compares its list with the registry's.
+    world.state.register("a", an_entry(2))
+    world.deliver_events()
+    wire.registry_writes()
+    wire.client.refresh_list(ORDERS)
+    wire.send()
+    # When this is read, the list is again the one that the client's request named.
+    world.state.deregister("a", an_entry(2).ref)
+    world.deliver_events()
+    wire.settle()
+    assert [i.port for i in wire.client.views[ORDERS].instances] == [1]

@@ -1,0 +1,772 @@
+"""Subscribers get each change once, encoded once; slow ones get a coalesced diff."""
+
+from __future__ import annotations
+
+import pytest
+
+from registrykit import ORDERS, Patient, SimulatedCatalog, an_entry, key_of
+from rollbook import protocol
+from rollbook.model.digest import format_digest
+from rollbook.patterns import Pattern
+from rollbook_registry.discovery.subscriptions.subscriptions import Subscriber, Subscriptions
+from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
+from rollbook_registry.naming.services import MAX_LOGGED_CHANGES
+
+
+class Counting(protocol.FrameCodec):
+    """Counts the encoded frames."""
+
+    def __init__(self, subprotocol=protocol.MSGPACK_SUBPROTOCOL):
+        super().__init__(subprotocol)
+        spell_out = self.encode_frame
+        self.count = 0
+
+        def encode(frame):
+            self.count += 1
+            return spell_out(frame)
+
+        self.encode_frame = encode
+
+
+class SubscriptionsHarness:
+    """A catalog with its subscriptions, joined as in the registry."""
+
+    def __init__(self):
+        self.state = SimulatedCatalog()
+        self.now = 0.0
+        self.pushed = []
+        self.coalesced = 0
+        self.subscriptions = Subscriptions(
+            boot="b1", get_service=self.state.catalog.get_service,
+            services_in=self.state.catalog.services.services_in, wall=lambda: 1000.0 + self.now,
+            clock=lambda: self.now, on_acknowledged=self.pushed.append, on_coalesced=self.count_coalesced,
+        )  # fmt: skip
+        self.woken = 0
+        self.subscriptions.on_pending = self.wake
+        self.state.enter("a", an_entry())
+        self.deliver_events()
+
+    def wake(self):
+        self.woken += 1
+
+    def count_coalesced(self, count):
+        self.coalesced += count
+
+    def deliver_events(self):
+        for event in self.state.take():
+            if isinstance(event, ServiceChanged):
+                self.subscriptions.queue_service_change(event)
+            elif isinstance(event, ServiceRemoved):
+                self.subscriptions.handle_service_removal(event)
+
+    def enter(self, *entries, lease="a"):
+        self.state.enter(lease, *entries)
+        self.deliver_events()
+
+    def number(self, key=ORDERS):
+        return self.state.catalog.get_service(key).version
+
+    def revision(self, key=ORDERS):
+        return self.subscriptions.format_revision(self.number(key))
+
+
+class Reader:
+    """A subscriber whose client acknowledges when a test says so."""
+
+    def __init__(self, harness, codec=None, key=ORDERS, revision="", digest=""):
+        self.harness = harness
+        self.key = key
+        self.codec = codec or Counting()
+        self.subscriber = Patient(harness.subscriptions, self.codec)
+        harness.subscriptions.subscribe_service(self.subscriber, key, revision=revision, digest=digest)
+
+    def take(self):
+        return [self.codec.decode_registry_frame(data) for data in self.subscriber.take()]
+
+    def ack(self, revision=None):
+        revision = revision or self.harness.revision(self.key)
+        self.harness.subscriptions.acknowledge_revision(self.subscriber, self.key, revision)
+
+    def take_one(self):
+        (frame,) = self.take()
+        return frame
+
+
+class Live(Subscriber):
+    """A subscriber that is sent what there is for it, and acknowledges when a test says so."""
+
+    def __init__(self, harness, *keys, codec=None, **limits):
+        super().__init__(codec or Counting(), **limits)
+        self.harness = harness
+        self.got = []
+        self.block_after = None
+        for key in keys:
+            harness.subscriptions.subscribe_service(self, key, revision="", digest="")
+
+    def send_frame(self, data):
+        assert not self.blocked
+        self.got.append(self.encoding.decode_registry_frame(data))
+        if self.block_after is not None and len(self.got) >= self.block_after:
+            self.blocked = True
+
+    def take(self):
+        taken, self.got = self.got, []
+        return taken
+
+    def ack(self):
+        for key in list(self.subscriptions):
+            self.harness.subscriptions.acknowledge_revision(self, key, self.harness.revision(key))
+
+
+@pytest.fixture
+def harness():
+    return SubscriptionsHarness()
+
+
+@pytest.fixture
+def reader(harness):
+    reader = Reader(harness)
+    reader.take()
+    reader.ack()
+    return reader
+
+
+def test_a_new_subscriber_gets_the_whole_list_with_revision_and_digest(harness):
+    reader = Reader(harness)
+    snapshot = reader.take_one()
+    assert [i.port for i in snapshot.instances] == [8080]
+    assert snapshot.revision == harness.revision()
+    assert snapshot.digest == format_digest(harness.state.catalog.get_service(ORDERS).digest)
+    assert snapshot.settled is False
+    harness.subscriptions.end_initial_sync()
+    assert Reader(harness).take_one().settled is True
+
+
+def test_an_unknown_service_has_an_empty_list(harness):
+    snapshot = Reader(harness, key=key_of("none")).take_one()
+    assert (snapshot.instances, snapshot.revision, snapshot.digest) == ([], "b1.0", format_digest(0))
+
+
+def test_a_change_is_a_diff_from_the_sent_list(harness, reader):
+    before = harness.revision()
+    harness.now = 5.0
+    harness.enter(an_entry(81))
+    delta = reader.take_one()
+    assert (delta.base, delta.revision, delta.at) == (before, harness.revision(), 1005.0)
+    assert ([i.port for i in delta.put], delta.drop) == ([81], [])
+    assert reader.take() == []
+
+
+def test_all_at_the_same_base_share_one_encoding(harness):
+    shared = Counting()
+    readers = [Reader(harness, shared) for _ in range(100)]
+    for reader in readers:
+        reader.take()
+        reader.ack()
+    assert shared.count == 1
+    harness.enter(an_entry(81))
+    for reader in readers:
+        reader.take()
+    assert shared.count == 2
+    other = Reader(harness, Counting(protocol.JSON_SUBPROTOCOL))
+    other.take()
+    assert (other.codec.count, shared.count) == (1, 2)
+
+
+def test_changes_while_one_is_on_its_way_are_merged_into_the_next(harness, reader):
+    harness.enter(an_entry(81))
+    first = reader.take_one()
+    for port in (82, 83, 84):
+        harness.enter(an_entry(port))
+        # Nothing is queued for it meanwhile.
+        assert reader.take() == []
+    harness.state.deregister("a", an_entry(82).ref)
+    harness.deliver_events()
+    assert reader.take() == []
+    assert harness.coalesced == 4
+    reader.ack(first.revision)
+    second = reader.take_one()
+    assert second.base == first.revision
+    assert sorted(i.port for i in second.put) == [83, 84]
+    reader.ack()
+    assert reader.take() == []
+
+
+def test_changes_before_the_session_can_write_are_merged_too(harness, reader):
+    for port in (81, 82):
+        harness.enter(an_entry(port))
+        harness.subscriptions.send_pending(1)
+    delta = reader.take_one()
+    assert sorted(i.port for i in delta.put) == [81, 82]
+    assert harness.coalesced == 1
+
+
+def test_a_frame_is_made_when_it_can_be_written_so_that_the_latest_is_in_it(harness):
+    harness.enter(an_entry(81, service="invoices"))
+    reader = Reader(harness)
+    harness.subscriptions.subscribe_service(reader.subscriber, key_of("invoices"), revision="", digest="")
+    writing = reader.subscriber.take()
+    next(writing)
+    harness.enter(an_entry(82, service="invoices"))
+    second = reader.codec.decode_registry_frame(next(writing))
+    assert sorted(i.port for i in second.instances) == [81, 82]
+    assert list(writing) == []
+
+
+def test_a_subscriber_too_far_behind_gets_the_whole_list(harness, reader):
+    harness.enter(an_entry(81))
+    first = reader.take_one()
+    for n in range(MAX_LOGGED_CHANGES):
+        harness.enter(an_entry(82, weight=float(n + 2)))
+    reader.ack(first.revision)
+    assert isinstance(reader.take_one(), protocol.Delta)
+    for n in range(MAX_LOGGED_CHANGES + 1):
+        harness.enter(an_entry(82, weight=float(n + 1000)))
+    reader.ack()
+    reader.take()
+    slow = Reader(harness, revision=first.revision, digest="0" * 15 + "1")
+    snapshot = slow.take_one()
+    assert sorted(i.port for i in snapshot.instances) == [81, 82, 8080]
+
+
+@pytest.mark.parametrize("revision", ["b1.1", "another.7", "", "nonsense"])
+def test_a_subscriber_with_the_current_list_gets_no_list(harness, revision):
+    digest = format_digest(harness.state.catalog.get_service(ORDERS).digest)
+    reader = Reader(harness, revision=revision, digest=digest)
+    assert reader.take() == []
+    current = harness.subscriptions.unchanged_list_frame(ORDERS, reader.subscriber)
+    assert (current.revision, current.digest, current.settled) == (harness.revision(), digest, False)
+    harness.enter(an_entry(81))
+    assert harness.subscriptions.unchanged_list_frame(ORDERS, reader.subscriber) is None
+    assert reader.take_one().base == current.revision
+
+
+def test_a_returning_subscriber_slightly_behind_gets_a_diff(harness):
+    before, digest = harness.revision(), format_digest(harness.state.catalog.get_service(ORDERS).digest)
+    harness.enter(an_entry(81))
+    delta = Reader(harness, revision=before, digest=digest).take_one()
+    assert (delta.base, [i.port for i in delta.put]) == (before, [81])
+
+
+@pytest.mark.parametrize("revision", ["another.1", "b1.", "b1.x", "b1.99999", "b1.²"])
+def test_a_revision_from_before_the_restart_gets_the_whole_list(harness, revision):
+    assert isinstance(Reader(harness, revision=revision, digest="f" * 16).take_one(), protocol.Snapshot)
+
+
+def test_another_digest_at_the_same_revision_gets_the_whole_list(harness):
+    reader = Reader(harness, revision=harness.revision(), digest="f" * 16)
+    assert isinstance(reader.take_one(), protocol.Snapshot)
+
+
+def test_a_service_that_was_dropped_and_made_again_never_confuses_an_old_subscriber(harness, reader):
+    harness.state.release("a")
+    harness.deliver_events()
+    assert len(reader.take_one().drop) == 1
+    reader.ack()
+    harness.state.wait(61.0)
+    assert harness.state.catalog.get_service(ORDERS) is None
+    newcomer = Reader(harness)
+    newcomer.take()
+    newcomer.ack("b1.0")
+    harness.enter(an_entry(81), lease="b")
+    snapshot = reader.take_one()
+    assert [i.port for i in snapshot.instances] == [81]
+    delta = newcomer.take_one()
+    assert (delta.base, [i.port for i in delta.put]) == ("b1.0", [81])
+
+
+def test_acknowledging_anything_but_the_last_frame_counts_for_nothing(harness, reader):
+    old = harness.revision()
+    harness.enter(an_entry(81))
+    reader.take()
+    harness.enter(an_entry(82))
+    for revision in (old, "b1.99", "x.1", "", harness.revision()):
+        reader.ack(revision)
+        assert reader.take() == []
+    harness.subscriptions.acknowledge_revision(reader.subscriber, key_of("none"), old)
+
+
+def test_the_time_from_a_change_to_its_acknowledgement_is_measured_for_each_subscriber(harness, reader):
+    harness.now = 10.0
+    harness.enter(an_entry(81))
+    first = reader.take_one()
+    harness.now = 10.5
+    harness.enter(an_entry(82))
+    harness.now = 11.0
+    reader.ack(first.revision)
+    assert harness.pushed == [1.0]
+    reader.take()
+    harness.now = 12.0
+    reader.ack()
+    # The merged one counts from the first of the changes in it.
+    assert harness.pushed == [1.0, 1.5]
+
+
+def test_the_end_of_subscriptions_leaves_nothing_behind(harness, reader):
+    harness.subscriptions.subscribe_service(reader.subscriber, key_of("none"), revision="", digest="")
+    assert harness.subscriptions.subscription_count == 2
+    harness.subscriptions.unsubscribe_service(reader.subscriber, ORDERS)
+    harness.subscriptions.unsubscribe_service(reader.subscriber, ORDERS)
+    harness.enter(an_entry(81))
+    assert [f.service for f in reader.take()] == ["none"]
+    harness.subscriptions.remove_subscriber(reader.subscriber)
+    assert harness.subscriptions.subscription_count == 0
+    assert (
+        harness.subscriptions._topics
+        == harness.subscriptions._changed_topics
+        == harness.subscriptions._notices
+        == harness.subscriptions._ready_subscribers
+        == {}
+    )
+    assert list(harness.subscriptions.overdue_acknowledgements(-1.0)) == []
+
+
+def test_a_watcher_is_called_once_for_a_change_or_the_end_of_the_initial_sync(harness):
+    calls = []
+    harness.subscriptions.watch_service(ORDERS, lambda: calls.append("change"))
+    cancelled = harness.subscriptions.watch_service(ORDERS, lambda: calls.append("never"))
+    harness.subscriptions.watch_service(key_of("none"), lambda: calls.append("settled"))
+    cancelled()
+    cancelled()
+    harness.enter(an_entry(81))
+    harness.enter(an_entry(82))
+    assert calls == ["change"]
+    harness.subscriptions.end_initial_sync()
+    assert calls == ["change", "settled"]
+    harness.subscriptions.watch_service(ORDERS, lambda: calls.append("never"))()
+    assert harness.subscriptions._watchers == {}
+
+
+# --- delivery in slices ---------------------------------------------------------------------------------
+
+
+def live(harness, count, **options):
+    """Return subscribers that have the current list."""
+    subscribers = [Live(harness, ORDERS, **options) for _ in range(count)]
+    harness.subscriptions.send_pending(1000)
+    for subscriber in subscribers:
+        subscriber.ack()
+        subscriber.take()
+    harness.woken = 0
+    return subscribers
+
+
+def frame_counts(subscribers):
+    return [len(s.got) for s in subscribers]
+
+
+def test_a_change_is_sent_to_a_limited_number_at_a_time_until_all_have_it(harness):
+    subscribers = live(harness, 5)
+    harness.enter(an_entry(81))
+    assert (frame_counts(subscribers), harness.woken) == ([0] * 5, 1)
+    for turn, expected in enumerate(([1, 1, 0, 0, 0], [1, 1, 1, 1, 0], [1] * 5), 1):
+        harness.subscriptions.send_pending(2)
+        assert frame_counts(subscribers) == expected
+        assert harness.woken == min(turn + 1, 3)
+    harness.subscriptions.send_pending(2)
+    assert (frame_counts(subscribers), harness.woken) == ([1] * 5, 3)
+
+
+def test_changes_of_one_loop_iteration_are_one_push(harness):
+    subscribers = live(harness, 2)
+    for port in (81, 82, 83):
+        harness.enter(an_entry(port))
+    assert harness.woken == 1
+    harness.subscriptions.send_pending(1000)
+    for subscriber in subscribers:
+        (delta,) = subscriber.take()
+        assert sorted(i.port for i in delta.put) == [81, 82, 83]
+
+
+def test_a_change_during_the_delivery_of_another_reaches_all_once(harness):
+    subscribers = live(harness, 4)
+    harness.enter(an_entry(81))
+    harness.subscriptions.send_pending(2)
+    harness.enter(an_entry(82))
+    for _ in range(4):
+        harness.subscriptions.send_pending(2)
+    first, _, third, _ = (s.take() for s in subscribers)
+    assert [[i.port for i in f.put] for f in first] == [[81]]
+    assert [sorted(i.port for i in f.put) for f in third] == [[81, 82]]
+    for subscriber in subscribers:
+        subscriber.harness.subscriptions.acknowledge_revision(subscriber, ORDERS, first[0].revision)
+        subscriber.ack()
+    harness.subscriptions.send_pending(1000)
+    assert [[i.port for i in f.put] for f in subscribers[0].take()] == [[82]]
+    assert subscribers[2].take() == []
+    assert list(harness.subscriptions.overdue_acknowledgements(-1.0)) != []
+    subscribers[0].ack()
+    subscribers[1].ack()
+    assert list(harness.subscriptions.overdue_acknowledgements(-1.0)) == []
+
+
+def test_subscribers_that_come_or_leave_during_a_delivery_get_the_right_list(harness):
+    subscribers = live(harness, 4)
+    harness.enter(an_entry(81))
+    harness.subscriptions.send_pending(1)
+    harness.subscriptions.unsubscribe_service(subscribers[2], ORDERS)
+    harness.subscriptions.remove_subscriber(subscribers[3])
+    newcomer = Live(harness, ORDERS)
+    harness.subscriptions.subscribe_service(subscribers[2], ORDERS, revision="", digest="")
+    harness.subscriptions.send_pending(1000)
+    assert frame_counts([*subscribers, newcomer]) == [1, 1, 1, 0, 1]
+    assert isinstance(subscribers[2].take()[0], protocol.Snapshot)
+    assert isinstance(newcomer.take()[0], protocol.Snapshot)
+    harness.subscriptions.send_pending(1000)
+    assert frame_counts([*subscribers, newcomer]) == [1, 1, 0, 0, 0]
+
+
+def test_a_blocked_subscriber_gets_all_changes_as_one(harness):
+    (subscriber,) = live(harness, 1)
+    subscriber.blocked = True
+    for port in (81, 82):
+        harness.enter(an_entry(port))
+        harness.subscriptions.send_pending(1000)
+    assert frame_counts([subscriber]) == [0]
+    harness.woken = 0
+    subscriber.blocked = False
+    harness.subscriptions.resume_subscriber(subscriber)
+    assert harness.woken == 1
+    harness.subscriptions.send_pending(1000)
+    (delta,) = subscriber.take()
+    assert sorted(i.port for i in delta.put) == [81, 82]
+    harness.subscriptions.resume_subscriber(subscriber)
+    harness.subscriptions.send_pending(1000)
+    assert frame_counts([subscriber]) == [0]
+
+
+def test_a_subscriber_that_blocks_between_its_notices_gets_the_rest_later(harness):
+    subscriber = Live(harness, *(key_of(f"s{n}") for n in range(5)))
+    subscriber.block_after = 2
+    harness.subscriptions.send_pending(1000)
+    assert [f.service for f in subscriber.take()] == ["s0", "s1"]
+    harness.subscriptions.send_pending(1000)
+    assert subscriber.take() == []
+    subscriber.block_after, subscriber.blocked = None, False
+    harness.subscriptions.resume_subscriber(subscriber)
+    harness.subscriptions.send_pending(2)
+    harness.subscriptions.send_pending(2)
+    assert [f.service for f in subscriber.take()] == ["s2", "s3", "s4"]
+
+
+def test_a_subscriber_with_many_notices_does_not_delay_others(harness):
+    many, few = [key_of(f"s{n}") for n in range(10)], [key_of("few")]
+    busy, other = Live(harness), Live(harness)
+    (follower,) = live(harness, 1)
+    for subscriber, keys in ((busy, many), (other, few)):
+        for key in keys:
+            harness.subscriptions.subscribe_service(subscriber, key, revision="", digest="")
+    harness.enter(an_entry(81))
+    harness.subscriptions.send_pending(3)
+    assert frame_counts([busy, other, follower]) == [3, 0, 1]
+    # It goes on behind the others.
+    harness.subscriptions.send_pending(3)
+    assert frame_counts([busy, other, follower]) == [5, 1, 1]
+    harness.subscriptions.send_pending(1000)
+    assert frame_counts([busy, other, follower]) == [10, 1, 1]
+
+
+def test_a_removed_service_is_sent_as_empty_first(harness):
+    harness.subscriptions.end_initial_sync()
+    (subscriber,) = live(harness, 1)
+    harness.subscriptions.subscribe_pattern(subscriber, Pattern("public", "DEFAULT_GROUP", "orders*"), {})
+    harness.subscriptions.unsubscribe_service(subscriber, ORDERS)
+    harness.state.release("a")
+    harness.state.wait(61.0)
+    harness.deliver_events()
+    harness.subscriptions.send_pending(1000)
+    (empty,) = subscriber.take()
+    assert (type(empty), empty.instances) == (protocol.Snapshot, [])
+    harness.subscriptions.acknowledge_revision(subscriber, ORDERS, empty.revision)
+    harness.subscriptions.send_pending(1000)
+    assert [type(f) for f in subscriber.take()] == [protocol.Vanished]
+    assert harness.subscriptions.subscription_count == 0
+
+
+def test_a_service_removed_during_the_delivery_of_its_empty_list_is_empty_for_all(harness):
+    harness.subscriptions.end_initial_sync()
+    pattern = Pattern("public", "DEFAULT_GROUP", "orders*")
+    subscribers = [Live(harness) for _ in range(3)]
+    for subscriber in subscribers:
+        harness.subscriptions.subscribe_pattern(subscriber, pattern, {})
+    harness.subscriptions.send_pending(1000)
+    for subscriber in subscribers:
+        subscriber.ack()
+        subscriber.take()
+    harness.state.release("a")
+    harness.deliver_events()
+    harness.subscriptions.send_pending(1)
+    harness.state.wait(61.0)
+    harness.deliver_events()
+    harness.subscriptions.send_pending(1000)
+    kinds = [[type(f) for f in s.take()] for s in subscribers]
+    assert kinds == [[protocol.Delta], [protocol.Snapshot], [protocol.Snapshot]]
+
+
+def test_a_subscriber_that_already_has_the_pending_list_gets_nothing(harness):
+    (other,) = live(harness, 1)
+    harness.enter(an_entry(81))
+    holder = Live(harness)
+    digest = format_digest(harness.state.catalog.get_service(ORDERS).digest)
+    harness.subscriptions.subscribe_service(holder, ORDERS, revision="elsewhere.1", digest=digest)
+    harness.subscriptions.send_pending(1000)
+    assert frame_counts([other, holder]) == [1, 0]
+
+
+def test_push_times_count_from_the_first_change_that_had_to_wait(harness):
+    (subscriber,) = live(harness, 1)
+    harness.now = 10.0
+    harness.enter(an_entry(81))
+    harness.now = 11.0
+    harness.enter(an_entry(82))
+    harness.now = 12.0
+    harness.subscriptions.send_pending(1000)
+    # There is another change, not sent yet, when this one is acknowledged.
+    (delta,) = subscriber.take()
+    harness.now = 12.5
+    harness.enter(an_entry(83))
+    harness.now = 13.0
+    harness.subscriptions.acknowledge_revision(subscriber, ORDERS, delta.revision)
+    harness.subscriptions.send_pending(1000)
+    harness.now = 14.0
+    subscriber.ack()
+    assert harness.pushed == [3.0, 1.5]
+
+
+# --- barriers -------------------------------------------------------------------------------------------
+
+
+class Barrier:
+    def __init__(self, harness, *keys):
+        self.pass_count = 0
+        self.remove = harness.subscriptions.add_subscriber_barrier(keys or [ORDERS], self.count_pass)
+
+    def count_pass(self):
+        self.pass_count += 1
+
+
+def test_a_barrier_passes_at_once_if_all_have_acknowledged(harness, reader):
+    assert Barrier(harness).pass_count == 1
+    assert Barrier(harness, key_of("none")).pass_count == 1
+
+
+def test_a_barrier_waits_for_all_current_subscribers(harness, reader):
+    second = Reader(harness)
+    second.take()
+    second.ack()
+    harness.enter(an_entry(81))
+    barrier = Barrier(harness)
+    reader.take()
+    reader.ack()
+    assert barrier.pass_count == 0
+    second.take()
+    second.ack()
+    assert barrier.pass_count == 1
+    assert barrier.remove() == 0
+    assert not harness.subscriptions._barriers
+
+
+def test_a_barrier_waits_for_changes_before_it_and_not_for_later_ones(harness, reader):
+    harness.enter(an_entry(81))
+    barrier = Barrier(harness)
+    first = reader.take_one()
+    harness.enter(an_entry(82))
+    reader.ack(first.revision)
+    assert barrier.pass_count == 1
+
+
+def test_a_later_list_passes_a_barrier_too(harness, reader):
+    harness.enter(an_entry(81))
+    barrier = Barrier(harness)
+    harness.enter(an_entry(82))
+    reader.take()
+    reader.ack()
+    assert barrier.pass_count == 1
+
+
+def test_later_subscribers_are_not_waited_for(harness, reader):
+    harness.enter(an_entry(81))
+    barrier = Barrier(harness)
+    Reader(harness)
+    reader.take()
+    reader.ack()
+    assert barrier.pass_count == 1
+
+
+def test_a_barrier_waits_for_subscribers_without_their_first_list(harness):
+    reader = Reader(harness)
+    barrier = Barrier(harness)
+    reader.take()
+    assert barrier.pass_count == 0
+    reader.ack()
+    assert barrier.pass_count == 1
+
+
+@pytest.mark.parametrize("how", ["leave", "unsubscribe"])
+def test_a_barrier_does_not_wait_for_subscribers_that_leave(harness, reader, how):
+    harness.enter(an_entry(81))
+    barrier = Barrier(harness)
+    if how == "leave":
+        harness.subscriptions.remove_subscriber(reader.subscriber)
+    else:
+        harness.subscriptions.unsubscribe_service(reader.subscriber, ORDERS)
+    assert barrier.pass_count == 1
+
+
+def test_a_barrier_over_several_services_waits_for_each(harness, reader):
+    harness.enter(an_entry(81, service="invoices"))
+    other = Reader(harness, key=key_of("invoices"))
+    harness.enter(an_entry(82))
+    barrier = Barrier(harness, ORDERS, key_of("invoices"))
+    reader.take()
+    reader.ack()
+    assert barrier.pass_count == 0
+    other.take()
+    other.ack()
+    assert barrier.pass_count == 1
+
+
+def test_a_removed_barrier_returns_the_missing_acknowledgements(harness, reader):
+    second = Reader(harness)
+    harness.enter(an_entry(81))
+    barrier = Barrier(harness)
+    second.take()
+    second.ack()
+    assert barrier.remove() == 1
+    reader.take()
+    reader.ack()
+    assert barrier.pass_count == 0
+
+
+def test_a_new_subscription_with_the_current_list_passes_a_waiting_barrier(harness, reader):
+    harness.enter(an_entry(81))
+    barrier = Barrier(harness)
+    reader.take()
+    harness.subscriptions.subscribe_service(reader.subscriber, ORDERS, revision="", digest="")
+    reader.ack()
+    assert barrier.pass_count == 0
+    assert isinstance(reader.take_one(), protocol.Snapshot)
+    reader.ack()
+    assert barrier.pass_count == 1
+
+
+def test_a_slow_subscriber_of_a_removed_service_gets_its_empty_list(harness, reader):
+    harness.enter(an_entry(81))
+    first = reader.take_one()
+    harness.state.release("a")
+    harness.deliver_events()
+    harness.state.wait(61.0)
+    assert harness.state.catalog.get_service(ORDERS) is None
+    reader.ack(first.revision)
+    snapshot = reader.take_one()
+    assert (snapshot.revision, snapshot.instances) == ("b1.0", [])
+    reader.ack(snapshot.revision)
+    assert reader.take() == []
+
+
+class Faulty(Live):
+    """A subscriber that fails while a test wants it to."""
+
+    failing = False
+
+    def send_frame(self, data):
+        if self.failing:
+            raise ValueError("a bug")
+        super().send_frame(data)
+
+
+def flush_all(harness, most):
+    """Flush as long as the subscriptions asks for it; returns how many times it failed."""
+    failed, woken = 0, None
+    while harness.woken != woken:
+        woken = harness.woken
+        try:
+            harness.subscriptions.send_pending(most)
+        except ValueError:
+            failed += 1
+    return failed
+
+
+@pytest.mark.parametrize("most", [1, 2, 1000])
+def test_a_failure_in_a_change_does_not_affect_later_subscribers(harness, most):
+    other = key_of("other")
+    harness.enter(an_entry(service="other"))
+    live = [Faulty(harness, ORDERS, other) for _ in range(5)]
+    flush_all(harness, most)
+    for each in live:
+        each.ack()
+        each.take()
+    harness.enter(an_entry(81), an_entry(82, service="other"))
+    live[1].failing = True
+    assert flush_all(harness, most) == 2
+    got = [sorted(frame.service for frame in each.take()) for each in live]
+    assert got == [["orders", "other"], [], *[["orders", "other"]] * 3]
+
+
+@pytest.mark.parametrize("most", [1, 2, 1000])
+def test_a_failure_in_a_notice_affects_neither_others_nor_later_notices(harness, most):
+    live = [Faulty(harness, ORDERS, key_of("a"), key_of("b")) for _ in range(3)]
+    harness.enter(an_entry(81))
+    live[0].failing = True
+    with pytest.raises(ValueError, match="a bug"):
+        harness.subscriptions.send_pending(1)
+    live[0].failing = False
+    assert flush_all(harness, most) == 0
+    assert [len(each.take()) for each in live] == [2, 3, 3]
+
+
+def test_a_flush_checks_a_limited_number_even_without_frames_to_send(harness):
+    live = [Live(harness, ORDERS) for _ in range(10)]
+    # What they say that they hold now is the very list: there is no news any more.
+    held = format_digest(harness.state.catalog.get_service(ORDERS).digest)
+    for each in live:
+        harness.subscriptions.subscribe_service(each, ORDERS, revision=harness.revision(), digest=held)
+    looked = harness.woken
+    harness.subscriptions.send_pending(4)
+    assert harness.woken == looked + 1, "there are more subscribers to check"
+    harness.subscriptions.send_pending(4)
+    harness.subscriptions.send_pending(4)
+    assert harness.woken == looked + 2
+    assert [each.take() for each in live] == [[]] * 10
+
+
+@pytest.mark.parametrize("behind", [True, False])
+def test_a_new_subscription_clears_the_time_of_superseded_changes(harness, behind):
+    live = Live(harness, ORDERS)
+    harness.subscriptions.send_pending(1000)
+    live.ack()
+    held = live.take()[0]
+    harness.now = 10.0
+    harness.enter(an_entry(81))
+    harness.subscriptions.send_pending(1000)
+    harness.now = 15.0
+    harness.enter(an_entry(82))
+    harness.now = 19.0
+    offer = {"revision": held.revision, "digest": held.digest} if behind else {"revision": "", "digest": ""}
+    harness.subscriptions.subscribe_service(live, ORDERS, **offer)
+    assert list(harness.subscriptions.overdue_acknowledgements(0.0)) == [], "it has nothing to acknowledge"
+    harness.now = 20.0
+    harness.subscriptions.send_pending(1000)
+    assert [since for *_, since in harness.subscriptions.overdue_acknowledgements(0.0)] == [20.0]
+    harness.now = 21.0
+    pushed = len(harness.pushed)
+    live.ack()
+    # What it was sent is an answer to it, or what changed last.
+    assert all(took <= 6.0 for took in harness.pushed[pushed:])
+
+
+def test_a_subscriber_with_the_current_list_has_no_delay_of_earlier_changes(harness):
+    live = Live(harness, ORDERS)
+    harness.subscriptions.send_pending(1000)
+    live.ack()
+    harness.now = 10.0
+    harness.enter(an_entry(81))
+    harness.subscriptions.send_pending(1000)
+    held = format_digest(harness.state.catalog.get_service(ORDERS).digest)
+    harness.subscriptions.subscribe_service(live, ORDERS, revision=harness.revision(), digest=held)
+    harness.now = 100.0
+    harness.enter(an_entry(82))
+    harness.subscriptions.send_pending(1000)
+    harness.now = 101.0
+    live.ack()
+    assert harness.pushed == [1.0]

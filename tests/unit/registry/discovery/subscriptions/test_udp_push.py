@@ -1,0 +1,504 @@
+"""When pushes over UDP are sent, repeated and coalesced, without a network."""
+
+from __future__ import annotations
+
+import collections
+
+import pytest
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+
+from registrykit import key_of, tried
+from rollbook_registry.discovery.subscriptions.udp_push import (
+    MAX_DATAGRAM_BYTES,
+    MAX_REMEMBERED_TOKENS,
+    Datagram,
+    UdpPushLimits,
+    UdpPushOutcome,
+    UdpSubscriptions,
+)
+
+ORDERS, CARTS = key_of("orders"), key_of("carts")
+A, B = ("10.0.0.1", 30001), ("10.0.0.2", 30002)
+FIRST = 1_700_000_000_000_000
+
+
+class UdpPushHarness:
+    """UDP subscriptions with a controlled clock. Each list is a number."""
+
+    def __init__(self, **terms) -> None:
+        self.now = 100.0
+        self.lists: collections.Counter = collections.Counter()
+        self.size = 0
+        self.encoded: list = []
+        self.oversized: list = []
+        self.counts: collections.Counter = collections.Counter()
+        self.seconds: list[float] = []
+        self.woken = 0
+        self.subscriptions = UdpSubscriptions(
+            self.encode,
+            clock=lambda: self.now,
+            schedule_send=self.wake,
+            meter=self,
+            on_oversized=lambda *report: self.oversized.append(report),
+            limits=UdpPushLimits(**terms),
+            first_token=FIRST,
+        )
+
+    def encode(self, service, clusters, token):
+        self.encoded.append((service, clusters, token))
+        return f"{token} {service.name} {clusters or '-'} {self.lists[service]}".encode().ljust(self.size)
+
+    def wake(self):
+        self.woken += 1
+
+    def observe_push_time(self, seconds):
+        self.seconds.append(seconds)
+
+    def count_push_outcome(self, outcome):
+        self.counts[UdpPushOutcome(outcome)] += 1
+
+    def change(self, service=ORDERS):
+        self.lists[service] += 1
+        self.subscriptions.schedule_service_pushes(service)
+
+    def take(self):
+        """What is sent, as (to whom, token, list)."""
+        return [self.read(datagram) for datagram in self.subscriptions.take_due_datagrams()]
+
+    @staticmethod
+    def read(datagram: Datagram):
+        token, service, _, number = datagram.data.decode().split()
+        return (datagram.address, datagram.port), int(token), f"{service} {number}"
+
+    def ack(self, who, token):
+        self.subscriptions.handle_udp_ack(*who, token)
+
+
+def test_change_is_pushed_to_the_services_subscribers_only():
+    harness = UdpPushHarness()
+    harness.subscriptions.add_udp_subscription(ORDERS, *A)
+    harness.subscriptions.add_udp_subscription(CARTS, *B)
+    assert harness.take() == []  # the answer to the request carried the list
+    harness.change()
+    assert harness.take() == [(A, FIRST, "orders 1")]
+    assert harness.take() == []
+
+
+def test_push_is_encoded_once_for_all_subscribers():
+    harness = UdpPushHarness()
+    for n in range(50):
+        harness.subscriptions.add_udp_subscription(ORDERS, f"10.0.1.{n}", 30000)
+    harness.subscriptions.add_udp_subscription(ORDERS, *A, clusters="a,b")
+    harness.change()
+    sent = list(harness.subscriptions.take_due_datagrams())
+    assert len(sent) == 51
+    assert len({id(d.data) for d in sent}) == 2
+    assert [(s, c) for s, c, _ in harness.encoded] == [(ORDERS, ""), (ORDERS, "a,b")]
+
+
+def test_changes_during_a_push_are_coalesced():
+    harness = UdpPushHarness()
+    harness.subscriptions.add_udp_subscription(ORDERS, *A)
+    harness.change()
+    [(_, token, _)] = harness.take()
+    harness.now += 0.1
+    for _ in range(5):
+        harness.change()
+        assert harness.take() == []
+    harness.now += 0.2
+    harness.ack(A, token)
+    assert harness.take() == [(A, FIRST + 1, "orders 6")]
+    harness.now += 0.4
+    harness.ack(A, FIRST + 1)
+    assert harness.take() == []
+    assert harness.seconds == [pytest.approx(0.3), pytest.approx(0.6)]
+    assert harness.counts[UdpPushOutcome.COALESCED] == 5
+    assert harness.counts[UdpPushOutcome.ACKNOWLEDGED] == 2
+
+
+def test_retry_has_the_newest_list():
+    harness = UdpPushHarness(retry_interval=1.0, max_attempts=3)
+    harness.subscriptions.add_udp_subscription(ORDERS, *A)
+    harness.change()
+    assert harness.take() == [(A, FIRST, "orders 1")]
+    harness.now += 0.5
+    harness.change()
+    assert harness.take() == []
+    harness.now += 0.5
+    assert harness.take() == [(A, FIRST + 1, "orders 2")]
+    harness.now += 1.0
+    assert harness.take() == [(A, FIRST + 1, "orders 2")]  # nothing has changed: the very same bytes
+    harness.ack(A, FIRST + 1)
+    assert harness.seconds == [pytest.approx(2.0)]  # counted from the change that was lost at first
+    harness.now += 10
+    assert harness.take() == []
+
+
+def test_subscription_without_acknowledgements_ends_after_max_attempts():
+    harness = UdpPushHarness(retry_interval=1.0, max_attempts=3)
+    harness.subscriptions.add_udp_subscription(ORDERS, *A)
+    harness.change()
+    sent = 0
+    for _ in range(50):
+        sent += len(harness.take())
+        harness.change()
+        harness.now += 0.25
+    assert sent == 3
+    assert len(harness.subscriptions) == 0
+    assert harness.counts[UdpPushOutcome.FORGOTTEN] == 1
+    assert harness.subscriptions.next_send_at() is None
+    harness.subscriptions.add_udp_subscription(ORDERS, *A)
+    harness.change()
+    assert [who for who, _, _ in harness.take()] == [A]
+
+
+def test_late_acknowledgement_keeps_the_subscription():
+    harness = UdpPushHarness(retry_interval=1.0, max_attempts=2, time_to_live=1000.0)
+    harness.subscriptions.add_udp_subscription(ORDERS, *A)
+    late = []
+    for _ in range(20):
+        harness.change()
+        late += [token for _, token, _ in harness.take()]
+        harness.now += 1.0
+        if len(late) > 1:  # each answer comes after the next push has gone out
+            harness.ack(A, late.pop(0))
+    assert len(harness.subscriptions) == 1
+    assert harness.counts[UdpPushOutcome.FORGOTTEN] == 0
+
+
+def test_acknowledgement_of_an_older_push_repeats_the_newest_once():
+    harness = UdpPushHarness()
+    harness.subscriptions.add_udp_subscription(ORDERS, *A)
+    harness.change()
+    [(_, old, _)] = harness.take()
+    harness.now += 1.0
+    harness.change()
+    [(_, new, newest)] = harness.take()
+    harness.ack(A, new)
+    assert harness.take() == []
+    harness.ack(A, old)  # it took the old list after the new one
+    assert harness.take() == [(A, new, newest)]
+    harness.ack(A, new)
+    harness.ack(A, old)  # once only: datagrams can be made up
+    assert harness.take() == []
+    assert harness.counts[UdpPushOutcome.STALE] == 1
+
+
+def test_acknowledgement_counts_only_from_the_subscribers_address():
+    harness = UdpPushHarness()
+    harness.subscriptions.add_udp_subscription(ORDERS, *A)
+    harness.subscriptions.add_udp_subscription(CARTS, *B)
+    harness.change(ORDERS)
+    harness.change(CARTS)
+    [(_, a, _), (_, b, _)] = harness.take()
+    for who, token in ((B, a), (A, b), ((A[0], A[1] + 1), a), (A, a + 100), (A, 0), (A, -1)):
+        harness.ack(who, token)
+    assert harness.counts == {UdpPushOutcome.SENT: 2, UdpPushOutcome.UNKNOWN: 6}
+    harness.now += 1.0
+    assert len(harness.take()) == 2
+
+
+def test_subscription_expires_unless_renewed():
+    harness = UdpPushHarness(time_to_live=30.0)
+    harness.subscriptions.add_udp_subscription(ORDERS, *A)
+    harness.subscriptions.add_udp_subscription(ORDERS, *B)
+    harness.now += 20
+    harness.subscriptions.add_udp_subscription(ORDERS, *A)
+    assert harness.subscriptions.next_send_at() == 130.0
+    harness.now += 10
+    harness.change()
+    assert [who for who, _, _ in harness.take()] == [A]
+    assert len(harness.subscriptions) == 1
+    harness.ack(A, FIRST)
+    harness.now += 20
+    assert harness.take() == []
+    assert len(harness.subscriptions) == 0
+    assert harness.subscriptions.next_send_at() is None
+
+
+def test_renewal_does_not_repeat_a_push():
+    harness = UdpPushHarness()
+    harness.subscriptions.add_udp_subscription(ORDERS, *A)
+    harness.change()
+    assert len(harness.take()) == 1
+    harness.subscriptions.add_udp_subscription(ORDERS, *A)
+    assert harness.take() == []
+    assert len(harness.subscriptions) == 1
+
+
+def test_oversized_list_is_reported_once_and_pushed_when_it_fits_again():
+    harness = UdpPushHarness()
+    harness.subscriptions.add_udp_subscription(ORDERS, *A)
+    harness.subscriptions.add_udp_subscription(ORDERS, *B)
+    harness.size = MAX_DATAGRAM_BYTES + 1
+    for _ in range(3):
+        harness.change()
+        assert harness.take() == []
+    assert harness.oversized == [(ORDERS, MAX_DATAGRAM_BYTES + 1)]
+    assert harness.counts[UdpPushOutcome.TOO_LARGE] == 6
+    assert len(harness.encoded) == 3
+    harness.size = MAX_DATAGRAM_BYTES
+    harness.change()
+    sent = list(harness.subscriptions.take_due_datagrams())
+    assert [len(d.data) for d in sent] == [MAX_DATAGRAM_BYTES, MAX_DATAGRAM_BYTES]
+    for datagram in sent:
+        harness.ack((datagram.address, datagram.port), harness.read(datagram)[1])
+    harness.size = MAX_DATAGRAM_BYTES + 1
+    harness.change()
+    assert harness.take() == []
+    assert len(harness.oversized) == 2
+
+
+def test_encoded_bytes_are_sent_unchanged():
+    made = bytes(range(256)) * 8
+    harness = UdpPushHarness()
+    harness.encode = lambda *_: made
+    harness.subscriptions._encode = harness.encode
+    harness.subscriptions.add_udp_subscription(ORDERS, *A)
+    harness.change()
+    [datagram] = harness.subscriptions.take_due_datagrams()
+    assert datagram.data is made
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "224.0.0.1",
+        "255.255.255.255",
+        "0.0.0.0",
+        "127.0.0.1",
+        "127.9.9.9",
+        "orders",
+        "",
+        "10.0.0.1/32",
+        "::1",
+        "fd00::1",
+    ],
+)
+def test_invalid_ipv4_push_addresses_are_refused(address):
+    harness = UdpPushHarness()
+    _, code = tried(lambda: harness.subscriptions.add_udp_subscription(ORDERS, address, 30000))
+    assert code == "bad_value"
+    assert len(harness.subscriptions) == 0
+    assert not harness.subscriptions._feeds
+
+
+@pytest.mark.parametrize("address", ["ff02::1", "::", "::1", "10.0.0.1", "::ffff:10.0.0.1"])
+def test_invalid_ipv6_push_addresses_are_refused(address):
+    harness = UdpPushHarness(ip_version=6)
+    assert tried(lambda: harness.subscriptions.add_udp_subscription(ORDERS, address, 30000))[1] == "bad_value"
+
+
+def test_push_address_is_normalized():
+    harness = UdpPushHarness(ip_version=6)
+    harness.subscriptions.add_udp_subscription(ORDERS, "fd00:0:0::0A", 30000)
+    harness.change()
+    [(who, token, _)] = harness.take()
+    harness.ack(("fd00::a", 30000), token)
+    assert who == ("fd00::a", 30000)
+    assert harness.counts[UdpPushOutcome.ACKNOWLEDGED] == 1
+
+
+@pytest.mark.parametrize("port", [-1, 0, 53, 123, 1023, 65536])
+def test_server_ports_are_refused(port):
+    harness = UdpPushHarness()
+    assert tried(lambda: harness.subscriptions.add_udp_subscription(ORDERS, A[0], port))[1] == "bad_value"
+
+
+def test_loopback_may_subscribe_if_allowed():
+    harness = UdpPushHarness(allows_loopback=True)
+    harness.subscriptions.add_udp_subscription(ORDERS, "127.0.0.1", 30000)
+    assert len(harness.subscriptions) == 1
+
+
+def test_subscriptions_are_limited_in_all_and_by_address():
+    harness = UdpPushHarness(max_subscriptions=3, max_per_address=2)
+    for service in (ORDERS, CARTS):
+        harness.subscriptions.add_udp_subscription(service, *A)
+    third = key_of("third")
+    assert tried(lambda: harness.subscriptions.add_udp_subscription(third, *A))[1] == "limit_reached"
+    harness.subscriptions.add_udp_subscription(third, *B)
+    assert tried(lambda: harness.subscriptions.add_udp_subscription(ORDERS, *B))[1] == "limit_reached"
+    for service in (ORDERS, CARTS):  # renewing is always possible
+        harness.subscriptions.add_udp_subscription(service, *A)
+    harness.now += 30.0
+    assert harness.take() == []  # all have expired
+    harness.subscriptions.add_udp_subscription(ORDERS, *B)
+    assert len(harness.subscriptions) == 1
+
+
+def test_ended_subscriptions_leave_nothing():
+    harness = UdpPushHarness(max_attempts=1)
+    for n in range(20):
+        harness.subscriptions.add_udp_subscription(
+            key_of(f"s{n % 4}"), f"10.0.0.{n}", 30000, clusters=str(n % 3)
+        )
+    for _ in range(3):
+        for n in range(4):
+            harness.change(key_of(f"s{n}"))
+        harness.take()
+        harness.now += 1
+    harness.take()
+    subscriptions = harness.subscriptions
+    assert len(subscriptions) == 0
+    assert not any(
+        (
+            subscriptions._feeds,
+            subscriptions._by_address,
+            subscriptions._by_token,
+            subscriptions._ready,
+            subscriptions._in_flight_since,
+        )
+    )
+
+
+def test_interrupted_sending_continues_with_newer_lists():
+    harness = UdpPushHarness()
+    harness.subscriptions.add_udp_subscription(ORDERS, *A)
+    harness.subscriptions.add_udp_subscription(ORDERS, *B)
+    harness.change()
+    first = harness.read(next(harness.subscriptions.take_due_datagrams()))
+    assert first == (A, FIRST, "orders 1")
+    assert harness.subscriptions.next_send_at() == harness.now
+    harness.change()
+    assert harness.take() == [(B, FIRST + 1, "orders 2")]
+
+
+class Network(RuleBasedStateMachine):
+    """Loss, duplicates, reordering and delay, to clients of both kinds.
+
+    A *wary* client takes no list that is older than its own, a *plain* one takes every list (Nacos' for
+    Node does). Clients that acknowledge have the newest list in the end. Each subscriber has a bounded cost.
+    """
+
+    CLIENTS = (("10.0.0.1", 30001, True), ("10.0.0.2", 30002, False), ("10.0.0.2", 30003, False))
+    SERVICES = (ORDERS, CARTS)
+
+    @initialize(tries=st.integers(1, 4))
+    def begin(self, tries):
+        self.harness = UdpPushHarness(retry_interval=1.0, max_attempts=tries, time_to_live=30.0)
+        self.tries = tries
+        self.held = {(a, p, s): (0, 0) for a, p, _ in self.CLIENTS for s in self.SERVICES}
+        self.datagrams: list = []
+        self.acks: list = []
+        self.silent: collections.Counter = collections.Counter()
+        """Datagrams to a subscription since its last acknowledgement or renewal."""
+        self.subscribe_all()
+
+    def subscribe_all(self):
+        for address, port, _ in self.CLIENTS:
+            for service in self.SERVICES:
+                # The answer to the request carries the list.
+                if self.harness.lists[service] >= self.held[address, port, service][1]:
+                    self.held[address, port, service] = (0, self.harness.lists[service])
+                self.harness.subscriptions.add_udp_subscription(service, address, port)
+
+    def flush(self):
+        for datagram in self.harness.subscriptions.take_due_datagrams():
+            who, token, text = self.harness.read(datagram)
+            name, number = text.split()
+            assert int(number) == self.harness.lists[key_of(name)]  # always the newest
+            self.silent[who, name] += 1
+            assert self.silent[who, name] <= self.tries
+            self.datagrams.append((who, token, key_of(name), int(number)))
+            # A network that keeps a datagram for longer than the next few pushes is another one.
+            mine = [d for d in self.datagrams if d[0] == who and d[2] == key_of(name)]
+            if len({d[1] for d in mine}) >= MAX_REMEMBERED_TOKENS:
+                self.datagrams.remove(mine[0])
+
+    @rule(service=st.sampled_from(SERVICES))
+    def change(self, service):
+        self.harness.change(service)
+        self.flush()
+
+    @rule(seconds=st.sampled_from([0.1, 0.5, 1.0, 2.0]))
+    def wait(self, seconds):
+        self.harness.now += seconds
+        self.flush()
+
+    @rule()
+    def ask(self):
+        forgotten = {
+            (who[:2], s.name)
+            for who in self.CLIENTS
+            for s in self.SERVICES
+            if who[:2] not in self.harness.subscriptions._feeds.get(s, {}).get("", _NoFeed).subscriptions
+        }
+        for one in forgotten:
+            self.silent[one] = 0
+        # Nor does the network keep one for longer than the registry remembers to whom it was sent.
+        self.datagrams = [d for d in self.datagrams if (d[0], d[2].name) not in forgotten]
+        self.subscribe_all()
+
+    @precondition(lambda self: self.datagrams)
+    @rule(data=st.data(), twice=st.booleans())
+    def deliver(self, data, twice):
+        index = data.draw(st.integers(0, len(self.datagrams) - 1))
+        datagram = self.datagrams[index] if twice else self.datagrams.pop(index)
+        self.arrive(*datagram)
+
+    def arrive(self, who, token, service, number):
+        wary = dict((c[:2], c[2]) for c in self.CLIENTS)[who]  # noqa: C402  # pairs of pairs
+        held = self.held[*who, service]
+        if not wary or number >= held[1]:
+            self.held[*who, service] = (token, number)
+        self.acks.append((who, token, service))
+
+    @precondition(lambda self: self.datagrams)
+    @rule(data=st.data())
+    def lose(self, data):
+        self.datagrams.pop(data.draw(st.integers(0, len(self.datagrams) - 1)))
+
+    @precondition(lambda self: self.acks)
+    @rule(data=st.data(), twice=st.booleans())
+    def acknowledge(self, data, twice):
+        index = data.draw(st.integers(0, len(self.acks) - 1))
+        who, token, service = self.acks[index] if twice else self.acks.pop(index)
+        before = self.harness.counts[UdpPushOutcome.UNKNOWN]
+        self.harness.ack(who, token)
+        if self.harness.counts[UdpPushOutcome.UNKNOWN] == before:
+            self.silent[who, service.name] = 0
+        self.flush()
+
+    @precondition(lambda self: self.acks)
+    @rule(data=st.data())
+    def lose_ack(self, data):
+        self.acks.pop(data.draw(st.integers(0, len(self.acks) - 1)))
+
+    @invariant()
+    def bounded(self):
+        subscriptions = self.harness.subscriptions
+        assert len(subscriptions) <= len(self.CLIENTS) * len(self.SERVICES)
+        assert len(subscriptions._by_token) <= MAX_REMEMBERED_TOKENS * len(subscriptions)
+        assert not subscriptions._ready  # all of it has been sent
+        assert set(subscriptions._in_flight_since) <= set(subscriptions._last_requested_at)
+
+    def teardown(self):
+        """Deliver everything: each remaining subscriber then has the newest list."""
+        if not hasattr(self, "harness"):
+            return
+        for _ in range(100):
+            if not (self.datagrams or self.acks or self.harness.subscriptions._in_flight_since):
+                break
+            self.flush()
+            while self.datagrams:
+                self.arrive(*self.datagrams.pop(0))
+            while self.acks:
+                who, token, service = self.acks.pop(0)
+                self.silent[who, service.name] = 0
+                self.harness.ack(who, token)
+                self.flush()
+            self.harness.now += 1.0
+            self.flush()
+        assert not self.harness.subscriptions._in_flight_since
+        for service, feeds in self.harness.subscriptions._feeds.items():
+            for who in feeds[""].subscriptions:
+                assert self.held[*who, service][1] == self.harness.lists[service], (who, service)
+
+
+class _NoFeed:
+    subscriptions: dict = {}  # noqa: RUF012  # never written to
+
+
+TestNetwork = Network.TestCase

@@ -1,0 +1,235 @@
+"""The registry: the catalog with its clock, expiry and subscriptions."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+
+import pytest
+import structlog
+from structlog.testing import capture_logs
+
+from registrykit import ORDERS, an_entry
+from rollbook.errors import Problem
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.naming.events import EventReason, LeaseWritten, PodsEnded, ServiceChanged
+from rollbook_registry.naming.leases import LeaseKind, http_lease_id
+
+
+class Time:
+    def __init__(self):
+        self.now = 1000.0
+
+    def __call__(self):
+        return self.now
+
+
+@pytest.fixture
+def time():
+    return Time()
+
+
+@pytest.fixture
+def make(time):
+    def make(**settings):
+        return Registry(RegistrySettings(auth="none", **settings), clock=time, wall=time)
+
+    return make
+
+
+def enter(registry, *entries):
+    registry.apply(lambda c, now: c.attach_lease("a", kind=LeaseKind.SESSION, term=0, holder="s", now=now))
+    registry.apply(lambda c, now: c.register_entries("a", entries, now))
+    return registry.catalog.get_service(ORDERS)
+
+
+def run(registry, time, seconds):
+    ticks = round(seconds / registry.settings.expiry_tick)
+    for _ in range(ticks):
+        time.now += registry.settings.expiry_tick
+        list(registry.maintenance_steps())
+
+
+@pytest.mark.parametrize("tick", [0.25, 1.0])
+def test_expiry_does_not_depend_on_the_tick(make, time, tick):
+    registry = make(expiry_tick=tick)
+    service = enter(registry, an_entry())
+    run(registry, time, 15.0 - tick)
+    assert service.healthy == 1
+    run(registry, time, tick)
+    assert service.healthy == 0
+    run(registry, time, 15.0)
+    assert not service.instances
+
+
+@pytest.mark.parametrize("late", [0.05, 0.5])
+def test_ticks_that_are_a_little_late_lose_no_time(make, time, late):
+    registry = make(expiry_tick=1.0)
+    service = enter(registry, an_entry())
+    for _ in range(15):
+        time.now += 1.0 + late
+        list(registry.maintenance_steps())
+    assert service.healthy == 0
+    assert registry._stall_free_clock.stalled_seconds == 0
+
+
+def test_time_of_a_stall_does_not_count_as_silence(make, time):
+    registry = make()
+    service = enter(registry, an_entry())
+    run(registry, time, 10.0)
+    time.now += 3600.0
+    list(registry.maintenance_steps())
+    assert service.healthy == 1
+    # The beats that had piled up meanwhile are read, and all is well.
+    registry.apply(lambda c, now: c.renew_lease("a", term=1, down=frozenset(), now=now))
+    run(registry, time, 14.0)
+    assert service.healthy == 1
+    assert registry.metrics.uncounted_seconds._value.get() == pytest.approx(3599.0)
+    run(registry, time, 16.0)
+    assert not service.instances
+
+
+def test_initial_sync_completes_when_all_publishers_had_time_to_reconnect(make, time):
+    registry = make()
+    sync_times = []
+    registry.on_initial_sync = lambda: sync_times.append(time.now)
+    run(registry, time, 29.75)
+    assert not registry.subscriptions.initial_sync_complete
+    run(registry, time, 10.0)
+    assert registry.subscriptions.initial_sync_complete
+    assert sync_times == [1030.0]
+
+
+def test_a_refused_command_changes_nothing_and_is_raised(make):
+    registry = make()
+    service = enter(registry, an_entry())
+    number = service.version
+    with pytest.raises(Problem):
+        registry.apply(lambda c, now: c.register_entries("unknown", [an_entry(81)], now))
+    assert service.version == number
+
+
+async def test_deferred_commands_are_limited_by_their_instances(make):
+    registry = make(max_deferred=10)
+    registry.defer_command(lambda c, now: None, entries=9)
+    registry.defer_command(lambda c, now: None)
+    with pytest.raises(Problem) as refused:
+        registry.defer_command(lambda c, now: None)
+    assert (refused.value.code, refused.value.status) == ("limit_reached", 429)
+    assert "the limit is 10 (--max-deferred)" in refused.value.detail
+    # Once they are in the registry, there is room again.
+    done = asyncio.Event()
+    running = asyncio.create_task(registry.run_background_tasks())
+    await asyncio.sleep(0)
+    while registry._deferred_commands:
+        await asyncio.sleep(0)
+    registry.defer_command(lambda c, now: done.set(), entries=10)
+    await asyncio.wait_for(done.wait(), 10)
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+
+
+async def test_deferred_commands_run_in_order_and_continue_after_a_refusal(make):
+    registry = make()
+    done = []
+    registry.defer_command(lambda c, now: done.append(1))
+    registry.defer_command(lambda c, now: c.register_entries("unknown", [an_entry()], now))
+    running = asyncio.create_task(registry.run_background_tasks())
+    last = asyncio.Event()
+    registry.defer_command(lambda c, now: (done.append(2), last.set()))
+    await asyncio.wait_for(last.wait(), 10)
+    assert done == [1, 2]
+    running.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await running
+
+
+def test_events_are_counted_by_reason(make, time):
+    registry = make()
+    enter(registry, an_entry(), an_entry(81))
+    run(registry, time, 31.0)
+    counted = {
+        sample.labels["stage"]: sample.value
+        for metric in registry.metrics.expirations.collect()
+        for sample in metric.samples
+        if sample.name.endswith("_total")
+    }
+    assert counted == {"unhealthy": 2, "removed": 2}
+
+
+def test_a_first_registration_reaches_the_listeners_of_all_its_events(make, time):
+    registry = make()
+    changes = []
+    registry.listeners[ServiceChanged].append(changes.append)
+    entry = an_entry()
+    registry.register_http_instance(http_lease_id(entry), entry)
+    (instance,) = registry.catalog.get_service(ORDERS).instances.values()
+    assert [(change.service, change.put) for change in changes] == [(ORDERS, (instance,))]
+    run(registry, time, 31.0)
+    reasons = [event.reason for event in registry.history.service_events(ORDERS)]
+    assert reasons == [EventReason.EXPIRED, EventReason.SILENT, EventReason.REGISTERED]
+
+
+def test_two_lives_of_a_registry_have_different_names(make):
+    assert make().boot != make().boot
+
+
+def test_all_events_of_a_command_are_passed_on_before_its_response(make):
+    registry = make()
+    events = []
+    for kind in (LeaseWritten, PodsEnded):
+        registry.listeners[kind].append(lambda event: events.append(type(event).__name__))
+    registry.commit_listeners.append(lambda: events.append("flush"))
+    enter(registry, an_entry(1), an_entry(2, ip="10.0.0.2"))
+    assert events == ["LeaseWritten", "flush", "LeaseWritten", "flush"]
+    events.clear()
+    registry.apply(lambda c, now: (c.mark_pods_terminating(["p", "q"], now), c.release_lease("a", now)))
+    assert events == ["PodsEnded", "LeaseWritten", "flush"]
+
+
+async def test_deregistrations_of_one_iteration_are_flushed_before_any_is_answered(make):
+    registry = make()
+    entries = [an_entry(port) for port in (1, 2)]
+    for entry in entries:
+        registry.register_http_instance(http_lease_id(entry), entry)
+    events = []
+    registry.listeners[LeaseWritten].append(lambda event: events.append(event.write.ended))
+    registry.commit_listeners.append(lambda: events.append("flush"))
+    first, second = (registry.deregister_http_instance(http_lease_id(e), e.ref, "ok") for e in entries)
+    assert events == [True, True]
+    assert (await first, events) == ("ok", [True, True, "flush"])
+    assert await second == "ok"
+    assert registry.deregister_http_instance(http_lease_id(entries[0]), entries[0].ref, "ok") is None
+
+
+def scraped(registry, reason):
+    return registry.metrics.registry.get_sample_value("rollbook_entry_events_total", {"reason": reason})
+
+
+def test_entry_events_are_counted_by_reason(make, time):
+    registry = make()
+    assert {scraped(registry, reason.value) for reason in EventReason} == {0.0}
+    enter(registry, an_entry(), an_entry(81))
+    run(registry, time, 15.0)
+    assert (scraped(registry, "registered"), scraped(registry, "silent"), scraped(registry, "expired")) == (
+        2.0,
+        2.0,
+        0.0,
+    )
+    run(registry, time, 15.0)
+    assert scraped(registry, "expired") == 2.0
+
+
+@pytest.mark.parametrize(("level", "expected"), [("debug", ["lease", "registered"]), ("info", [])])
+def test_routine_events_are_logged_only_at_debug_level(make, level, expected):
+    number = logging.getLevelNamesMapping()[level.upper()]
+    with capture_logs() as logs:
+        before = structlog.get_config()
+        structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(number))
+        try:
+            enter(make(), an_entry())
+        finally:
+            structlog.configure(wrapper_class=before["wrapper_class"])
+    assert [entry["event"] for entry in logs] == expected

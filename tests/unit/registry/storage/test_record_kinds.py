@@ -1,0 +1,124 @@
+"""A new kind of record needs one declaration: stores, exports, imports and the catalog then know it."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from typing import NamedTuple
+
+import msgspec
+import pytest
+from aiohttp import web
+
+from ports import free_port
+from rollbook.errors import Problem, bad_value
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.naming import record_kinds as kinds
+from rollbook_registry.storage.core.record_kind import RecordKind
+from rollbook_registry.storage.etcd.core.access import EtcdAccess
+from rollbook_registry.storage.etcd.store import EtcdStore
+from rollbook_registry.storage.record_service import RecordService
+from rollbook_registry.storage.sqlite.store import SqliteStore
+from rollbook_registry.tools.records import export
+from scriptedetcd import ScriptedEtcd
+
+
+class Note(msgspec.Struct, frozen=True, omit_defaults=True):
+    text: str
+    pinned: bool = False
+
+
+class NoteChange(NamedTuple):
+    title: str
+    note: Note | None
+
+
+def check_note(note):
+    if len(note.text) > 10:
+        raise bad_value("text", note.text, "at most 10 characters")
+
+
+applied = []
+
+
+def apply_note(catalog, title, note, now):
+    catalog.durable_records.set_record(NOTES, title, note)
+    applied.append(title)
+
+
+NOTES = RecordKind(
+    name="note",
+    key_format="TITLE",
+    change=NoteChange,
+    model=Note,
+    format_key=str,
+    parse_key=lambda parts: parts[0],
+    check_limits=check_note,
+    apply=apply_note,
+)
+
+
+@pytest.fixture(autouse=True)
+def registered():
+    kinds.RECORD_KINDS.append(NOTES)
+    yield
+    kinds.RECORD_KINDS.remove(NOTES)
+
+
+@pytest.fixture
+async def etcd_url():
+    etcd = ScriptedEtcd()
+    runner = web.AppRunner(etcd.application("m"), shutdown_timeout=0.1)
+    await runner.setup()
+    port = free_port()
+    await web.TCPSite(runner, "127.0.0.1", port).start()
+    yield f"http://127.0.0.1:{port}"
+    etcd.release()
+    await runner.cleanup()
+
+
+@pytest.fixture(params=["sqlite", "etcd"])
+def make_store(request, tmp_path):
+    if request.param == "sqlite":
+        return lambda: SqliteStore(tmp_path / "records.db")
+    access = EtcdAccess(endpoints=(request.getfixturevalue("etcd_url"),))
+    return lambda: EtcdStore(access, prefix="/rollbook/", directory=None)
+
+
+@contextlib.asynccontextmanager
+async def open_service(store, directory):
+    registry = Registry(RegistrySettings(data_dir=directory), clock=time.monotonic, wall=time.time)
+    service = RecordService(registry, store)
+    await service.load_records()
+    try:
+        yield service, registry.catalog.durable_records.of_kind(NOTES)
+    finally:
+        await service.close()
+
+
+async def test_it_is_stored_changed_deleted_and_read_again_after_a_restart(make_store, tmp_path):
+    changes = []
+    async with open_service(make_store(), tmp_path) as (service, notes):
+        service.listeners.append(changes.extend)
+        await service.write_records(NoteChange("a", Note("one")), NoteChange("b", Note("two")))
+        await service.update_record(
+            NoteChange("a", None), lambda found: NoteChange("a", Note(found.note.text + "!", pinned=True))
+        )
+        await service.write_records(NoteChange("b", None))
+        assert notes == {"a": Note("one!", pinned=True)}
+        assert [change.title for change in changes] == ["a", "b", "a", "b"]
+    applied.clear()
+    async with open_service(make_store(), tmp_path) as (_, notes):
+        assert notes == {"a": Note("one!", pinned=True)}
+        assert applied == ["a"]
+
+
+def test_it_is_exported_and_imported():
+    records = {"note/a": b'{"text":"one"}'}
+    lines = b"".join(export.encode_export(records))
+    assert export.parse_export(lines) == (records, [])
+    with pytest.raises(Problem, match="at most 10 characters"):
+        export.parse_export(b'{"key":"note/a","value":{"text":"much too long"}}')
+    with pytest.raises(Problem, match="keys must have the form note/TITLE"):
+        export.parse_export(b'{"key":"note/a/b","value":{"text":"one"}}')

@@ -1,0 +1,1103 @@
+"""The etcd store with members that fail: no commit is lost, repeated or out of order."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+
+import pytest
+from aiohttp import web
+from structlog.testing import capture_logs
+
+from ports import free_port
+from recordsink import RecordSink
+from rollbook.errors import Problem
+from rollbook_registry.storage import health
+from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreOutcome, StoreState
+from rollbook_registry.storage.etcd import loader, local_copy, paging, watcher
+from rollbook_registry.storage.etcd import store as module
+from rollbook_registry.storage.etcd.core import json_codec, synced_records
+from rollbook_registry.storage.etcd.core.access import EtcdAccess
+from rollbook_registry.storage.etcd.read_confirmation import ReadConfirmer
+from rollbook_registry.storage.etcd.store import EtcdStore
+from rollbook_registry.storage.sqlite.store import SqliteStore
+from scriptedetcd import Revised, ScriptedEtcd, events, text
+from serverkit import until
+
+RANGE, TXN, WATCH, LOGIN = "/v3/kv/range", "/v3/kv/txn", "/v3/watch", "/v3/auth/authenticate"
+
+
+@pytest.fixture
+async def etcd():
+    etcd = ScriptedEtcd()
+    yield etcd
+    etcd.release()
+
+
+@pytest.fixture
+async def serve(etcd):
+    """Serve the same history at several addresses; returns a URL and a function that stops it."""
+    async with contextlib.AsyncExitStack() as stack:
+
+        async def serve(name: str = "m", port: int = 0):
+            runner = web.AppRunner(etcd.application(name), shutdown_timeout=0.1)
+            await runner.setup()
+            stack.push_async_callback(runner.cleanup)
+            port = port or free_port()
+            await web.TCPSite(runner, "127.0.0.1", port).start()
+            return f"http://127.0.0.1:{port}", runner.cleanup
+
+        yield serve
+        etcd.release()
+
+
+@pytest.fixture
+async def open_store(tmp_path):
+    """Open stores that are closed after the test."""
+    opened = []
+
+    async def open_store(*urls, memory=None, directory="data", access=None, **options):
+        path = tmp_path / directory
+        path.mkdir(exist_ok=True)
+        options = {"timeout": 5.0, "answer_timeout": 0.5, "check_interval": 0.1, "start_wait": 5.0} | options
+        store = EtcdStore(
+            access or EtcdAccess(endpoints=urls), prefix="/rollbook/", directory=path, **options
+        )
+        opened.append(store)
+        memory = RecordSink() if memory is None else memory
+        await store.open_store(memory)
+        return store, memory
+
+    yield open_store
+    for store in opened:
+        await store.close()
+
+
+@pytest.fixture
+async def one(etcd, serve, open_store):
+    """A store with one endpoint, and its sink."""
+    url, _ = await serve()
+    opened = await open_store(url)
+    await etcd.watched()
+    return opened
+
+
+async def refusal(awaitable, code="store_unavailable"):
+    with pytest.raises(Problem) as caught:
+        await awaitable
+    assert caught.value.code == code, caught.value.detail
+    return caught.value.detail
+
+
+def put(**values):
+    return {f"/rollbook/{key}".encode(): value for key, value in values.items()}
+
+
+# --- confirming reads ----------------------------------------------------------------------------------
+
+
+async def test_confirmed_records_have_all_earlier_commits_of_other_replicas(etcd, one):
+    store, memory = one
+    for n in range(20):
+        etcd.commit(put(a=b"%d" % n))
+        if n % 3 == 0:
+            etcd.commit({b"/other/key": b"%d" % n})  # another user's, which the watch doesn't report
+        await store.confirm_current()
+        assert memory["a"] == b"%d" % n
+
+
+async def test_one_question_to_etcd_confirms_all_waiting_reads(etcd, one):
+    store, _ = one
+    etcd.asked.clear()
+    await asyncio.gather(*(store.confirm_current() for _ in range(100)))
+    assert len(etcd.asked) <= 3  # a periodic check of the watch may be among them
+
+
+async def test_a_read_is_not_confirmed_by_a_question_sent_before_it():
+    answers = []
+
+    async def confirm():
+        answers.append(asyncio.get_running_loop().create_future())
+        await answers[-1]
+
+    confirmer = ReadConfirmer(confirm)
+    serving = asyncio.create_task(confirmer.serve_waiting_reads())
+    first = asyncio.create_task(confirmer.confirm_read())
+    while not answers:
+        await asyncio.sleep(0)
+    second = asyncio.create_task(confirmer.confirm_read())
+    await asyncio.sleep(0)
+    answers[0].set_result(None)
+    await first
+    while len(answers) < 2:
+        await asyncio.sleep(0)
+    assert not second.done()
+    serving.cancel()
+    await refusal(second)
+    await refusal(confirmer.confirm_read())
+
+
+async def test_reads_are_confirmed_after_an_election_and_refused_in_an_outage(etcd, serve, open_store):
+    url, stop = await serve()
+    store, _ = await open_store(url)
+    await etcd.watched()
+    etcd.faults[RANGE] = [(503, 14, "etcdserver: no leader")] * 2
+    await store.confirm_current()
+    await stop()
+    assert "nothing was read" in await refusal(store.confirm_current())
+
+
+async def test_reads_are_not_confirmed_by_an_etcd_that_was_set_back(etcd, one):
+    store, memory = one
+    etcd.commit(put(a=b"1", b=b"1"))
+    await store.confirm_current()
+    etcd.history, etcd.revision = [Revised(2, b"/rollbook/a", b"old")], 2
+    etcd.commit(put(a=b"new"))
+    etcd.cluster = "78"
+    await store.confirm_current()
+    assert memory == {"a": b"new"}
+
+
+# --- loading and following -----------------------------------------------------------------------------
+
+
+async def test_records_of_one_revision_are_loaded_in_pages(etcd, serve, open_store, monkeypatch):
+    monkeypatch.setattr(watcher, "LOAD_PAGE_SIZE", 3)
+    etcd.commit(put(**{f"k{n}": b"v" for n in range(10)}))
+    etcd.commit({b"/other/key": b"x", b"/rollbool": b"x", b"/rollbook": b"x"})
+    url, _ = await serve()
+    store, memory = await open_store(url)
+    assert memory == {f"k{n}": b"v" for n in range(10)}
+    assert store.state is StoreState.CURRENT
+    assert [path for _, path in etcd.asked].count(RANGE) == 5  # the check, and four pages
+
+
+async def test_large_records_are_loaded_in_smaller_pages(etcd, serve, open_store):
+    large = {f"k{n}": bytes([n]) * 500_000 for n in range(12)}
+    etcd.commit(put(**{f"a{n}": b"v" for n in range(600)}, **large))
+    url, _ = await serve()
+    etcd.faults[RANGE] = [None, None, "hang"]  # the second page, which has all large ones, takes too long
+    _, memory = await open_store(url, answer_timeout=2.0)
+    assert {key: value for key, value in memory.items() if key in large} == large
+    assert len(memory) == 612
+
+
+async def test_a_change_between_two_pages_comes_once_through_the_watch(etcd, serve, open_store, monkeypatch):
+    monkeypatch.setattr(watcher, "LOAD_PAGE_SIZE", 2)
+    etcd.commit(put(a=b"1", b=b"1", c=b"1", d=b"1"))
+    answer = etcd._range
+    pages = []
+
+    def range_(request):
+        found = answer(request)
+        if request["limit"] == "2":
+            pages.append(request)
+            if len(pages) == 1:
+                etcd.commit(put(a=b"2", d=None))
+        return found
+
+    monkeypatch.setattr(etcd, "_range", range_)
+    url, _ = await serve()
+    _, memory = await open_store(url)
+    assert memory.calls[0] == {"a": b"1", "b": b"1", "c": b"1", "d": b"1"}
+    await memory.until(lambda: memory == {"a": b"2", "b": b"1", "c": b"1"})
+    assert memory.calls[1:] == [{"a": b"2", "d": None}]
+
+
+async def test_the_sink_gets_writes_in_commit_order_before_they_are_acknowledged(etcd, one):
+    store, memory = one
+
+    async def write(n):
+        await store.write_batch([KeyChange("last", str(n).encode()), KeyChange(str(n), b"x")])
+        assert str(n) in memory
+
+    await asyncio.gather(*(write(n) for n in range(50)))
+    assert [call["last"] for call in memory.calls] == [
+        revised.value for revised in etcd.history if revised.key == b"/rollbook/last"
+    ]
+    assert len(memory.calls) == 50
+    assert await store.read_value("last") == memory["last"]
+    assert await store.read_value("nothing") is None
+
+
+async def test_the_sink_gets_each_commit_of_another_replica(etcd, one):
+    _, memory = one
+    etcd.commit(put(a=b"1", b=b"1"))
+    etcd.commit(put(a=b"2", b=None))
+    await memory.until(lambda: memory == {"a": b"2"})
+    assert memory.calls == [{"a": b"1", "b": b"1"}, {"a": b"2", "b": None}]
+
+
+async def test_a_failed_expectation_changes_nothing_and_names_the_key(etcd, one):
+    store, memory = one
+    await store.write_batch([KeyChange("a", b"")], expect={"a": None})
+    assert (
+        await refusal(store.write_batch([KeyChange("a", b"2")], expect={"a": None}), "conflict")
+    ).startswith("a ")
+    detail = await refusal(
+        store.write_batch([KeyChange("b", b"2")], expect={"a": b"", "c": b"9"}), "conflict"
+    )
+    assert detail.startswith("c ")
+    assert memory == {"a": b""}
+    await store.write_batch([KeyChange("a", None)], expect={"a": b"", "c": None})
+    assert memory == {}
+    assert await store.read_value("a") is None
+
+
+@pytest.mark.parametrize("value", [b"2", None])
+async def test_the_sink_has_every_value_that_was_read(etcd, one, value):
+    store, memory = one
+    await store.write_batch([KeyChange("a", b"1"), KeyChange("b", b"1")])
+    etcd.deaf = True
+    etcd.commit(put(a=value))
+
+    def resume_watch() -> None:
+        etcd.deaf = False
+        etcd.stir()
+
+    asyncio.get_running_loop().call_later(0.2, resume_watch)
+    assert await store.read_value("a") == value
+    assert memory.get("a") == value
+
+
+async def test_deleting_a_missing_key_is_acknowledged_without_a_revision(etcd, one):
+    store, memory = one
+    etcd.commit({b"/other": b"x"})
+    before = etcd.revision
+    await store.write_batch([KeyChange("nothing", None)])
+    assert etcd.revision == before
+    assert memory == {}
+
+
+async def test_a_foreign_deletion_of_the_key_reaches_the_sink_before_the_acknowledgement(
+    etcd, serve, open_store
+):
+    etcd.commit(put(a=b"1"))
+    url, _ = await serve()
+    store, memory = await open_store(url)
+    etcd.deaf = True
+    etcd.commit(put(a=None))
+    writing = asyncio.create_task(store.write_batch([KeyChange("a", None)]))
+    await asyncio.sleep(0.1)
+    assert not writing.done()
+    etcd.deaf = False
+    etcd.stir()
+    await writing
+    assert memory == {}
+
+
+async def test_a_commit_reaches_the_sink_before_a_slow_watch_and_only_once(etcd, one):
+    store, memory = one
+    await store.write_batch([KeyChange("a", b"1")])
+    etcd.deaf = True
+    await store.write_batch([KeyChange("a", b"2"), KeyChange("b", b"1")])
+    assert memory == {"a": b"2", "b": b"1"}
+    etcd.deaf = False
+    etcd.commit(put(c=b"1"))
+    await memory.until(lambda: "c" in memory)
+    assert memory.calls == [{"a": b"1"}, {"a": b"2", "b": b"1"}, {"c": b"1"}]
+
+
+async def test_earlier_foreign_commits_reach_the_sink_first(etcd, one):
+    store, memory = one
+    await store.write_batch([KeyChange("a", b"1")])
+    etcd.deaf = True
+    etcd.commit(put(a=b"2"))
+    writing = asyncio.create_task(store.write_batch([KeyChange("a", b"3")]))
+    await asyncio.sleep(0.1)
+    assert not writing.done()
+    etcd.deaf = False
+    etcd.stir()
+    await writing
+    assert memory.calls == [{"a": b"1"}, {"a": b"2"}, {"a": b"3"}]
+
+
+# --- writes that are committed together -------------------------------------------------------------------
+
+
+def commits(etcd) -> int:
+    return [path for _, path in etcd.asked].count(TXN)
+
+
+async def test_waiting_writes_are_committed_together(etcd, one):
+    store, memory = one
+    await asyncio.gather(*(store.write_batch([KeyChange(f"k{n}", b"v")]) for n in range(300)))
+    assert len(memory) == 300
+    assert commits(etcd) < 30
+
+
+async def test_writes_committed_together_succeed_or_fail_separately(etcd, one):
+    store, memory = one
+    await store.write_batch([KeyChange(f"k{n}", b"1") for n in range(0, 20, 2)])
+    before = commits(etcd)
+    results = await asyncio.gather(
+        *(
+            store.write_batch([KeyChange(f"k{n}", b"2"), KeyChange(f"l{n}", b"2")], expect={f"k{n}": b"1"})
+            for n in range(20)
+        ),
+        return_exceptions=True,
+    )
+    assert commits(etcd) - before < 4
+    for n, result in enumerate(results):
+        if n % 2:
+            assert (result.code, result.detail.split()[0]) == ("conflict", f"k{n}")
+            assert f"l{n}" not in memory
+        else:
+            assert result is None
+            assert (memory[f"k{n}"], memory[f"l{n}"]) == (b"2", b"2")
+
+
+async def test_each_write_sees_the_results_of_earlier_ones(etcd, one):
+    store, memory = one
+    # Each alone would be accepted, but none after another one.
+    results = await asyncio.gather(
+        *(store.write_batch([KeyChange("ab"[n % 2], b"1")], expect={"ba"[n % 2]: None}) for n in range(2)),
+        *(store.write_batch([KeyChange("c", str(n).encode())], expect={"c": None}) for n in range(20)),
+        return_exceptions=True,
+    )
+    assert results[:2].count(None) == 1
+    assert results[2:].count(None) == 1
+    assert set(memory) in ({"a", "c"}, {"b", "c"})
+
+
+async def test_one_refused_write_does_not_fail_the_others(etcd, one):
+    store, memory = one
+    await store.write_batch([KeyChange("a", b"1")])
+    full = (507, 8, "etcdserver: mvcc: database space exceeded")
+    # First both together, then each alone: a full etcd accepts the deletion.
+    etcd.faults[TXN] = [full, full]
+    results = await asyncio.gather(
+        store.write_batch([KeyChange("b", b"1")]),
+        store.write_batch([KeyChange("a", None)]),
+        return_exceptions=True,
+    )
+    assert [getattr(result, "code", None) for result in results] == ["store_unavailable", None]
+    assert memory == {}
+    assert commits(etcd) == 4
+
+
+async def test_a_lost_response_makes_all_writes_of_the_commit_uncertain(etcd, one):
+    store, memory = one
+    etcd.faults[TXN] = ["lose"]
+    results = await asyncio.gather(
+        *(store.write_batch([KeyChange(f"k{n}", b"1")]) for n in range(5)), return_exceptions=True
+    )
+    assert all("may have been committed" in result.detail for result in results)
+    await memory.until(lambda: len(memory) == 5)
+    assert commits(etcd) == 1
+
+
+async def test_a_commit_without_a_response_does_not_delay_others(etcd, one):
+    store, memory = one
+    etcd.faults[TXN] = ["hang"]
+    hanging = asyncio.create_task(store.write_batch([KeyChange("a", b"1")]))
+    async with asyncio.timeout(2):
+        while not commits(etcd):
+            await asyncio.sleep(0.01)
+        await store.write_batch([KeyChange("b", b"1")])
+    assert not hanging.done()
+    assert memory == {"b": b"1"}
+    etcd.release()
+    await refusal(hanging)
+
+
+async def test_a_write_cancelled_before_it_was_sent_is_not_committed(etcd, one):
+    store, memory = one
+    writes = [asyncio.create_task(store.write_batch([KeyChange(f"k{n}", b"1")])) for n in range(3)]
+    await asyncio.sleep(0)
+    writes[1].cancel()
+    await asyncio.gather(writes[0], writes[2])
+    assert set(memory) == {"k0", "k2"}
+    assert {revised.key for revised in etcd.history} == {b"/rollbook/k0", b"/rollbook/k2"}
+
+
+async def test_a_write_cancelled_during_an_election_is_not_committed(etcd, one, monkeypatch):
+    store, memory = one
+    refused = asyncio.Event()
+    monkeypatch.setattr(store._client.endpoints, "mark_endpoint_failed", lambda url: refused.set())
+    etcd.faults[TXN] = [(503, 14, "etcdserver: no leader")]
+    writes = [asyncio.create_task(store.write_batch([KeyChange(f"k{n}", b"1")])) for n in range(3)]
+    async with asyncio.timeout(10):
+        await refused.wait()
+    writes[1].cancel()
+    await asyncio.gather(writes[0], writes[2])
+    assert set(memory) == {"k0", "k2"}
+    assert {revised.key for revised in etcd.history} == {b"/rollbook/k0", b"/rollbook/k2"}
+
+
+async def test_closing_completes_accepted_writes(etcd, one):
+    store, memory = one
+    await store.write_batch([KeyChange("a", b"1")])
+    etcd.faults[TXN] = [(503, 14, "etcdserver: no leader")]
+    writing = asyncio.create_task(store.write_batch([KeyChange("b", b"1")]))
+    async with asyncio.timeout(10):
+        while commits(etcd) < 2:
+            await asyncio.sleep(0.01)
+        await store.close()
+        await writing
+    assert memory == {"a": b"1", "b": b"1"}
+
+
+async def test_a_response_older_than_the_last_commit_is_no_reset_of_etcd(etcd, one, monkeypatch):
+    store, memory = one
+    ask, late = store._client.request_member, asyncio.Event()
+
+    async def at(*args):
+        answer = await ask(*args)
+        if not late.is_set():
+            late.set()
+            await store.write_batch([KeyChange("a", b"1")])
+        return answer
+
+    monkeypatch.setattr(store._client, "request_member", at)
+    async with asyncio.timeout(10):
+        await late.wait()
+        looks = len(etcd.asked)
+        while len(etcd.asked) < looks + 4:
+            await asyncio.sleep(0.02)
+    assert memory.calls == [{"a": b"1"}]
+    assert [path for _, path in etcd.asked].count(WATCH) == 1
+
+
+async def test_a_commit_that_the_watch_reports_in_parts_comes_once_and_whole(etcd, one):
+    store, memory = one
+    etcd.deaf = True
+    body = [KeyChange("a", b"1"), KeyChange("b", b"1")]
+    begun = [{"kv": {"key": text(b"/rollbook/a"), "value": text(b"1"), "mod_revision": "2"}}]
+    await etcd.watches[0].say(events=begun, fragment=True)
+    async with asyncio.timeout(10):
+        while not store._watcher.synced_records.has_partial_commit:
+            await asyncio.sleep(0.01)
+    writing = asyncio.create_task(store.write_batch(body))
+    while not etcd.history:
+        await asyncio.sleep(0.01)
+    await etcd.watches[0].say(events=events(etcd.history[1:]))
+    await writing
+    assert memory.calls == [{"a": b"1", "b": b"1"}]
+
+
+# --- streams that break ---------------------------------------------------------------------------------
+
+
+async def test_an_interrupted_watch_continues_without_loss_or_repetition(etcd, one):
+    _, memory = one
+    for n in range(30):
+        etcd.commit(put(n=str(n).encode()))
+        if n % 3 == 0:
+            await asyncio.sleep(0.01)
+            etcd.cut_watches()
+            etcd.commit(put(between=str(n).encode()))
+    await memory.until(lambda: memory.get("n") == b"29")
+    assert [call["n"] for call in memory.calls if "n" in call] == [str(n).encode() for n in range(30)]
+    assert [call["between"] for call in memory.calls if "between" in call] == [
+        str(n).encode() for n in range(0, 30, 3)
+    ]
+
+
+async def test_repeated_watch_events_are_ignored(etcd, one):
+    _, memory = one
+    etcd.commit(put(a=b"1"))
+    await memory.until(lambda: memory == {"a": b"1"})
+    etcd.watches[0]._next = 1
+    etcd.commit(put(a=b"2"))
+    await memory.until(lambda: memory == {"a": b"2"})
+    assert memory.calls == [{"a": b"1"}, {"a": b"2"}]
+
+
+async def test_a_fragmented_commit_reaches_the_sink_when_it_is_complete(etcd, one):
+    _, memory = one
+    etcd.deaf = True
+    etcd.commit(put(a=b"1"))
+    etcd.commit(put(b=b"1", c=b"1"))
+    first, second, third = etcd.history
+    await etcd.watches[0].say(events=events([first, second]), fragment=True)
+    await memory.until(lambda: "a" in memory)
+    assert memory.calls == [{"a": b"1"}]
+    await etcd.watches[0].say(events=events([third]))
+    await memory.until(lambda: "c" in memory)
+    assert memory.calls == [{"a": b"1"}, {"b": b"1", "c": b"1"}]
+
+
+async def test_after_a_compaction_everything_is_reloaded_and_differences_reach_the_sink(
+    etcd, serve, open_store
+):
+    etcd.commit(put(a=b"1", b=b"1", c=b"1"))
+    url, _ = await serve()
+    store, memory = await open_store(url)
+    etcd.deaf = True
+    etcd.commit(put(a=b"2"))
+    etcd.commit(put(b=None, d=b"1"))
+    etcd.compact()
+    etcd.cut_watches()
+    etcd.deaf = False
+    await memory.until(lambda: memory == {"a": b"2", "c": b"1", "d": b"1"})
+    # Only the differences.
+    assert memory.calls[1:] == [{"a": b"2", "d": b"1", "b": None}]
+    await store.write_batch([KeyChange("e", b"1")])
+    assert memory["e"] == b"1"
+
+
+async def test_a_write_is_not_acknowledged_in_the_middle_of_a_reload(etcd, serve, open_store, monkeypatch):
+    monkeypatch.setattr("rollbook_registry.storage.etcd.watcher.SINK_CHUNK_SIZE", 1)
+    etcd.commit(put(a=b"1"))
+    url, _ = await serve()
+    store, memory = await open_store(url)
+    etcd.deaf = True
+    etcd.commit(put(b=b"1", c=b"1", d=b"1"))
+    etcd.compact()
+    revision, known = etcd.revision, []
+
+    async def wait():
+        await store._watcher.wait_for_revision(revision)
+        known.append(dict(memory))
+
+    waiting = asyncio.create_task(wait())
+    etcd.cut_watches()
+    etcd.deaf = False
+    await memory.until(lambda: "b" in memory)
+    late = asyncio.create_task(wait())
+    await asyncio.gather(waiting, late)
+    assert known == [dict.fromkeys("abcd", b"1")] * 2
+
+
+async def test_a_watch_that_misses_changes_is_replaced(etcd, one, monkeypatch):
+    monkeypatch.setattr(watcher, "CATCH_UP_TIMEOUT", 0.05)
+    store, memory = one
+    etcd.deaf = True
+    etcd.commit(put(a=b"1"))
+    async with asyncio.timeout(5):
+        while [path for _, path in etcd.asked].count(WATCH) < 2:
+            await asyncio.sleep(0.01)
+    etcd.deaf = False
+    etcd.stir()
+    await memory.until(lambda: memory == {"a": b"1"})
+    assert store.state is StoreState.CURRENT
+
+
+async def test_an_unreported_deletion_is_noticed_and_causes_a_reload(etcd, serve, open_store, monkeypatch):
+    monkeypatch.setattr(watcher, "CATCH_UP_TIMEOUT", 0.05)
+    etcd.commit(put(a=b"1", b=b"1"))
+    url, _ = await serve()
+    _, memory = await open_store(url)
+    etcd.deaf = True
+    etcd.commit(put(a=None))
+    await memory.until(lambda: memory == {"b": b"1"})
+
+
+async def test_changes_by_other_users_of_etcd_do_not_make_a_watch_suspicious(etcd, one, monkeypatch):
+    monkeypatch.setattr(watcher, "CATCH_UP_TIMEOUT", 0.02)
+    store, _ = one
+    watch = etcd.watches[0]
+    for _ in range(10):
+        etcd.commit({b"/others": b"x"})
+        await asyncio.sleep(0.05)
+    async with asyncio.timeout(5):
+        while store.synced_store_revision < etcd.revision:
+            await asyncio.sleep(0.01)
+    assert etcd.watches == [watch]
+
+
+@pytest.mark.parametrize("how", ["another", "set_back"])
+async def test_another_or_reset_etcd_is_reloaded(etcd, serve, open_store, how):
+    etcd.commit(put(a=b"1", b=b"1"))
+    etcd.commit(put(a=b"2"))
+    url, _ = await serve()
+    _, memory = await open_store(url)
+    if how == "another":
+        etcd.cluster = "78"
+    etcd.history = [one for one in etcd.history if one.key == b"/rollbook/b"]
+    etcd.revision = 2 if how == "set_back" else etcd.revision
+    etcd.commit(put(c=b"1")) if how == "another" else None
+    etcd.stir()
+    await memory.until(lambda: memory == ({"b": b"1", "c": b"1"} if how == "another" else {"b": b"1"}))
+
+
+def test_an_endless_line_is_rejected_before_it_fills_the_memory():
+    lines = json_codec.LineSplitter(limit=100)
+    assert list(lines.feed(b'{"a":1}\n\n{"b"')) == [b'{"a":1}']
+    assert list(lines.feed(b":2}\n")) == [b'{"b":2}']
+    with pytest.raises(ValueError, match="100 bytes"):
+        list(lines.feed(b"x" * 101))
+
+
+# --- writes whose answer is lost ------------------------------------------------------------------------
+
+
+async def test_a_write_without_a_response_is_neither_acknowledged_nor_repeated(etcd, serve, open_store):
+    counted = []
+    urls = [(await serve(name))[0] for name in ("m1", "m2")]
+    store, memory = await open_store(*urls, count_outcome=counted.append)
+    etcd.faults[TXN] = ["lose"]
+    assert "may have been committed" in await refusal(store.write_batch([KeyChange("a", b"1")]))
+    assert [path for _, path in etcd.asked].count(TXN) == 1
+    # It was committed, so the watch reports it.
+    await memory.until(lambda: memory == {"a": b"1"})
+    etcd.faults[TXN] = ["cut"]
+    await refusal(store.write_batch([KeyChange("a", b"2")]))
+    assert counted == [StoreOutcome.UNCERTAIN, StoreOutcome.UNCERTAIN]
+    assert etcd.at()[b"/rollbook/a"].value == b"1"
+    await store.write_batch([KeyChange("a", b"3")])
+    assert memory == {"a": b"3"}
+
+
+@pytest.mark.parametrize(
+    ("code", "message", "outcome"),
+    [
+        (14, "etcdserver: request timed out", StoreOutcome.UNCERTAIN),
+        (14, "etcdserver: leader changed", StoreOutcome.UNCERTAIN),
+        (8, "etcdserver: mvcc: database space exceeded", StoreOutcome.DISK_FULL),
+        (8, "etcdserver: too many requests", StoreOutcome.OVERLOADED),
+        (7, "etcdserver: permission denied", StoreOutcome.REFUSED),
+    ],
+)
+async def test_an_error_says_whether_the_write_may_be_committed(
+    etcd, serve, open_store, code, message, outcome
+):
+    counted = []
+    url, _ = await serve()
+    store, _ = await open_store(url, count_outcome=counted.append)
+    etcd.faults[TXN] = [(503, code, message)]
+    detail = await refusal(store.write_batch([KeyChange("a", b"1")]))
+    assert message in detail
+    assert counted == [outcome]
+    assert ("nothing was written" in detail) == (outcome is not StoreOutcome.UNCERTAIN)
+    await store.write_batch([KeyChange("a", b"2")])
+
+
+async def test_a_write_waits_during_an_election(etcd, one):
+    store, memory = one
+    etcd.faults[TXN] = [(503, 14, "etcdserver: no leader")] * 3
+    await store.write_batch([KeyChange("a", b"1")])
+    assert memory == {"a": b"1"}
+
+
+async def test_a_write_without_a_response_times_out(etcd, serve, open_store):
+    url, _ = await serve()
+    store, _ = await open_store(url, timeout=0.5)
+    etcd.faults[TXN] = ["hang"]
+    detail = await refusal(store.write_batch([KeyChange("a", b"1")]))
+    assert "timeout" in detail
+    assert "may have been committed" in detail
+
+
+async def test_a_write_that_is_too_large_for_etcd_is_refused(etcd, one):
+    store, _ = one
+    etcd.faults[TXN] = [(400, 3, "etcdserver: request is too large")]
+    await refusal(store.write_batch([KeyChange("a", b"1")]), "too_large")
+    await refusal(store.write_batch([KeyChange(str(n), b"") for n in range(129)]), "too_large")
+    await refusal(store.write_batch([KeyChange("\ud800", b"1")]), "bad_value")
+
+
+async def test_an_unreachable_endpoint_is_skipped(etcd, serve, open_store):
+    url, _ = await serve()
+    store, memory = await open_store(f"http://127.0.0.1:{free_port()}", url)
+    for n in range(5):
+        await store.write_batch([KeyChange("a", str(n).encode())])
+    assert memory == {"a": b"4"}
+
+
+async def test_the_other_members_continue_when_one_stops(etcd, serve, open_store):
+    members = [await serve(name) for name in ("m1", "m2")]
+    store, memory = await open_store(*(url for url, _ in members))
+    await store.write_batch([KeyChange("a", b"0")])
+    first = etcd.asked[-1][0]
+    await members[0 if first == "m1" else 1][1]()
+    await store.write_batch([KeyChange("a", b"1")])
+    etcd.commit(put(b=b"1"))
+    await memory.until(lambda: memory == {"a": b"1", "b": b"1"})
+
+
+async def test_the_watch_leaves_a_member_that_hangs(etcd, serve, open_store):
+    urls = [(await serve(name))[0] for name in ("m1", "m2")]
+    _, memory = await open_store(*urls)
+    etcd.deaf = True
+    etcd.faults[RANGE] = ["hang"]
+    async with asyncio.timeout(5):
+        while len({name for name, path in etcd.asked if path == WATCH}) < 2:
+            await asyncio.sleep(0.02)
+    etcd.deaf = False
+    etcd.commit(put(a=b"1"))
+    await memory.until(lambda: memory == {"a": b"1"})
+
+
+# --- starting, and being away ----------------------------------------------------------------------------
+
+
+async def test_a_start_without_etcd_is_limited_in_time_and_knows_no_records(etcd, serve, open_store):
+    port = free_port()
+    store, memory = await open_store(f"http://127.0.0.1:{port}", start_wait=0.3)
+    assert store.state is StoreState.UNKNOWN
+    assert memory.calls == []
+    assert "nothing was written" in await refusal(store.write_batch([KeyChange("a", b"1")]))
+    await refusal(store.read_value("a"))
+    etcd.commit(put(a=b"1"))
+    await serve("m", port)
+    async with asyncio.timeout(5):
+        await store.wait_until_current()
+    assert memory == {"a": b"1"}
+    await store.write_batch([KeyChange("b", b"1")])
+
+
+async def test_a_start_without_etcd_uses_the_copy_and_gets_the_difference_later(etcd, serve, open_store):
+    etcd.commit(put(a=b"1", b=b"1"))
+    port = free_port()
+    url, stop = await serve("m", port)
+    store, _ = await open_store(url)
+    await store.write_batch([KeyChange("c", b"1"), KeyChange("b", b"2")])
+    await store.close()
+    await stop()
+    store, memory = await open_store(url, start_wait=0.2)
+    assert memory == {"a": b"1", "b": b"2", "c": b"1"}
+    assert store.state is StoreState.LAST_KNOWN
+    etcd.commit(put(a=None, d=b"1"))
+    await serve("m", port)
+    async with asyncio.timeout(5):
+        await store.wait_until_current()
+    assert memory.calls[-1] == {"d": b"1", "a": None}
+
+
+async def test_a_damaged_copy_is_renamed_and_one_of_another_prefix_ignored(etcd, serve, open_store, tmp_path):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/etcd-copy.db").write_bytes(b"this is no database at all" * 100)
+    etcd.commit(put(a=b"1"))
+    url, _ = await serve()
+    store, memory = await open_store(url)
+    assert memory == {"a": b"1"}
+    assert (tmp_path / "data/etcd-copy.db.damaged-1").exists()
+    await store.close()
+    other = EtcdStore(
+        EtcdAccess(endpoints=(f"http://127.0.0.1:{free_port()}",)),
+        prefix="/another/", directory=tmp_path / "data", start_wait=0.1,
+    )  # fmt: skip
+    copied = RecordSink()
+    await other.open_store(copied)
+    assert other.state is StoreState.UNKNOWN
+    assert copied == {}
+    await other.close()
+
+
+@pytest.fixture
+def quick_retries(monkeypatch):
+    for name in ("MIN_PROBE_INTERVAL", "MAX_PROBE_INTERVAL"):
+        monkeypatch.setattr(health, name, 0.01)
+    for name in ("COPY_DELAY", "COPY_RETRY_INTERVAL"):
+        monkeypatch.setattr(local_copy, name, 0.01)
+
+
+@pytest.mark.usefixtures("quick_retries")
+async def test_a_full_etcd_is_reported_until_it_accepts_writes_again(etcd, one):
+    store, memory = one
+    revision = etcd.revision
+    etcd.faults[TXN] = [(429, 8, "etcdserver: mvcc: database space exceeded")] * 100_000
+    await refusal(store.write_batch([KeyChange("a", b"1")]))
+    await until(lambda: len(etcd.faults[TXN]) < 99_998)
+    assert await store.read_value("a") is None
+    assert store.failure is StoreOutcome.DISK_FULL
+    etcd.faults.clear()
+    await until(lambda: store.failure is None)
+    assert (etcd.revision, memory) == (revision, {})
+
+
+async def test_an_etcd_outage_is_reported_without_client_requests(serve, open_store):
+    port = free_port()
+    url, stop = await serve(port=port)
+    store, _ = await open_store(url)
+    assert store.failure is None
+    await stop()
+    await until(lambda: store.failure is not None)
+    await serve(port=port)
+    await until(lambda: store.failure is None)
+
+
+@pytest.mark.usefixtures("quick_retries")
+@pytest.mark.parametrize("broken_at_start", [False, True])
+async def test_a_failing_copy_is_reported_and_catches_up(etcd, serve, open_store, tmp_path, broken_at_start):
+    url, stop = await serve()
+    etcd.commit(put(a=b"1"))
+    data = tmp_path / "data"
+    if broken_at_start:
+        obstacle = data / "etcd-copy.db.new"
+        obstacle.mkdir(parents=True)
+        store, _ = await open_store(url)
+        repair = obstacle.rmdir
+    else:
+        store, _ = await open_store(url)
+        moved = (data / "etcd-copy.db").rename(tmp_path / "moved")
+        repair = functools.partial(moved.rename, data / "etcd-copy.db")
+    await store.write_batch([KeyChange("b", b"2")])
+    await until(lambda: store.copy_failure is not None)
+    assert store.failure is None
+    repair()
+    await until(lambda: store.copy_failure is None)
+    await store.close()
+    await stop()
+    _, copied = await open_store(url, start_wait=0.1)
+    assert copied == {"a": b"1", "b": b"2"}
+
+
+@pytest.mark.usefixtures("quick_retries")
+@pytest.mark.parametrize("damage", ["deleted", "overwritten", "truncated"])
+async def test_a_copy_that_is_damaged_while_running_is_rebuilt(
+    etcd, serve, open_store, tmp_path, monkeypatch, damage
+):
+    monkeypatch.setattr(local_copy, "MAX_DAMAGED_FILE_BYTES", 50_000)
+    for name in ("CHECK_INTERVAL", "REBUILD_DELAY"):
+        monkeypatch.setattr(local_copy, name, 0.01)
+    monkeypatch.setattr("rollbook_registry.storage.sqlite.store.CHECKPOINT_DELAY", 0.01)
+    etcd.commit(put(**{f"k{n}": b"v" * 1000 for n in range(100)}))
+    url, stop = await serve()
+    store, _ = await open_store(url)
+    await store.close()
+    store, memory = await open_store(url)
+    file = tmp_path / "data/etcd-copy.db"
+    with capture_logs() as logged:
+        if damage == "deleted":
+            file.unlink()
+        else:
+            file.write_bytes(b"x" * file.stat().st_size if damage == "overwritten" else b"")
+        await until(lambda: any(entry["event"] == "store_copy_rebuilt" for entry in logged))
+    assert store.copy_failure is None
+    await store.write_batch([KeyChange("k0", None), KeyChange("later", b"1")])
+    await store.close()
+    await stop()
+    assert sum(path.stat().st_size for path in file.parent.iterdir() if path != file) <= 50_000
+    _, copied = await open_store(url, start_wait=0.1)
+    assert copied == memory
+
+
+@pytest.mark.usefixtures("quick_retries")
+async def test_a_copy_that_falls_behind_drops_its_queue_and_is_rebuilt_during_writes(
+    etcd, serve, open_store, monkeypatch
+):
+    monkeypatch.setattr(local_copy, "MAX_QUEUE_BYTES", 100_000)
+    monkeypatch.setattr(local_copy, "FULL_QUEUE_BYTES", 10_000)
+    url, stop = await serve()
+    store, memory = await open_store(url)
+    answer = etcd._range
+
+    def change_records_between_pages(request):
+        found = answer(request)
+        if not request["keys_only"]:
+            etcd.commit(put(k00=b"%d" % etcd.revision, k98=None, k99=b"%d" % etcd.revision))
+        return found
+
+    monkeypatch.setattr(etcd, "_range", change_records_between_pages)
+    with capture_logs() as logged:
+        etcd.commit(put(**{f"k{n:02}": b"v" * 1000 for n in range(100)}))
+        await until(lambda: any(entry["event"] == "store_copy_rebuilt" for entry in logged))
+    await store.confirm_current()
+    await store.close()
+    await stop()
+    _, copied = await open_store(url, start_wait=0.1)
+    assert copied == memory
+    assert len(copied) == 99
+
+
+async def test_a_partly_loaded_copy_is_not_used(etcd, serve, open_store, monkeypatch):
+    monkeypatch.setattr(loader, "MAX_BUFFERED_BYTES", 0)
+    etcd.commit(put(**{f"k{n}": b"v" for n in range(10)}))
+    etcd.faults[RANGE] = [None, None, *["hang"] * 100]
+    url, _ = await serve()
+    store, memory = await open_store(url, start_wait=0.3)
+    await memory.until(lambda: memory)
+    assert store.state is StoreState.UNKNOWN
+    await store.close()
+    store, memory = await open_store(url, start_wait=0.1)
+    assert (store.state, memory) == (StoreState.UNKNOWN, {})
+
+
+async def test_a_page_that_runs_into_large_records_is_abandoned(etcd, serve, open_store, monkeypatch):
+    monkeypatch.setattr(paging, "PAGE_BYTES", 10_000)
+    monkeypatch.setattr(paging, "MAX_RESPONSE_BYTES", 40_000)
+    records = {f"a{n}": b"v" for n in range(70)} | {f"b{n}": b"v" * 10_000 for n in range(40)}
+    etcd.commit(put(**records, c=b"v" * 100_000))
+    decode, sizes = json_codec.decode_range_response, []
+    monkeypatch.setattr(
+        json_codec, "decode_range_response", lambda data: sizes.append(len(data)) or decode(data)
+    )
+    url, _ = await serve()
+    _, memory = await open_store(url, answer_timeout=5.0)
+    assert memory == records | {"c": b"v" * 100_000}
+    # Only the one record that exceeds the limit by itself needs a larger response.
+    assert sum(size > 40_000 for size in sizes) == 1
+
+
+async def test_pages_come_from_one_revision_until_etcd_compacts_it(etcd, one):
+    store, _ = one
+    records = [KeyChange(f"k{n:02}", b"old") for n in range(20)]
+    await store.write_batch(records)
+    found = []
+    async for page in store.read_pages():
+        found += page
+        await store.write_batch([KeyChange("k18", None), KeyChange("k19", b"new"), KeyChange("z", b"new")])
+    assert found == records
+    pages = store.read_pages()
+    await anext(pages)
+    etcd.commit(put(z=None))
+    etcd.compact()
+    assert "compacted" in await refusal(anext(pages))
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+async def test_a_scan_for_changes_covers_all_records_in_sections(etcd, one, monkeypatch, is_changed):
+    monkeypatch.setattr(synced_records, "SECTION_BYTES", 1000)
+    store, _ = one
+    await store.write_batch([KeyChange(f"k{n:02}", b"v" * 100) for n in range(100)])
+    etcd.deaf = True
+    answer, counts = etcd._range, []
+
+    def count_scanned_records(request):
+        found = answer(request)
+        if request["min_mod_revision"] != "0":
+            counts.append(int(found["count"]))
+        return found
+
+    monkeypatch.setattr(etcd, "_range", count_scanned_records)
+    revision = etcd.commit(put(k99=b"new") if is_changed else {b"/other": b"new"})
+    assert await store._watcher._confirm_unchanged(revision) is not is_changed
+    assert max(counts) < 50
+    assert sum(counts) >= 100
+
+
+async def test_records_left_in_a_single_replicas_file_stop_the_start(etcd, serve, open_store, tmp_path):
+    (tmp_path / "data").mkdir()
+    left = SqliteStore(tmp_path / "data/rulings.db")
+    await left.open_store(RecordSink())
+    await left.write_batch([KeyChange("a", b"1")])
+    await left.close()
+    url, _ = await serve()
+    with pytest.raises(StoreOpenError, match=r"1 records.*rollbook-records"):
+        await open_store(url)
+    etcd.commit(put(a=b"1"))
+    _, memory = await open_store(url)
+    assert memory == {"a": b"1"}
+
+
+async def test_without_etcd_records_can_still_be_read_and_writes_fail_at_once(etcd, serve, open_store):
+    port = free_port()
+    url, stop = await serve("m", port)
+    store, memory = await open_store(url)
+    await store.write_batch([KeyChange("a", b"1")])
+    await stop()
+    async with asyncio.timeout(5):
+        while store.state is StoreState.CURRENT:
+            await asyncio.sleep(0.02)
+    assert store.state is StoreState.LAST_KNOWN
+    assert "unreachable" in await refusal(store.write_batch([KeyChange("a", b"2")]))
+    assert memory == {"a": b"1"}
+    await serve("m", port)
+    async with asyncio.timeout(5):
+        await store.wait_until_current()
+    await store.write_batch([KeyChange("a", b"3")])
+    assert memory == {"a": b"3"}
+
+
+@pytest.mark.parametrize("compacted", [False, True])
+async def test_after_an_outage_the_state_is_current_only_with_all_commits(etcd, serve, open_store, compacted):
+    url, shut = await serve()
+    store, memory = await open_store(url)
+    await store.write_batch([KeyChange("a", b"1")])
+    await shut()
+    async with asyncio.timeout(10):
+        while store.state is StoreState.CURRENT:
+            await asyncio.sleep(0.01)
+    etcd.commit(put(a=b"2"))
+    if compacted:
+        etcd.compacted = etcd.revision
+    await serve(port=int(url.rsplit(":", 1)[1]))
+    async with asyncio.timeout(10):
+        await store.wait_until_current()
+    assert memory == {"a": b"2"}
+
+
+async def test_closing_completes_accepted_writes_and_refuses_later_ones(etcd, one):
+    store, memory = one
+    writes = [asyncio.create_task(store.write_batch([KeyChange(f"k{n}", b"v")])) for n in range(20)]
+    await asyncio.sleep(0)
+    await store.close()
+    await asyncio.gather(*writes)
+    assert len(memory) == 20
+    assert "closed" in await refusal(store.write_batch([KeyChange("z", b"")]))
+    await store.close()
+
+
+async def test_too_many_waiting_writes_are_refused_at_once(etcd, one, monkeypatch):
+    monkeypatch.setattr(module, "MAX_WAITING_REQUESTS", 3)
+    store, _ = one
+    results = await asyncio.gather(
+        *(store.write_batch([KeyChange(f"k{n}", b"v")]) for n in range(5)), return_exceptions=True
+    )
+    assert [str(r)[:30] for r in results if r is not None] == ["nothing was written (overloade"] * 2
+
+
+async def test_a_failing_sink_loses_neither_this_write_nor_the_next(etcd, one):
+    store, _ = one
+
+    def sink(changes):
+        batches.append(changes)
+        raise RuntimeError("a mistake")
+
+    batches = []
+    store._sink = sink
+    await store.write_batch([KeyChange("a", b"1")])
+    await store.write_batch([KeyChange("b", b"1")])
+    assert len(batches) == 2
+
+
+# --- logins ----------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def login(tmp_path):
+    path = tmp_path / "password"
+    path.write_text("secret\n")
+    return lambda url: EtcdAccess(endpoints=(url,), user="rollbook", password_file=path)
+
+
+async def test_it_logs_in_again_when_the_token_expires(etcd, serve, open_store, login, tmp_path):
+    etcd.password = "secret"
+    url, _ = await serve()
+    store, memory = await open_store(url, access=login(url))
+    await store.write_batch([KeyChange("a", b"1")])
+    etcd.tokens.clear()
+    await store.write_batch([KeyChange("a", b"2")])
+    etcd.tokens.clear()
+    etcd.password = "another"
+    (tmp_path / "password").write_text("another")
+    etcd.cut_watches()
+    await store.write_batch([KeyChange("a", b"3")])
+    etcd.commit(put(b=b"1"))
+    await memory.until(lambda: memory == {"a": b"3", "b": b"1"})
+    assert [path for _, path in etcd.asked].count(LOGIN) == 3
+
+
+async def test_a_wrong_password_stops_the_start_and_names_the_settings(etcd, serve, open_store, login):
+    etcd.password = "right"
+    url, _ = await serve()
+    with pytest.raises(StoreOpenError, match="--etcd-password-file"):
+        await open_store(url, access=login(url))
+
+
+@pytest.mark.parametrize("known", ["secret", "\ufeffsecret"])
+async def test_a_password_works_with_and_without_its_files_byte_order_mark(
+    etcd, serve, open_store, login, tmp_path, known
+):
+    (tmp_path / "password").write_text("secret\r\n", encoding="utf-8-sig", newline="")
+    etcd.password = known
+    url, _ = await serve()
+    store, _ = await open_store(url, access=login(url))
+    await store.write_batch([KeyChange("a", b"1")])
+
+
+async def test_a_password_file_in_a_code_page_is_refused_with_the_cause(serve, open_store, login, tmp_path):
+    (tmp_path / "password").write_bytes(b"s\xe9cret")
+    url, _ = await serve()
+    with pytest.raises(StoreOpenError, match=r"--etcd-password-file.*code page"):
+        await open_store(url, access=login(url))
+
+
+async def test_etcd_without_authentication_needs_no_token(etcd, serve, open_store, login):
+    url, _ = await serve()
+    store, _ = await open_store(url, access=login(url))
+    await store.write_batch([KeyChange("a", b"1")])
