@@ -21,16 +21,18 @@ from rollbook.model.identifiers import is_loopback_host
 from rollbook_common.files.text_files import read_token_file
 from rollbook_common.net.application_health import HealthState
 from rollbook_common.net.tls import make_tls_context_factory
-from rollbook_sidecar import health, http_server, own_address, registration
-from rollbook_sidecar.cache import ServiceCache
-from rollbook_sidecar.cache_file import CacheFile
-from rollbook_sidecar.drain import Drain
-from rollbook_sidecar.kubelet_hooks import HookApi
-from rollbook_sidecar.lookups import LookupApi
+from rollbook_sidecar.api import http_server
+from rollbook_sidecar.api.kubelet_hooks import HookApi
+from rollbook_sidecar.api.lookups import LookupApi
+from rollbook_sidecar.discovery.cache import ServiceCache
+from rollbook_sidecar.discovery.cache_file import CacheFile
+from rollbook_sidecar.discovery.picker import InstancePicker, ZoneDetector
+from rollbook_sidecar.lifecycle import health_checks as health
+from rollbook_sidecar.lifecycle import own_address, registration
+from rollbook_sidecar.lifecycle.drain import Drain
+from rollbook_sidecar.lifecycle.registration import Registrar
 from rollbook_sidecar.metrics import SidecarMetrics
-from rollbook_sidecar.picker import InstancePicker, ZoneDetector
 from rollbook_sidecar.proxy import Proxy
-from rollbook_sidecar.registration import Registrar
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence

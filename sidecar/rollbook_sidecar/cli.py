@@ -17,8 +17,8 @@ from rollbook import __version__
 from rollbook_common.program import logs
 from rollbook_common.program.system_resources import raise_descriptor_limit
 from rollbook_common.settings.declarations import OptionGroup, settings_command
+from rollbook_sidecar.api.http_server import ListenError
 from rollbook_sidecar.app import Sidecar
-from rollbook_sidecar.http_server import ListenError
 from rollbook_sidecar.settings import SidecarSettings
 
 if TYPE_CHECKING:

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
     from prometheus_client.metrics_core import Metric
 
-    from rollbook_sidecar.cache import ServiceCache
-    from rollbook_sidecar.registration import Registrar
+    from rollbook_sidecar.discovery.cache import ServiceCache
+    from rollbook_sidecar.lifecycle.registration import Registrar
 
 _LOOKUP_SECONDS_BUCKETS = (0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.05, 0.25, 1.0, 2.5)
 _DRAIN_SECONDS_BUCKETS = (0.1, 0.5, 1.0, 2.0, 2.5, 3.0, 5.0, 7.5, 10.0, 15.0, 30.0)

@@ -29,7 +29,8 @@ from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
 from rollbook_common.settings.declarations import setting
 from rollbook_common.settings.toml_values import TomlForm, format_file_mode, format_list, format_string_table
-from rollbook_sidecar import registration, settings_formats
+from rollbook_sidecar import settings_formats
+from rollbook_sidecar.lifecycle import registration
 
 if TYPE_CHECKING:
     from rollbook_common.configs.mount_options import ConfigFile

@@ -30,7 +30,7 @@ from clusters import (
 )
 from clusters.session import DEFAULT_TAG, images_of_the_project, kept, session_lock
 from clusters.tools import say
-from rollbook_operator.resources.kinds import API_GROUP, ResourceKind
+from rollbook_operator.core.resource_kinds import API_GROUP, ResourceKind
 from scenes.control_plane import Pods
 from scenes.release import CHART, installed
 from scenes.stage import IMAGE, Stage

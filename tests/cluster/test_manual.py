@@ -11,7 +11,7 @@ import pytest
 
 from clusters.tools import run, tool_env
 from pageskit import ROOT, blocks, commands
-from rollbook_operator.resources.kinds import API_GROUP, ResourceKind
+from rollbook_operator.core.resource_kinds import API_GROUP, ResourceKind
 from scenes import etcd
 from scenes.stage import wait_until
 from scenes.volumes import volumes

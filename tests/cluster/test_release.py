@@ -19,7 +19,7 @@ from processkit import RegistryProcess
 from rollbook.client import Client
 from rollbook.errors import Problem
 from rollbook_common.kubernetes.kubernetes_api import JSON_PATCH, STRATEGIC_MERGE_PATCH, KubeApi, KubeError
-from rollbook_operator.resources.kinds import API_GROUP, API_PATH, API_VERSION, ResourceKind
+from rollbook_operator.core.resource_kinds import API_GROUP, API_PATH, API_VERSION, ResourceKind
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import PrivilegedAccounts
 from rollbook_registry.auth.service_account_tokens import ServiceAccountAuthenticator

@@ -13,7 +13,7 @@ import yaml
 
 from pageskit import blocks
 from rollbook_common.kubernetes.kubernetes_api import MERGE_PATCH, KubeError
-from rollbook_operator.resources.kinds import API_PATH, ResourceKind
+from rollbook_operator.core.resource_kinds import API_PATH, ResourceKind
 from scenes.control_plane import ControlPlane, Pods, until
 from scenes.release import RELEASE_NAMESPACE
 

@@ -33,7 +33,7 @@ address add 172.16.0.9/24 dev unplugged
 
 CHOOSE = """
 import asyncio, sys
-from rollbook_sidecar.own_address import choose_local_address
+from rollbook_sidecar.lifecycle.own_address import choose_local_address
 try:
     print(asyncio.run(choose_local_address([sys.argv[1]], sys.argv[2:])))
 except OSError as error:

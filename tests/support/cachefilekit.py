@@ -6,7 +6,7 @@ import asyncio
 
 from rollbook.model import Instance
 from rollbook.model.identifiers import ServiceKey
-from rollbook_sidecar.cache_file import CacheFile, SavedList
+from rollbook_sidecar.discovery.cache_file import CacheFile, SavedList
 
 
 def a_list(name: str = "orders", *ports: int, heard: float = 0.0) -> SavedList:

@@ -55,8 +55,8 @@ from rollbook_registry.replication.core.messages import RefusalReason, ReplicaRa
 from rollbook_registry.storage.core import codec
 from rollbook_registry.storage.sqlite.store import SqliteStore
 from rollbook_registry.tools.records import export
-from rollbook_sidecar import cache_file
-from rollbook_sidecar.cache_file import SavedList
+from rollbook_sidecar.discovery import cache_file
+from rollbook_sidecar.discovery.cache_file import SavedList
 
 FIXTURES = Path(__file__).parents[1] / "fixtures" / "format-1"
 

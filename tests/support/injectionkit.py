@@ -2,7 +2,7 @@
 
 import copy
 
-from rollbook_operator.webhook.injection import InjectedSidecarSettings
+from rollbook_operator.webhook.core.injection import InjectedSidecarSettings
 
 SETTINGS = InjectedSidecarSettings(
     image="rollbook/sidecar:dev",

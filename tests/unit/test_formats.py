@@ -40,8 +40,8 @@ from rollbook_registry.storage.core import codec
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.store import SqliteStore
 from rollbook_registry.tools.records import export
-from rollbook_sidecar import cache_file
-from rollbook_sidecar.cache_file import CorruptCacheError
+from rollbook_sidecar.discovery import cache_file
+from rollbook_sidecar.discovery.cache_file import CorruptCacheError
 
 
 def golden(name: str) -> bytes:

@@ -20,7 +20,7 @@ from rollbook.model.configs import (
 )
 from rollbook.net.http_client import config_url_path, make_scope_query
 from rollbook.net.http_requests import choose_http_client
-from rollbook_bridge.configs.planner import MAPPING_GROUP, Version
+from rollbook_bridge.configs.core.planner import MAPPING_GROUP, Version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable

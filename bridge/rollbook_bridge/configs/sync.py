@@ -17,8 +17,8 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
-from rollbook_bridge.configs.guards import SETTLE_TIME, WriteGuard
-from rollbook_bridge.configs.planner import (
+from rollbook_bridge.configs.core.guards import SETTLE_TIME, WriteGuard
+from rollbook_bridge.configs.core.planner import (
     EXPORT,
     HANDOVER,
     IMPORT,
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Hashable
 
     from rollbook import Client
-    from rollbook_bridge.configs.planner import Version
+    from rollbook_bridge.configs.core.planner import Version
     from rollbook_bridge.remote.server import RemoteServer
     from rollbook_bridge.settings import BridgeSettings
     from rollbook_bridge.status import BridgeStatus

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import InstanceKey, ServiceKey
     from rollbook_bridge.remote.connection import RemoteConnection, RemoteService
     from rollbook_bridge.remote.server import RemoteServer
-    from rollbook_bridge.services.core import Copies
+    from rollbook_bridge.services.planner import Copies
 
 MIN_BACKOFF: Final = 0.05
 MAX_BACKOFF: Final = 2.0

@@ -14,8 +14,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
-from rollbook_bridge.services.core import RemoteList, find_drift
 from rollbook_bridge.services.limits import is_rejection
+from rollbook_bridge.services.planner import RemoteList, find_drift
 from rollbook_bridge.services.publication import Publication
 from rollbook_bridge.services.remote_side import decode_instance, encode_instances, send_accepted
 
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
     from rollbook_bridge.remote.connection import RemoteConnection, RemoteService
-    from rollbook_bridge.services.core import Copies, Drift
     from rollbook_bridge.services.local_side import LocalSide
+    from rollbook_bridge.services.planner import Copies, Drift
     from rollbook_bridge.services.remote_side import Link, RemoteSide
     from rollbook_bridge.settings import BridgeSettings
 

@@ -19,16 +19,16 @@ import structlog
 from rollbook.errors import Problem
 from rollbook_common.api import config_delivery as delivery
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
-from rollbook_operator.desired_state import PodState
-from rollbook_operator.event_recorder import ObjectReference
+from rollbook_operator.cluster.event_recorder import ObjectReference
+from rollbook_operator.core.desired_state import PodState
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from rollbook.model.config_responses import DeliveryProblem, PodDeliveries
-    from rollbook_operator.event_recorder import EventRecorder
+    from rollbook_operator.cluster.event_recorder import EventRecorder
     from rollbook_operator.pods.controller import TrackedPod
-    from rollbook_operator.resources.registry_client import RegistryClient
+    from rollbook_operator.registry_client import RegistryClient
 
 log = structlog.get_logger("rollbook.operator")
 

@@ -23,23 +23,23 @@ import structlog
 from rollbook import events
 from rollbook.errors import Problem
 from rollbook_operator import retry
-from rollbook_operator.configs import config_maps
-from rollbook_operator.configs.config_maps import MAX_REPORTED_PROBLEMS, ProblemList
-from rollbook_operator.configs.ownership import ConfigOwners
-from rollbook_operator.event_recorder import ObjectReference
-from rollbook_operator.resources.conditions import TRANSIENT_CODES
+from rollbook_operator.cluster.event_recorder import ObjectReference
+from rollbook_operator.configs.core import config_maps
+from rollbook_operator.configs.core.config_maps import MAX_REPORTED_PROBLEMS, ProblemList
+from rollbook_operator.configs.core.ownership import ConfigOwners
+from rollbook_operator.resources.core.conditions import TRANSIENT_CODES
 from rollbook_operator.resources.record_sync import run_concurrently
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_operator.configs.config_maps import DesiredConfig, MapSummary, ParsedMap
-    from rollbook_operator.configs.ownership import MapClaims
-    from rollbook_operator.event_recorder import EventRecorder
+    from rollbook_operator.cluster.event_recorder import EventRecorder
+    from rollbook_operator.configs.core.config_maps import DesiredConfig, MapSummary, ParsedMap
+    from rollbook_operator.configs.core.ownership import MapClaims
+    from rollbook_operator.core.resource_kinds import ResourceName
     from rollbook_operator.metrics import OperatorMetrics
-    from rollbook_operator.resources.kinds import ResourceName
-    from rollbook_operator.resources.registry_client import RegistryClient
+    from rollbook_operator.registry_client import RegistryClient
 
 log = structlog.get_logger("rollbook.operator")
 

@@ -23,12 +23,12 @@ import structlog
 from rollbook import events
 from rollbook_common.kubernetes.kubernetes_api import WATCH_READ_TIMEOUT, KubeError
 from rollbook_operator import retry
-from rollbook_operator.endpoint_slices import planner
-from rollbook_operator.endpoint_slices.endpoints import EndpointBuilder
-from rollbook_operator.endpoint_slices.services import ExposedService, RejectedService, parse_service
+from rollbook_operator.cluster.event_recorder import ObjectReference
+from rollbook_operator.core.resource_kinds import ResourceName, resource_name
+from rollbook_operator.endpoint_slices.core import planner
+from rollbook_operator.endpoint_slices.core.endpoints import EndpointBuilder
+from rollbook_operator.endpoint_slices.core.services import ExposedService, RejectedService, parse_service
 from rollbook_operator.endpoint_slices.watch import StateWatch
-from rollbook_operator.event_recorder import ObjectReference
-from rollbook_operator.resources.kinds import ResourceName, resource_name
 
 if TYPE_CHECKING:
     from rollbook.client import Client
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook.subscription import Subscription
     from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_operator.endpoint_slices.planner import Json, SliceWrite
-    from rollbook_operator.event_recorder import EventRecorder
+    from rollbook_operator.cluster.event_recorder import EventRecorder
+    from rollbook_operator.endpoint_slices.core.planner import Json, SliceWrite
     from rollbook_operator.metrics import OperatorMetrics
     from rollbook_operator.settings import OperatorSettings
 

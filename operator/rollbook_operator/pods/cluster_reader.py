@@ -7,7 +7,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook_common.kubernetes.kubernetes_api import ACCEPT_METADATA, KubeError
-from rollbook_operator.pod_annotations import MANAGED_LABEL
+from rollbook_operator.core.pod_annotations import MANAGED_LABEL
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook_common.kubernetes.config_mounts import NOT_INJECTED, find_missing_configs
-from rollbook_operator.pod_annotations import CONFIGS, INJECT, MANAGED_LABEL, NO_CONFIGS, NO_SIDECAR
-from rollbook_operator.webhook.injection import find_obstacle
+from rollbook_operator.core.pod_annotations import CONFIGS, INJECT, MANAGED_LABEL, NO_CONFIGS, NO_SIDECAR
+from rollbook_operator.webhook.core.injection import find_obstacle
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from rollbook_operator.pod_annotations import AnnotationProblem
+    from rollbook_operator.core.pod_annotations import AnnotationProblem
 
 WEBHOOK_BYPASSED: Final = (
     "the webhook did not inject a sidecar. It was unavailable, disabled, or failed (check its logs), it does "

@@ -25,10 +25,10 @@ from rollbook_operator.pods.cluster_reader import MANAGED_SELECTOR, PODS_PATH, U
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from rollbook_operator.core.service_registrations import ServiceRegistrations
     from rollbook_operator.metrics import OperatorMetrics
     from rollbook_operator.pods.cluster_reader import ClusterReader
     from rollbook_operator.pods.controller import PodController
-    from rollbook_operator.resources.service_registrations import ServiceRegistrations
 
 log = structlog.get_logger("rollbook.operator")
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from rollbook_operator.object_watch import ObjectWatch
+from rollbook_operator.cluster.object_watch import ObjectWatch
 from rollbook_operator.pods.cluster_reader import PODS_PATH, UNMANAGED_SELECTOR
 
 if TYPE_CHECKING:

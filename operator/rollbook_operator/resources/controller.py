@@ -24,20 +24,20 @@ from rollbook.model.identifiers import format_url_host
 from rollbook_common.kubernetes.kubernetes_api import APPLY_PATCH, KubeError
 from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
 from rollbook_operator import retry
-from rollbook_operator.event_recorder import ObjectReference
-from rollbook_operator.object_watch import strip_metadata
-from rollbook_operator.pods.controller import resource_version
-from rollbook_operator.resources import conditions, specs
-from rollbook_operator.resources.conditions import EPOCH_SUPERSEDED, HEALTHY
-from rollbook_operator.resources.kinds import (
+from rollbook_operator.cluster.event_recorder import ObjectReference
+from rollbook_operator.cluster.object_watch import strip_metadata
+from rollbook_operator.core.resource_kinds import (
     API_GROUP,
     API_PATH,
     API_VERSION,
     ResourceKind,
     resource_name,
 )
+from rollbook_operator.core.service_registrations import RegistrationCounts, count_pods, format_selector
+from rollbook_operator.pods.controller import resource_version
+from rollbook_operator.resources.core import conditions, specs
+from rollbook_operator.resources.core.conditions import EPOCH_SUPERSEDED, HEALTHY
 from rollbook_operator.resources.record_sync import RecordReconciler, run_concurrently
-from rollbook_operator.resources.service_registrations import RegistrationCounts, count_pods, format_selector
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -47,13 +47,13 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_common.kubernetes.kubernetes_api import KubeApi
     from rollbook_common.kubernetes.namespace_rules import NamespaceRules
-    from rollbook_operator.event_recorder import EventRecorder
+    from rollbook_operator.cluster.event_recorder import EventRecorder
+    from rollbook_operator.core.resource_kinds import CustomResource, ResourceName
+    from rollbook_operator.core.service_registrations import ServiceRegistrations
     from rollbook_operator.metrics import OperatorMetrics
     from rollbook_operator.pods.controller import PodController
-    from rollbook_operator.resources.conditions import ResourceCondition
-    from rollbook_operator.resources.kinds import CustomResource, ResourceName
-    from rollbook_operator.resources.registry_client import RegistryClient
-    from rollbook_operator.resources.service_registrations import ServiceRegistrations
+    from rollbook_operator.registry_client import RegistryClient
+    from rollbook_operator.resources.core.conditions import ResourceCondition
 
 log = structlog.get_logger("rollbook.operator")
 

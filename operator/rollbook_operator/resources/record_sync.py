@@ -27,15 +27,15 @@ from rollbook.errors import Problem
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.model.records import RESOURCE_METADATA_KEY
 from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
-from rollbook_operator.resources import conditions, specs
-from rollbook_operator.resources.conditions import RecordOwner
-from rollbook_operator.resources.kinds import (
+from rollbook_operator.core.resource_kinds import (
     ResourceKind,
     ResourceName,
     precedence_key,
     resource_generation,
     resource_name,
 )
+from rollbook_operator.resources.core import conditions, specs
+from rollbook_operator.resources.core.conditions import RecordOwner
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
@@ -44,9 +44,9 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook.model.records import PersistentInstance, ServiceSettings
     from rollbook_common.kubernetes.namespace_rules import NamespaceRules
-    from rollbook_operator.resources.conditions import ResourceCondition
-    from rollbook_operator.resources.kinds import CustomResource, ResourceGeneration
-    from rollbook_operator.resources.registry_client import RegistryClient
+    from rollbook_operator.core.resource_kinds import CustomResource, ResourceGeneration
+    from rollbook_operator.registry_client import RegistryClient
+    from rollbook_operator.resources.core.conditions import ResourceCondition
 
 K = TypeVar("K")
 V = TypeVar("V")

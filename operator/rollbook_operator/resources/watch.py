@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator import retry
-from rollbook_operator.object_watch import ObjectWatch, strip_metadata
-from rollbook_operator.resources.kinds import API_PATH, ResourceKind, ResourceName, resource_name
+from rollbook_operator.cluster.object_watch import ObjectWatch, strip_metadata
+from rollbook_operator.core.resource_kinds import API_PATH, ResourceKind, ResourceName, resource_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -18,7 +18,7 @@ from rollbook.net.registry_address import parse_session_url
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
-    from rollbook_operator.webhook.injection import Injection
+    from rollbook_operator.webhook.core.injection import Injection
 
 EXTERNAL_DNS_POLICIES: Final = frozenset({"None", "Default"})
 

@@ -19,16 +19,16 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem, bad_value
 from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_common.settings.parsing import parse_duration
-from rollbook_operator.webhook import sidecar_resources
+from rollbook_operator.webhook.core import sidecar_resources
+from rollbook_operator.webhook.core.injection import Injection, inject_sidecar
+from rollbook_operator.webhook.core.nested_mounts import MountConflictError
 from rollbook_operator.webhook.custom_dns import LOOKUP_TIMEOUT, add_host_aliases
-from rollbook_operator.webhook.injection import Injection, inject_sidecar
-from rollbook_operator.webhook.nested_mounts import MountConflictError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from rollbook_operator.webhook.injection import InjectedSidecarSettings
-    from rollbook_operator.webhook.sidecar_resources import ResourcePolicies
+    from rollbook_operator.webhook.core.injection import InjectedSidecarSettings
+    from rollbook_operator.webhook.core.sidecar_resources import ResourcePolicies
 
 log = structlog.get_logger("rollbook.webhook")
 

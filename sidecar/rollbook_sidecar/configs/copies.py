@@ -23,7 +23,7 @@ import xxhash
 
 from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook.model.configs import ConfigKey
-from rollbook_sidecar.cache_file import CorruptCacheError, describe_os_error, open_private
+from rollbook_sidecar.discovery.cache_file import CorruptCacheError, describe_os_error, open_private
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping

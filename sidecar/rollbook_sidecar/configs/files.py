@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from rollbook_sidecar.cache_file import describe_os_error
+from rollbook_sidecar.configs.core.file_plan import KnownConfig, plan_files
 from rollbook_sidecar.configs.directory import DATA_LINK
-from rollbook_sidecar.configs.file_plan import KnownConfig, plan_files
+from rollbook_sidecar.discovery.cache_file import describe_os_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable

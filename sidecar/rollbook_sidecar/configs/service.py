@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 from rollbook_common.configs.mount_options import parse_reload_target
+from rollbook_sidecar.api.config_lookups import ConfigLookupApi
 from rollbook_sidecar.configs.cache import ConfigCache
 from rollbook_sidecar.configs.copies import ConfigCopies
 from rollbook_sidecar.configs.directory import ConfigDirectory
 from rollbook_sidecar.configs.files import ConfigFiles
-from rollbook_sidecar.configs.lookups import ConfigLookupApi
 from rollbook_sidecar.configs.reload import ApplicationReloader, make_reload_function
 from rollbook_sidecar.configs.status import StatusReporter
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook_sidecar.cache import ServiceCache
+    from rollbook_sidecar.discovery.cache import ServiceCache
     from rollbook_sidecar.metrics import SidecarMetrics
     from rollbook_sidecar.proxy.forwarding import ProxyHandler
     from rollbook_sidecar.settings import SidecarSettings

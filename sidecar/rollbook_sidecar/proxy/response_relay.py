@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import HttpVersion11, web
 
-from rollbook_sidecar.proxy import headers
+from rollbook_sidecar.proxy.core import headers
 from rollbook_sidecar.proxy.upstream_connection import UpstreamError
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from rollbook.model.identifiers import format_url_host, strip_zone
 from rollbook.selector import parse_selector
 from rollbook_common.net.browser_origin import check_browser_origin
 from rollbook_common.settings.parsing import parse_boolean, parse_duration
-from rollbook_sidecar.aiohttp_server import MalformedBodyError
-from rollbook_sidecar.proxy import headers, request_target
+from rollbook_sidecar.api.aiohttp_server import MalformedBodyError
+from rollbook_sidecar.proxy.core import headers, request_target
 from rollbook_sidecar.proxy.upstream_connection import UpstreamError
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from aiohttp import StreamReader, web
 
     from rollbook.model import Instance
-    from rollbook_sidecar.proxy.request_target import RequestTarget
+    from rollbook_sidecar.proxy.core.request_target import RequestTarget
     from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection
 
 T = TypeVar("T")

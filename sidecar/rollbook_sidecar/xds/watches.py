@@ -19,9 +19,9 @@ from rollbook.errors import Problem
 from rollbook.events import ListChanged, NotListed
 from rollbook_common.net.browser_origin import SERVICE_HOST_SUFFIX
 from rollbook_common.program.log_throttle import LogThrottle
-from rollbook_sidecar.proxy.request_target import parse_service_host
-from rollbook_sidecar.xds.endpoints import find_grpc_instances, group_into_localities
-from rollbook_sidecar.xds.messages import encode_endpoints
+from rollbook_sidecar.proxy.core.request_target import parse_service_host
+from rollbook_sidecar.xds.core.endpoints import find_grpc_instances, group_into_localities
+from rollbook_sidecar.xds.core.messages import encode_endpoints
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -30,10 +30,10 @@ if TYPE_CHECKING:
     from rollbook.events import Event
     from rollbook.model.identifiers import InstanceKey, ServiceKey
     from rollbook.protocol import Ack
-    from rollbook_sidecar.cache import CachedService, ListSnapshot, ServiceCache
+    from rollbook_sidecar.discovery.cache import CachedService, ListSnapshot, ServiceCache
     from rollbook_sidecar.settings import SidecarSettings
-    from rollbook_sidecar.xds.endpoints import Locality
-    from rollbook_sidecar.xds.stream import DiscoveryStream
+    from rollbook_sidecar.xds.core.endpoints import Locality
+    from rollbook_sidecar.xds.core.stream import DiscoveryStream
 
 log = structlog.get_logger("rollbook.sidecar")
 

@@ -3,8 +3,8 @@
 import re
 
 from pageskit import ROOT
-from rollbook_operator.configs import config_maps
-from rollbook_operator.pod_annotations import KNOWN_ANNOTATIONS, METADATA_PREFIX
+from rollbook_operator.configs.core import config_maps
+from rollbook_operator.core.pod_annotations import KNOWN_ANNOTATIONS, METADATA_PREFIX
 
 PAGE = (ROOT / "docs/reference/annotations.md").read_text()
 

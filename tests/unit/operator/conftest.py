@@ -18,9 +18,9 @@ from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_operator import retry
+from rollbook_operator.core.service_registrations import ServiceRegistrations
 from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.pods.controller import PodController
-from rollbook_operator.resources.service_registrations import ServiceRegistrations
 
 
 class FakeRegistry:

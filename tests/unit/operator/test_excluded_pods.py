@@ -6,7 +6,7 @@ import pytest
 
 from rollbook.events import Confirmed
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
-from rollbook_operator.desired_state import (
+from rollbook_operator.core.desired_state import (
     REASON_DEBUG_COPY,
     REASON_NO_SERVICE,
     REASON_NOT_REQUESTED,

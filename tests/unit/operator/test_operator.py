@@ -15,11 +15,11 @@ from rollbook_common.kubernetes import kubernetes_api as kube_module
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_operator import retry
 from rollbook_operator.app import OperatorApp
-from rollbook_operator.leader_election import OperatorSuperseded
+from rollbook_operator.cluster.leader_election import OperatorSuperseded
+from rollbook_operator.core.resource_kinds import ResourceKind
 from rollbook_operator.pods import kopf_watch, reconciler
 from rollbook_operator.pods.cluster_reader import DataRestoredError
 from rollbook_operator.resources import watch as resource_watch
-from rollbook_operator.resources.kinds import ResourceKind
 from rollbook_operator.settings import OperatorSettings
 
 LEASE = "/apis/coordination.k8s.io/v1/namespaces/rollbook/leases/rollbook-operator"

@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from rollbook import protocol
 from rollbook.errors import Problem
-from rollbook_sidecar import own_address
+from rollbook_sidecar.lifecycle import own_address
 
 KEY = {"X-Rollbook-Drain": "0123abcd"}
 ORDERS = {"service": "orders", "ports": "8080", "ip": "10.0.0.7", "drain_secret": "0123abcd"}

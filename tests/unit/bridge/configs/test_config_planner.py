@@ -7,8 +7,15 @@ from types import SimpleNamespace
 import pytest
 
 from rollbook.model.configs import ConfigKey, compute_md5
-from rollbook_bridge.configs.guards import HANDOVER_TIME, MAX_NODE_LAG, SETTLE_TIME, WriteGuard
-from rollbook_bridge.configs.planner import HANDOVER, Policy, Step, Version, is_mass_deletion, plan_config
+from rollbook_bridge.configs.core.guards import HANDOVER_TIME, MAX_NODE_LAG, SETTLE_TIME, WriteGuard
+from rollbook_bridge.configs.core.planner import (
+    HANDOVER,
+    Policy,
+    Step,
+    Version,
+    is_mass_deletion,
+    plan_config,
+)
 
 KEY = ConfigKey("public", "DEFAULT_GROUP", "app")
 MAPPING = ConfigKey("public", "mapping", "shop.Greeter")

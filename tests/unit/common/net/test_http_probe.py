@@ -18,8 +18,8 @@ from rollbook_common.net.address_filter import AddressFilter
 from rollbook_common.net.http_probe import MAX_INTERIM_RESPONSES
 from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeTarget
 from rollbook_registry.discovery.checks.probes import Prober
-from rollbook_sidecar import health
 from rollbook_sidecar.configs.reload import ReloadError, send_reload_request
+from rollbook_sidecar.lifecycle import health_checks as health
 from rollbook_sidecar.settings import SidecarSettings
 
 HOST = "127.0.0.1"

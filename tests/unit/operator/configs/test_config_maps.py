@@ -24,7 +24,7 @@ from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_operator import retry
 from rollbook_operator.configs import publisher as publisher_module
-from rollbook_operator.configs.config_maps import (
+from rollbook_operator.configs.core.config_maps import (
     MAX_REPORTED_PROBLEMS,
     OVERWRITE,
     PUBLISH_LABEL,
@@ -35,8 +35,8 @@ from rollbook_operator.configs.config_maps import (
     parse_config_map,
 )
 from rollbook_operator.configs.publisher import NOT_PUBLISHED, PUBLISHED, ConfigPublisher
+from rollbook_operator.core.resource_kinds import ResourceName, resource_name
 from rollbook_operator.metrics import OperatorMetrics
-from rollbook_operator.resources.kinds import ResourceName, resource_name
 
 
 def config_map(name="orders", *, where="shop", age=0, label="true", binary=None, notes=None, **data):

@@ -8,7 +8,7 @@ from rollbook.model.config_responses import DeliveryProblem, PodDeliveries
 from rollbook_common.api.config_delivery import UNDELIVERED_STATES
 from rollbook_operator.configs import delivery_events
 from rollbook_operator.configs.delivery_events import DeliveryEvents
-from rollbook_operator.desired_state import PodState
+from rollbook_operator.core.desired_state import PodState
 from rollbook_operator.pods.controller import TrackedPod
 
 DELIVERED = PodDeliveries(delivered=["a"])

@@ -9,10 +9,10 @@ import pytest
 
 from rollbook.model import Instance
 from rollbook_common.kubernetes.namespace_rules import NamespaceRules
-from rollbook_operator.endpoint_slices.endpoints import EndpointBuilder
-from rollbook_operator.endpoint_slices.planner import plan_writes
-from rollbook_operator.endpoint_slices.services import ENDPOINTS_FROM, parse_service
-from rollbook_operator.resources.kinds import resource_name
+from rollbook_operator.core.resource_kinds import resource_name
+from rollbook_operator.endpoint_slices.core.endpoints import EndpointBuilder
+from rollbook_operator.endpoint_slices.core.planner import plan_writes
+from rollbook_operator.endpoint_slices.core.services import ENDPOINTS_FROM, parse_service
 from slicekit import list_endpoints, make_service
 
 SUFFIXES = itertools.count()

@@ -6,7 +6,7 @@ import pytest
 
 from injectionkit import SETTINGS, apply
 from kubekit import make_pod
-from rollbook_operator.webhook.injection import inject_sidecar
+from rollbook_operator.webhook.core.injection import inject_sidecar
 
 APP = {"name": "app"}
 OCCUPIED = {"name": "proxy", "volumeMounts": [{"name": "own", "mountPath": "/etc/rollbook/configs/"}]}

@@ -9,7 +9,8 @@ import msgspec
 from rollbook.errors import Problem
 from rollbook.events import Confirmed, Rejected
 from rollbook_common.kubernetes.kubernetes_api import KubeError
-from rollbook_operator import desired_state, retry
+from rollbook_operator import retry
+from rollbook_operator.core import desired_state
 from rollbook_operator.pods.controller import FENCE_MEMORY, CoalescingQueue
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH, KubeError
 from rollbook_operator import retry
-from rollbook_operator.desired_state import compute_desired_state
+from rollbook_operator.core.desired_state import compute_desired_state
 from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.pods.readiness_gates import ReadinessGates
 

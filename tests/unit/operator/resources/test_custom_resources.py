@@ -21,18 +21,19 @@ from rollbook.model.records import (
     ServiceSettings,
 )
 from rollbook_common.kubernetes.namespace_rules import NamespaceRules
-from rollbook_operator import desired_state
-from rollbook_operator.resources import conditions, record_sync, specs
-from rollbook_operator.resources.kinds import ResourceKind, ResourceName
-from rollbook_operator.resources.record_sync import RecordReconciler
-from rollbook_operator.resources.registry_client import RegistryRecords
-from rollbook_operator.resources.service_registrations import (
+from rollbook_operator.core import desired_state
+from rollbook_operator.core.resource_kinds import ResourceKind, ResourceName
+from rollbook_operator.core.service_registrations import (
     RegistrationCounts,
     ServiceRegistrations,
     count_pods,
     format_selector,
     matches_selector,
 )
+from rollbook_operator.registry_client import RegistryRecords
+from rollbook_operator.resources import record_sync
+from rollbook_operator.resources.core import conditions, specs
+from rollbook_operator.resources.record_sync import RecordReconciler
 
 CRDS = Path(__file__).parents[4] / "charts/rollbook/files/crds"
 NOW = dt.datetime(2026, 1, 2, 3, 4, 5, tzinfo=dt.UTC)

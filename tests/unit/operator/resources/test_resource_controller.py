@@ -9,11 +9,11 @@ import pytest
 from rollbook import events
 from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator import retry
+from rollbook_operator.core.resource_kinds import ResourceKind, ResourceName
+from rollbook_operator.core.service_registrations import ServiceRegistrations
 from rollbook_operator.metrics import OperatorMetrics
+from rollbook_operator.registry_client import RegistryRecords
 from rollbook_operator.resources.controller import ResourceController
-from rollbook_operator.resources.kinds import ResourceKind, ResourceName
-from rollbook_operator.resources.registry_client import RegistryRecords
-from rollbook_operator.resources.service_registrations import ServiceRegistrations
 from rollbook_operator.resources.watch import ResourceWatch
 
 PODS = {"shop": ["web-1", "db-1"]}

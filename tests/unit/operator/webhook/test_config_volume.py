@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from injectionkit import SETTINGS, apply, env_of, fresh, sidecar_of
-from rollbook_operator.webhook.injection import inject_sidecar
+from rollbook_operator.webhook.core.injection import inject_sidecar
 from rollbook_operator.webhook.server import make_review_response, review_pod
 
 MOUNT = {"name": "rollbook-configs", "mountPath": "/etc/rollbook/configs", "readOnly": True}

@@ -7,9 +7,9 @@ import pytest
 
 from injectionkit import SETTINGS, apply, env_of, fresh, sidecar_of
 from rollbook_common.kubernetes.namespace_rules import NamespaceRules
-from rollbook_operator.desired_state import sidecar_ports
-from rollbook_operator.webhook.injection import inject_sidecar
-from rollbook_operator.webhook.sidecar_resources import ResourcePolicies
+from rollbook_operator.core.desired_state import sidecar_ports
+from rollbook_operator.webhook.core.injection import inject_sidecar
+from rollbook_operator.webhook.core.sidecar_resources import ResourcePolicies
 
 
 def test_annotated_pod_gets_sidecar_token_hooks_and_label(pod):

@@ -7,8 +7,8 @@ import dataclasses
 import pytest
 
 from injectionkit import SETTINGS, apply, env_of, fresh
-from rollbook_operator.pod_annotations import CONFIGS, NO_CONFIGS
-from rollbook_operator.webhook.injection import inject_sidecar
+from rollbook_operator.core.pod_annotations import CONFIGS, NO_CONFIGS
+from rollbook_operator.webhook.core.injection import inject_sidecar
 
 OFF = dataclasses.replace(SETTINGS, configs=False)
 

@@ -45,7 +45,7 @@ async def following():
 
 @pytest.fixture(autouse=True)
 def short_pause(monkeypatch):
-    monkeypatch.setattr("rollbook_operator.object_watch.WATCH_PAUSE", 0.01)
+    monkeypatch.setattr("rollbook_operator.cluster.object_watch.WATCH_PAUSE", 0.01)
 
 
 def names(objects):

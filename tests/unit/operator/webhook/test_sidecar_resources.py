@@ -17,8 +17,8 @@ from typing import Any
 import hypothesis
 from hypothesis import strategies as st
 
-from rollbook_operator.webhook.injection import InjectedSidecarSettings, inject_sidecar
-from rollbook_operator.webhook.sidecar_resources import ResourcePolicies
+from rollbook_operator.webhook.core.injection import InjectedSidecarSettings, inject_sidecar
+from rollbook_operator.webhook.core.sidecar_resources import ResourcePolicies
 
 ANNOTATIONS = {"rollbook.io/register": "true", "rollbook.io/service": "orders", "rollbook.io/port": "8080"}
 SETTINGS = InjectedSidecarSettings(

@@ -18,9 +18,9 @@ from rollbook_operator.webhook import app as webhook_app
 from rollbook_operator.webhook import certificate_rotation, certificates
 from rollbook_operator.webhook.app import WebhookApp
 from rollbook_operator.webhook.certificates import CertificateBundle
+from rollbook_operator.webhook.core.sidecar_resources import ResourcePolicies
 from rollbook_operator.webhook.namespace_policies import NamespacePolicies
 from rollbook_operator.webhook.settings import WebhookSettings
-from rollbook_operator.webhook.sidecar_resources import ResourcePolicies
 from tlskit import Authority
 
 SECRET = "/api/v1/namespaces/rollbook/secrets/rollbook-webhook-tls"

@@ -6,8 +6,8 @@ import json
 import pytest
 
 from injectionkit import SETTINGS, apply, env_of, fresh, sidecar_of
-from rollbook_operator.desired_state import compute_desired_state
-from rollbook_operator.webhook.injection import inject_sidecar
+from rollbook_operator.core.desired_state import compute_desired_state
+from rollbook_operator.webhook.core.injection import inject_sidecar
 
 XDS = {"rollbook.io/xds": "true"}
 REGISTERED = {"rollbook.io/register": "true", "rollbook.io/service": "orders", "rollbook.io/port": "8080"}

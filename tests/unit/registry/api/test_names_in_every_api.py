@@ -20,7 +20,7 @@ from rollbook.model import identifiers
 from rollbook_cli.commands import main
 from rollbook_sidecar import settings_formats
 from rollbook_sidecar.app import Sidecar
-from rollbook_sidecar.proxy import request_target
+from rollbook_sidecar.proxy.core import request_target
 from rollbook_sidecar.settings import SidecarSettings
 
 BEYOND_ASCII = "é订𝄞ß\u0301"

@@ -14,7 +14,7 @@ from partskit import Sidecar, sidecar_variables, until
 from ports import free_port
 from processkit import RegistryProcess
 from rollbook.errors import Problem
-from rollbook_operator.webhook.injection import inject_sidecar
+from rollbook_operator.webhook.core.injection import inject_sidecar
 from rollbook_sidecar.app import Sidecar as SidecarApp
 from rollbook_sidecar.settings import SidecarSettings
 

@@ -14,6 +14,7 @@ import pytest
 from ports import free_port
 from rollbook_common.configs.mount_options import parse_reload_target
 from rollbook_sidecar.configs import reload
+from rollbook_sidecar.configs.core.signal_plan import Process
 from rollbook_sidecar.configs.processes import ProcessTable
 from rollbook_sidecar.configs.reload import (
     ApplicationReloader,
@@ -22,7 +23,6 @@ from rollbook_sidecar.configs.reload import (
     ReloadError,
     make_reload_function,
 )
-from rollbook_sidecar.configs.signal_plan import Process
 
 
 def target(text):

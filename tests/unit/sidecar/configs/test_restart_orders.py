@@ -20,10 +20,10 @@ from rollbook_common.configs.mount_options import ReloadTarget, parse_config_fil
 from rollbook_sidecar.configs import files as files_module
 from rollbook_sidecar.configs import reload
 from rollbook_sidecar.configs.cache import CachedConfig
+from rollbook_sidecar.configs.core.signal_plan import Process
 from rollbook_sidecar.configs.directory import ConfigDirectory
 from rollbook_sidecar.configs.files import ConfigFiles
 from rollbook_sidecar.configs.reload import ApplicationReloader, Change, NotReadyError, make_reload_function
-from rollbook_sidecar.configs.signal_plan import Process
 
 FILES = parse_config_files("app.yaml,extra.yaml?", "--configs", "public")
 INITIAL = {"app.yaml": "initial"}

@@ -18,7 +18,7 @@ from proxykit import GET, OK, Backend, answer, at, connected, port_of
 from rollbook.errors import Problem
 from rollbook_common.net.address_filter import AddressFilter
 from rollbook_sidecar.proxy import forwarding
-from rollbook_sidecar.proxy.request_target import parse_request_target
+from rollbook_sidecar.proxy.core.request_target import parse_request_target
 
 LOOPS = ("uvloop",)
 """The sidecar's event loop; the tests of framing use the other one."""

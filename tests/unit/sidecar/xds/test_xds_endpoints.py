@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from rollbook import balance
 from rollbook.model import Instance
 from rollbook.model.balancing_settings import Balancing
-from rollbook_sidecar.xds.endpoints import find_grpc_instances, group_into_localities
+from rollbook_sidecar.xds.core.endpoints import find_grpc_instances, group_into_localities
 
 
 def make_instance(ip="10.0.0.1", port=80, **fields):

@@ -14,8 +14,8 @@ from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from rollbook_sidecar.xds import messages
-from rollbook_sidecar.xds.endpoints import Locality
+from rollbook_sidecar.xds.core import messages
+from rollbook_sidecar.xds.core.endpoints import Locality
 
 NAME = "订单" * 50  # long enough for lengths of several bytes
 

@@ -1,0 +1,1 @@
+"""Kubernetes mechanisms that the controllers share: Events, leader election, and watches."""

@@ -1,0 +1,1 @@
+"""Computes the EndpointSlices of a Service. These modules perform no I/O."""

@@ -1,0 +1,133 @@
+"""Plans the writes that turn a Service's current EndpointSlices into the desired ones.
+
+Kubernetes sends every changed slice to every node, so writes are expensive. Endpoints are therefore not
+rebalanced between slices, and a change to one endpoint rewrites only its slice. The planner keeps no state of
+its own, so an operator restart causes no writes.
+"""
+
+from __future__ import annotations
+
+import itertools
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+from rollbook_operator.core.resource_kinds import ResourceName
+from rollbook_operator.endpoint_slices.core.endpoints import SliceShape
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping
+
+    from rollbook_operator.endpoint_slices.core.services import ExposedService
+
+MANAGED_BY_LABEL: Final = "endpointslice.kubernetes.io/managed-by"
+MANAGER: Final = "endpoint-slices.rollbook.io"
+SERVICE_NAME_LABEL: Final = "kubernetes.io/service-name"
+HEADLESS_LABEL: Final = "service.kubernetes.io/headless"
+
+SOURCE_ANNOTATION: Final = "status.rollbook.io/source"
+"""Records a slice's source, so that a restarted operator knows it even if the Service has a typo."""
+
+MAX_ENDPOINTS: Final = 100
+"""Endpoints per slice, as in Kubernetes' own controller. The API server accepts up to 1,000."""
+
+Json: TypeAlias = dict[str, Any]
+
+
+class SliceWrite(NamedTuple):
+    operation: str  # create, update, or delete
+    body: Json
+
+
+def find_service_name(item: Json) -> ResourceName | None:
+    """Return the Service that a slice with our label belongs to, or ``None`` if the slice is not ours."""
+    metadata, owner = item["metadata"], _find_owner(item)
+    if metadata.get("deletionTimestamp") or (
+        owner and (owner["apiVersion"], owner["kind"]) != ("v1", "Service")
+    ):
+        return None
+    # The owner reference and the label both name the Service, so either can be restored from the other.
+    name = owner["name"] if owner else metadata["labels"].get(SERVICE_NAME_LABEL)
+    return ResourceName(metadata["namespace"], name) if name else None
+
+
+def find_source_path(existing: Iterable[Json], service_uid: str) -> str:
+    owned = (item["metadata"] for item in existing if (_find_owner(item) or {}).get("uid") == service_uid)
+    return max((metadata.get("annotations", {}).get(SOURCE_ANNOTATION, "") for metadata in owned), default="")
+
+
+def plan_writes(
+    name: ResourceName,
+    service: ExposedService,
+    *,
+    groups: Mapping[SliceShape, Mapping[str, Json]],
+    existing: Iterable[Json],
+    make_suffix: Callable[[], str],
+) -> list[SliceWrite]:
+    """Return the necessary writes, with deletions last so that the Service never lacks endpoints."""
+    labels = {**service.labels, SERVICE_NAME_LABEL: name.name, MANAGED_BY_LABEL: MANAGER}
+    labels.pop(HEADLESS_LABEL, None)
+    if service.is_headless:
+        labels[HEADLESS_LABEL] = ""
+    owner = {"apiVersion": "v1", "kind": "Service", "name": name.name, "uid": service.uid, "controller": True}
+    common = {"namespace": name.namespace, "labels": labels, "ownerReferences": [owner]}
+    writes: list[SliceWrite] = []
+    deletions: list[Json] = []
+    reusable: dict[SliceShape, list[Json]] = {shape: [] for shape in groups}
+    for item in sorted(existing, key=lambda item: item["metadata"]["name"]):
+        # The garbage collector is about to delete the slices of an earlier Service with the same name.
+        is_current = (_find_owner(item) or owner)["uid"] == service.uid
+        (reusable.get(_read_shape(item), deletions) if is_current else deletions).append(item)
+    for shape, endpoints in groups.items():
+        for old, members in _distribute_endpoints(endpoints, reusable[shape]):
+            annotations = old["metadata"].get("annotations", {}) if old else {}
+            metadata = common | {"annotations": annotations | {SOURCE_ANNOTATION: service.source_path}}
+            if old is None:
+                # ingress-nginx expects the full Service name as a prefix, but generateName can truncate it.
+                new_metadata = {**metadata, "name": f"{name.name}-{make_suffix()}"}
+                writes.append(SliceWrite("create", _make_slice(new_metadata, shape, members)))
+            elif not members:
+                deletions.append(old)
+            elif members != old["endpoints"] or old["metadata"] != old["metadata"] | metadata:
+                writes.append(SliceWrite("update", _make_slice(old["metadata"] | metadata, shape, members)))
+    return writes + [SliceWrite("delete", item) for item in deletions]
+
+
+def _distribute_endpoints(
+    endpoints: Mapping[str, Json], slices: list[Json]
+) -> Iterator[tuple[Json | None, list[Json]]]:
+    """Yield ``(slice, endpoints)`` pairs. The slice is ``None`` if it has to be created."""
+    unplaced, kept = dict(endpoints), []
+    for item in slices:
+        addresses = [endpoint["addresses"][0] for endpoint in item["endpoints"]]
+        kept.append((item, [unplaced.pop(address) for address in addresses if address in unplaced]))
+    remaining = iter(unplaced.values())
+    # To save writes, prefer to add new endpoints to slices that are changing anyway.
+    for item, members in sorted(kept, key=lambda pair: pair[0]["endpoints"] == pair[1]):
+        yield item, [*members, *itertools.islice(remaining, max(0, MAX_ENDPOINTS - len(members)))]
+    while members := list(itertools.islice(remaining, MAX_ENDPOINTS)):
+        yield None, members
+
+
+def _find_owner(item: Json) -> Json | None:
+    return next((ref for ref in item["metadata"].get("ownerReferences") or () if ref.get("controller")), None)
+
+
+def _read_shape(item: Json) -> SliceShape:
+    ports = [
+        (port.get("name", ""), port.get("port", 0), port.get("protocol", "TCP"), port.get("appProtocol", ""))
+        for port in item.get("ports") or ()
+    ]
+    return SliceShape(item["addressType"], tuple(sorted(ports)))
+
+
+def _make_slice(metadata: Json, shape: SliceShape, endpoints: list[Json]) -> Json:
+    return {
+        "apiVersion": "discovery.k8s.io/v1",
+        "kind": "EndpointSlice",
+        "metadata": metadata,
+        "addressType": shape.family,
+        "ports": [
+            {"name": name, "port": number, "protocol": protocol} | ({"appProtocol": app} if app else {})
+            for name, number, protocol, app in shape.ports
+        ],
+        "endpoints": endpoints,
+    }

@@ -1,0 +1,217 @@
+"""The operator's client for the registry's HTTP API, used mainly for durable records and configurations.
+
+Every request carries the operator's epoch, which lets the registry reject writes from an operator that has
+been replaced. Requests that publish a custom resource or ConfigMap also name its Kubernetes namespace, so
+that the registry can enforce the rules for that namespace.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple, Self
+
+import aiohttp
+import msgspec
+
+from rollbook.errors import Problem
+from rollbook.model.config_responses import ConfigHistory, PodDeliveries
+from rollbook.model.configs import SOURCE_HEADER, ConfigKey, make_precondition
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.records import (
+    EPOCH_HEADER,
+    KUBERNETES_NAMESPACE_HEADER,
+    RESOURCE_METADATA_KEY,
+    AllSettings,
+    PersistentInstance,
+    PersistentInstanceList,
+    ServiceSettings,
+)
+from rollbook.net.http_client import (
+    HttpClient,
+    HttpRequest,
+    HttpResponse,
+    config_url_path,
+    instance_url_path,
+    make_scope_query,
+    service_url_path,
+)
+from rollbook.net.registry_address import make_http_url
+from rollbook_common.api.responses import DriftReport
+from rollbook_operator.configs.core.config_maps import SOURCE_PREFIX, PublishedConfig, parse_source
+
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import Callable, Mapping
+
+    from rollbook.model import EntryRef
+
+REGISTRY_TIMEOUT: Final = 15.0
+"""Request timeout in seconds. It exceeds the registry's default ``--store-timeout`` of 10 seconds."""
+
+
+class RegistryRecords(NamedTuple):
+    persistent_instances: dict[EntryRef, PersistentInstance]
+    settings: dict[ServiceKey, ServiceSettings]
+
+
+class RegistryClient(HttpClient):
+    """An HTTP client for the registry. It must be used as an async context manager.
+
+    A failed request raises the ``Problem`` that the registry returned. If there is no valid response, the
+    error has the code ``registry_unreachable``.
+
+    Args:
+        session_url: returns the URL that the operator's session is using. HTTP requests go to the same host.
+        epoch: the operator's epoch. The registry rejects writes that carry an outdated epoch.
+    """
+
+    def __init__(
+        self,
+        session_url: Callable[[], str],
+        *,
+        port: int,
+        epoch: int,
+        token: Callable[[], str | None],
+        ssl_context: Callable[[], ssl.SSLContext] | None,
+    ) -> None:
+        self._session_url = session_url
+        self._port = port
+        self._epoch = epoch
+        self._token = token
+        self._ssl_context = ssl_context
+        self._http: aiohttp.ClientSession | None = None
+
+    async def __aenter__(self) -> Self:
+        self._http = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=REGISTRY_TIMEOUT))
+        return self
+
+    async def __aexit__(self, *exc: object) -> None:
+        if self._http is not None:
+            await self._http.close()
+
+    @property
+    def url(self) -> str:
+        return make_http_url(self._session_url(), self._port)
+
+    async def read_records(self) -> RegistryRecords:
+        """Read all persistent instances and service settings.
+
+        Fields that custom resources cannot set are cleared, so that they do not show up as differences.
+        """
+        found = await self.get("/definitions", PersistentInstanceList)
+        definitions = [msgspec.structs.replace(definition, made_by="") for definition in found.definitions]
+        settings = await self.get("/settings", AllSettings)
+        return RegistryRecords(
+            {definition.entry.ref: definition for definition in definitions},
+            {
+                ServiceKey(s.namespace, s.group, s.service): msgspec.structs.replace(
+                    s.settings, ephemeral=None, made_by=""
+                )
+                for s in settings.services
+            },
+        )
+
+    async def read_silent_pods(self) -> dict[str, float]:
+        """Return the seconds without sidecar heartbeats for each affected ready pod, keyed by pod UID."""
+        found = await self.get("/disagreements", DriftReport)
+        return {pod.owner: pod.seconds for pod in found.disagreements if pod.kind == "silent"}
+
+    async def read_deliveries(self) -> PodDeliveries:
+        return await self.get("/config-deliveries", PodDeliveries)
+
+    async def save_persistent_instance(self, definition: PersistentInstance) -> None:
+        await self.write_instance(definition, _make_namespace_header(definition.entry.metadata))
+
+    async def discard_persistent_instance(self, ref: EntryRef) -> None:
+        path = f"{instance_url_path(ref.service, ref.key)}/definition"
+        await self.delete_if_present(path, make_scope_query(ref.service_key))
+
+    async def save_service_settings(self, service: ServiceKey, settings: ServiceSettings | None) -> None:
+        """Write a service's settings, or delete them if ``settings`` is ``None``."""
+        if settings is None:
+            await self.delete_if_present(
+                f"{service_url_path(service.name)}/settings", make_scope_query(service)
+            )
+        else:
+            await self.write_settings(service, settings, _make_namespace_header(settings.metadata))
+
+    async def read_published_configs(self) -> dict[ConfigKey, PublishedConfig]:
+        """List the configurations that were published from ConfigMaps."""
+        return {
+            ConfigKey(c.namespace, c.group, c.data_id): PublishedConfig(c.source, c.md5, c.type, c.tags)
+            for c in await self.list_configs({"source": SOURCE_PREFIX})
+        }
+
+    async def read_last_source(self, key: ConfigKey) -> str:
+        """Return the source of the ConfigMap that last published a configuration, or an empty string.
+
+        The source is taken from the history, which outlives the configuration.
+        """
+        try:
+            history = await self.get(
+                f"{config_url_path(key.data_id)}/history", ConfigHistory, make_scope_query(key)
+            )
+        except Problem as problem:
+            if problem.code == "not_found":
+                return ""
+            raise
+        return next((v.source for v in history.versions if v.source.startswith(SOURCE_PREFIX)), "")
+
+    async def publish_config(
+        self, key: ConfigKey, content: bytes, config: PublishedConfig, *, replaced_md5: str | None = None
+    ) -> None:
+        """Publish a configuration on behalf of a ConfigMap.
+
+        Args:
+            replaced_md5: the MD5 hash that the current content must have, or an empty string if the
+                configuration must not exist yet. A mismatch raises ``precondition_failed``.
+        """
+        await self.write(
+            "PUT",
+            config_url_path(key.data_id),
+            content,
+            query=make_scope_query(key) | {"type": config.type, "tags": ",".join(config.tags)},
+            headers={
+                SOURCE_HEADER: config.source,
+                KUBERNETES_NAMESPACE_HEADER: parse_source(config.source).namespace,
+                **make_precondition(replaced_md5),
+            },
+        )
+
+    async def delete_config(self, key: ConfigKey, source: str) -> None:
+        await self.delete_if_present(
+            config_url_path(key.data_id), make_scope_query(key), {SOURCE_HEADER: source}
+        )
+
+    async def _exchange(self, request: HttpRequest) -> HttpResponse:
+        if self._http is None:
+            raise RuntimeError("use RegistryClient as an async context manager")
+        headers = {EPOCH_HEADER: str(self._epoch), **request.headers}
+        if token := self._token():
+            headers["Authorization"] = f"Bearer {token}"
+        try:
+            async with self._http.request(
+                request.method,
+                request.url,
+                params=request.query,
+                data=request.body,
+                headers=headers,
+                ssl=self._ssl_context() if self._ssl_context is not None else True,
+            ) as response:
+                return HttpResponse(request, response.status, response.headers, await response.read())
+        except ValueError as error:  # For example, the token may not be a valid header value.
+            raise ConnectionError(str(error) or type(error).__name__) from None
+
+    def _make_unreachable_error(self, request: HttpRequest, reason: str, _: Exception, /) -> Problem:
+        return Problem("registry_unreachable", f"cannot reach the registry at {request.base_url}: {reason}")
+
+    def _make_decode_error(self, response: HttpResponse) -> Problem:
+        return Problem(
+            "registry_unreachable",
+            f"unexpected response from {response.request.base_url}, which may not be a Rollbook registry",
+        )
+
+
+def _make_namespace_header(metadata: Mapping[str, str]) -> dict[str, str]:
+    """Return the header that tells the registry which Kubernetes namespace's rules apply to a write."""
+    resource = metadata.get(RESOURCE_METADATA_KEY)
+    return {KUBERNETES_NAMESPACE_HEADER: resource.partition("/")[0]} if resource else {}

@@ -1,0 +1,1 @@
+"""Computes the changes that the webhook makes to a pod. These modules perform no I/O."""

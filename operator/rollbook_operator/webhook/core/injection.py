@@ -1,0 +1,587 @@
+"""Computes the JSON patch that injects the sidecar into a pod.
+
+The patch adds the sidecar as a native sidecar container, along with its volumes and the ``preStop`` hooks
+that drain the pod. This module performs no I/O. Injection is idempotent, because the API server may invoke
+the webhook again on a pod that it has already patched.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import json
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
+from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_NAMESPACE
+from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
+from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES, NamespaceRules
+from rollbook_common.kubernetes.pods import REGISTERED_CONDITION, declared_ports
+from rollbook_operator.core import pod_annotations
+from rollbook_operator.core.desired_state import InvalidAnnotationsError, create_entries
+from rollbook_operator.webhook.core import config_volume, xds_bootstrap
+from rollbook_operator.webhook.core.sidecar_resources import (
+    UNKNOWN_POLICIES,
+    NoResourcesLeftError,
+    ResourcePolicies,
+    fit_sidecar_resources,
+    merge_resources,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from rollbook_operator.core.pod_annotations import AnnotationProblem, PodConfig
+
+MIRROR_ANNOTATION: Final = "kubernetes.io/config.mirror"  # marks static pods
+
+OS_LABELS: Final = ("kubernetes.io/os", "beta.kubernetes.io/os")
+
+CONFIGS_OFF: Final = "configurations are disabled (set configs.enabled in the Rollbook chart)"
+
+MAX_ANNOTATION_BYTES: Final = 256 * 1024  # Kubernetes limit on the total size of an object's annotations
+
+OPENSHIFT_ANNOTATION: Final = "openshift.io/scc"  # names the pod's security context constraints
+
+TOKEN_VOLUME: Final = "rollbook-token"  # noqa: S105  # a volume name, not a secret
+TOKEN_DIR: Final = "/var/run/secrets/rollbook"  # noqa: S105  # a path, not a secret
+TOKEN_LIFETIME: Final = 3600
+CACHE_DIR: Final = "/dev/shm/rollbook"  # noqa: S108  # private to the pod
+"""The sidecar's cache directory, in shared memory so that it survives a container restart.
+
+An ``emptyDir`` volume would work too, but by default ``kubectl drain`` refuses to evict pods that have one.
+"""
+
+LOOKUP_PORT: Final = 8849
+HOOKS_PORT: Final = 8850
+DRAIN_HEADER: Final = "X-Rollbook-Drain"
+DRAIN_SECRET_VARIABLE: Final = "ROLLBOOK_DRAIN_SECRET"  # noqa: S105  # a variable name, not a secret
+SIDECAR_USER_ID: Final = 65532
+
+DEFAULT_GRACE_PERIOD: Final = 30.0  # the Kubernetes default
+
+# Default drain timeout and linger time. Each is also capped at one third of the pod's grace period.
+MAX_DRAIN_TIMEOUT: Final = 10.0
+MAX_LINGER: Final = 2.0
+
+PatchOperation = dict[str, Any]
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class InjectedSidecarSettings:
+    """Settings shared by all injected sidecars.
+
+    Attributes:
+        registry: Comma-separated registry addresses, each as ``HOST[:PORT]``.
+        registry_ca: CA certificates in PEM format. If empty, the sidecar trusts the CAs in its image.
+        metrics: Whether the sidecar serves metrics on the pod IP.
+        configs: Whether configurations are enabled in the registry.
+    """
+
+    image: str
+    pull_policy: str
+    registry: str
+    registry_ca: str = ""
+    audience: str
+    resources: Mapping[str, Any]
+    pull_secrets: tuple[str, ...] = ()
+    metrics: bool = False
+    configs: bool = True
+    namespace_rules: NamespaceRules = NO_NAMESPACE_RULES
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Injection:
+    """The outcome of reviewing a pod.
+
+    Attributes:
+        patch: The JSON patch (RFC 6902) to apply.
+        warnings: Messages shown to the client that is creating the pod.
+        reason: ``injected``, ``labelled``, ``present``, ``not_asked_for``, ``bad_annotation``,
+            ``mount_conflict``, or the reason of an :class:`InjectionObstacle`.
+        denial: Why the pod is rejected, or an empty string if it is admitted.
+    """
+
+    patch: list[PatchOperation]
+    warnings: list[str]
+    reason: str
+    denial: str = ""
+
+
+class InjectionObstacle(NamedTuple):
+    """A reason that the sidecar cannot be injected into a pod.
+
+    Attributes:
+        reason: ``host_network``, ``windows``, ``static``, ``name_taken``, or ``no_room``.
+        expected: Whether this kind of pod never supports a sidecar. If so, an Event is recorded only if the
+            pod explicitly requests one with the ``inject``, ``xds`` or ``configs`` annotation.
+    """
+
+    reason: str
+    text: str
+    expected: bool = True
+
+
+def inject_sidecar(
+    pod: Mapping[str, Any],
+    settings: InjectedSidecarSettings,
+    drain_secret: str,
+    kubernetes_namespace: str = "",
+    policies: ResourcePolicies = UNKNOWN_POLICIES,
+) -> Injection:
+    """Compute the patch for a pod that is being created.
+
+    The patch must never cause Kubernetes to reject a pod that it would otherwise accept. If a sidecar cannot
+    be added, the patch records the reason in an annotation, which the operator turns into an Event.
+
+    Args:
+        drain_secret: Random secret that authenticates the drain hooks. A pod that already has a sidecar keeps
+            its existing secret.
+        policies: LimitRanges and ResourceQuotas of the pod's Kubernetes namespace.
+
+    Raises:
+        MountConflictError: One of the pod's mounts collides with its configuration files.
+    """
+    metadata, spec = pod.get("metadata") or {}, pod.get("spec") or {}
+    if not pod_annotations.has_rollbook_annotations(metadata.get("annotations") or {}):
+        return Injection(patch=[], warnings=[], reason="not_asked_for")
+    default_namespace = settings.namespace_rules.default_registry_namespace(kubernetes_namespace)
+    config = pod_annotations.parse_annotations(pod, default_namespace)
+    problems = config if isinstance(config, list) else find_combined_problems(config)
+    if problems or isinstance(config, list):
+        # Let the pod start without a sidecar. The operator reports the problems in Events.
+        return Injection(patch=[], warnings=[str(p) for p in problems], reason="bad_annotation")
+    if config.configs and not settings.configs:
+        return _inject_without_configs(pod, settings, drain_secret, kubernetes_namespace, policies)
+    if not config.has_sidecar:
+        ignored = [
+            f"{annotation} has no effect without a sidecar; see {pod_annotations.INJECT}"
+            for annotation, value in (
+                (pod_annotations.SUBSCRIBE, config.subscribe),
+                (pod_annotations.XDS, config.xds),
+                (pod_annotations.CONFIGS, config.configs),
+            )
+            if value
+        ]
+        return Injection(
+            patch=_create_label_patch(metadata) + _create_gate_patch(spec, config) if config.register else [],
+            warnings=ignored,
+            reason="labelled" if config.register else "not_asked_for",
+        )
+    obstacle = find_obstacle(metadata, spec)
+    if obstacle is None:
+        try:
+            patch, warnings = _create_sidecar_patch(
+                metadata, spec, config, settings, drain_secret, default_namespace, policies
+            )
+        except NoResourcesLeftError as error:
+            obstacle = InjectionObstacle("no_room", str(error), expected=False)
+        else:
+            return Injection(patch=patch, warnings=warnings, reason="injected" if patch else "present")
+    text = f"sidecar not injected: {obstacle.text}"
+    if config.register:
+        text += "; the operator will register the pod instead"
+    patch = _create_label_patch(metadata) + _create_gate_patch(spec, config)
+    if config.inject or config.xds or config.configs or not obstacle.expected:
+        patch += _create_annotation_patch(metadata, pod_annotations.NO_SIDECAR, text)
+    return Injection(patch=patch, warnings=[f"rollbook: {text}"], reason=obstacle.reason)
+
+
+def _inject_without_configs(
+    pod: Mapping[str, Any], settings: InjectedSidecarSettings, *more: Any
+) -> Injection:
+    """Inject while ignoring the configuration annotations, which would make the sidecar wait forever."""
+    metadata = pod["metadata"]
+    ignored = {*pod_annotations.CONFIG_ANNOTATIONS, pod_annotations.NO_CONFIGS}
+    others = {name: value for name, value in metadata["annotations"].items() if name not in ignored}
+    result = inject_sidecar({**pod, "metadata": {**metadata, "annotations": others}}, settings, *more)
+    text = f"{pod_annotations.CONFIGS} has no effect because {CONFIGS_OFF}"
+    is_noted = metadata["annotations"].get(pod_annotations.NO_CONFIGS) == text
+    note = [] if is_noted else _create_annotation_patch(metadata, pod_annotations.NO_CONFIGS, text)
+    return dataclasses.replace(
+        result,
+        patch=[*result.patch, *note],
+        warnings=[f"rollbook: {text}", *result.warnings],
+    )
+
+
+def find_obstacle(metadata: Mapping[str, Any], spec: Mapping[str, Any]) -> InjectionObstacle | None:
+    """Return the reason, other than a lack of resources, that the pod cannot have a sidecar."""
+    if spec.get("hostNetwork"):
+        return InjectionObstacle("host_network", "the pod uses the host network")
+    if requires_windows(spec):
+        return InjectionObstacle("windows", "Windows pods are not supported")
+    if MIRROR_ANNOTATION in (metadata.get("annotations") or {}):
+        # The API server rejects static pods that mount a service account token.
+        return InjectionObstacle("static", "static pods are not supported")
+    present = _find_sidecar(spec)
+    if present is not None and not _read_drain_secret(present):
+        text = f"the pod already has a container named {SIDECAR_CONTAINER}"
+        return InjectionObstacle("name_taken", text, expected=False)
+    return None
+
+
+def requires_windows(spec: Mapping[str, Any]) -> bool:
+    if (spec.get("os") or {}).get("name") == "windows":
+        return True
+    if "windows" in {(spec.get("nodeSelector") or {}).get(label) for label in OS_LABELS}:
+        return True
+    node = (spec.get("affinity") or {}).get("nodeAffinity") or {}
+    required = node.get("requiredDuringSchedulingIgnoredDuringExecution") or {}
+    # A node only needs to match one term, so the pod requires Windows only if every term does.
+    terms = [term.get("matchExpressions") or [] for term in required.get("nodeSelectorTerms") or []]
+    return bool(terms) and all(
+        any(
+            rule.get("key") in OS_LABELS
+            and rule.get("operator") == "In"
+            and rule.get("values") == ["windows"]
+            for rule in term
+        )
+        for term in terms
+    )
+
+
+def find_combined_problems(config: PodConfig) -> list[AnnotationProblem]:
+    """Find annotations that are valid individually but not in combination.
+
+    The sidecar would fail to start with these settings, which would also block the application.
+    """
+    try:
+        create_entries(
+            config,
+            ip="127.0.0.1",
+            cluster=DEFAULT_CLUSTER,
+            pod="pod",
+            node="node",
+            owner="owner",
+            ready=False,
+            heartbeat_ports=frozenset(),
+            probed=lambda _: False,
+        )
+    except InvalidAnnotationsError as invalid:
+        return list(invalid.problems)
+    return []
+
+
+class TerminationTimes(NamedTuple):
+    """The durations that govern pod termination, in seconds.
+
+    Attributes:
+        grace: The pod's termination grace period.
+        drain: How long the drain hook waits for subscribers to acknowledge the change.
+        linger: How long the hook then waits for late requests.
+    """
+
+    grace: float
+    drain: float
+    linger: float
+
+
+def compute_termination_times(config: PodConfig, grace: float) -> TerminationTimes:
+    drain = min(MAX_DRAIN_TIMEOUT, grace / 3) if config.drain_timeout is None else config.drain_timeout
+    linger = min(MAX_LINGER, grace / 3) if config.linger is None else config.linger
+    return TerminationTimes(grace, drain, linger)
+
+
+def make_sidecar_container(
+    config: PodConfig,
+    settings: InjectedSidecarSettings,
+    drain_secret: str,
+    times: TerminationTimes,
+    default_namespace: str,
+) -> dict[str, Any]:
+    probe = {"httpGet": {"path": "/startup", "port": HOOKS_PORT}, "periodSeconds": 1, "failureThreshold": 60}
+    if config.configs:
+        probe = config_volume.make_config_probe()
+    return {
+        "name": SIDECAR_CONTAINER,
+        "image": settings.image,
+        "imagePullPolicy": settings.pull_policy,
+        "restartPolicy": "Always",
+        "env": make_sidecar_environment(config, settings, drain_secret, times, default_namespace),
+        "startupProbe": probe,
+        "lifecycle": {"preStop": make_drain_hook("/drain/self", drain_secret)},
+    }
+
+
+def make_security_context(metadata: Mapping[str, Any], spec: Mapping[str, Any]) -> dict[str, Any]:
+    """Build a security context that satisfies the ``restricted`` Pod Security Standard.
+
+    The sidecar reuses another container's user ID if one is set, because a namespace may allow only a certain
+    range of IDs, as in OpenShift.
+    """
+    result: dict[str, Any] = {
+        "runAsNonRoot": True,
+        "readOnlyRootFilesystem": True,
+        "allowPrivilegeEscalation": False,
+        "capabilities": {"drop": ["ALL"]},
+    }
+    containers = [*(spec.get("containers") or []), *(spec.get("initContainers") or [])]
+    contexts = [container.get("securityContext") or {} for container in containers]
+    seccomp = {"type": "RuntimeDefault"}
+    # Some OpenShift security context constraints do not allow a seccomp profile to be specified.
+    if OPENSHIFT_ANNOTATION not in (metadata.get("annotations") or {}) or any(
+        context.get("seccompProfile") == seccomp for context in contexts
+    ):
+        result["seccompProfile"] = seccomp
+    if (spec.get("securityContext") or {}).get("runAsUser"):
+        return result  # the sidecar inherits the pod's user
+    own = next((context for context in contexts if context.get("runAsUser")), None)
+    if own is None:
+        return result | {"runAsUser": SIDECAR_USER_ID, "runAsGroup": SIDECAR_USER_ID}
+    return result | {key: own[key] for key in ("runAsUser", "runAsGroup") if own.get(key) is not None}
+
+
+def make_sidecar_environment(
+    config: PodConfig,
+    settings: InjectedSidecarSettings,
+    drain_secret: str,
+    times: TerminationTimes,
+    default_namespace: str,
+) -> list[dict[str, Any]]:
+    timings = {
+        HEARTBEAT_INTERVAL_KEY: config.heartbeat_interval,
+        UNHEALTHY_AFTER_KEY: config.unhealthy_after,
+        REMOVE_AFTER_KEY: config.remove_after,
+    }
+    # Omit the heartbeat timings from the metadata, because they are passed in separate variables.
+    metadata = {key: value for key, value in config.metadata.items() if timings.get(key) is None}
+    texts = {
+        "REGISTRY": settings.registry,
+        "REGISTRY_CA": settings.registry_ca,
+        "TOKEN_FILE": f"{TOKEN_DIR}/token",
+        "CACHE_DIR": CACHE_DIR,
+        "DRAIN_TIMEOUT": _format_duration(times.drain),
+        "LINGER": _format_duration(times.linger),
+        "GRACE_PERIOD": "" if times.grace == DEFAULT_GRACE_PERIOD else _format_duration(times.grace),
+        "SUBSCRIBE": ",".join(config.subscribe),
+        "HOME_NAMESPACE": "" if default_namespace == DEFAULT_NAMESPACE else default_namespace,
+        "CLUSTER": config.cluster,
+        "CONFIGS_TAG": config.configs_tag,
+        "HOOKS_METRICS": "true" if settings.metrics else "",
+    }
+    if config.configs:
+        texts |= {
+            "CONFIGS": ",".join(config.configs),
+            "CONFIGS_DIR": config_volume.CONFIG_DIR,
+            "CONFIGS_MODE": config_volume.CONFIG_FILE_MODE,
+            "CONFIGS_RELOAD": config.configs_reload,
+        }
+    if config.register:
+        texts |= {
+            "SERVICE": config.service,
+            "PORTS": ",".join(f"{p.name}={p.number}" if p.name else str(p.number) for p in config.ports),
+            "NAMESPACE": config.namespace,
+            "GROUP": config.group,
+            "WEIGHT": f"{config.weight!r}",
+            "METADATA": json.dumps(metadata, sort_keys=True) if metadata else "",
+            "INSTANCE_ID": config.instance_id,
+            "HEALTH_CHECK": config.health_check,
+            "HEARTBEAT_INTERVAL": _format_duration(config.heartbeat_interval),
+            "UNHEALTHY_AFTER": _format_duration(config.unhealthy_after),
+            "REMOVE_AFTER": _format_duration(config.remove_after),
+        }
+    env: list[dict[str, Any]] = [
+        _variable_from_field("OWNER", "metadata.uid"),
+        _variable_from_field("IP", "status.podIP"),
+        _variable_from_field("POD_NAME", "metadata.name"),
+        _variable_from_field("NODE_NAME", "spec.nodeName"),
+        {"name": DRAIN_SECRET_VARIABLE, "value": drain_secret},
+    ]
+    # Escape "$" as "$$", because Kubernetes expands $(NAME) in environment variable values.
+    env += [
+        {"name": f"ROLLBOOK_{name}", "value": text.replace("$", "$$")} for name, text in texts.items() if text
+    ]
+    return env
+
+
+def make_drain_hook(path: str, drain_secret: str) -> dict[str, Any]:
+    return {
+        "httpGet": {
+            "path": path,
+            "port": HOOKS_PORT,
+            "httpHeaders": [{"name": DRAIN_HEADER, "value": drain_secret}],
+        }
+    }
+
+
+def _create_sidecar_patch(
+    metadata: Mapping[str, Any],
+    spec: Mapping[str, Any],
+    config: PodConfig,
+    settings: InjectedSidecarSettings,
+    drain_secret: str,
+    default_namespace: str,
+    policies: ResourcePolicies,
+) -> tuple[list[PatchOperation], list[str]]:
+    grace = spec.get("terminationGracePeriodSeconds")
+    grace = DEFAULT_GRACE_PERIOD if grace is None else float(grace)
+    times = compute_termination_times(config, grace)
+    patch = _create_label_patch(metadata) + _create_gate_patch(spec, config)
+    patch += [
+        {"op": "remove", "path": _annotation_path(copied)}
+        for copied in (pod_annotations.NO_SIDECAR, pod_annotations.NO_CONFIGS)  # copied from another pod
+        if copied in (metadata.get("annotations") or {})
+    ]
+    present = _find_sidecar(spec)
+    xds_port = xds_bootstrap.find_port(spec, config, present)
+    warnings = _find_warnings(spec, times, xds_port)
+    if xds_port:
+        bootstrap_patch, bootstrap_warnings = xds_bootstrap.create_bootstrap_patch(spec, xds_port)
+        patch += bootstrap_patch
+        warnings += bootstrap_warnings
+    if present is None:
+        patch += _create_container_patch(
+            metadata, spec, config, settings, drain_secret, times, default_namespace, policies, xds_port
+        )
+    else:
+        drain_secret = _read_drain_secret(present)
+        if config_volume_name := config_volume.find_config_volume(present):
+            patch += config_volume.create_update_patch(metadata, spec, config, config_volume_name)
+    if config.register:
+        for index, container in enumerate(spec.get("containers") or []):
+            lifecycle = container.get("lifecycle") or {}
+            if not lifecycle.get("preStop"):
+                path = f"/spec/containers/{index}/lifecycle"
+                pre_stop = make_drain_hook("/drain/wait", drain_secret)
+                if lifecycle:
+                    patch.append({"op": "add", "path": f"{path}/preStop", "value": pre_stop})
+                else:
+                    patch.append({"op": "add", "path": path, "value": {"preStop": pre_stop}})
+    if config.configs and present is None:
+        warnings += config_volume.find_config_warnings(metadata, spec, config)
+    return patch, warnings
+
+
+def _create_container_patch(
+    metadata: Mapping[str, Any],
+    spec: Mapping[str, Any],
+    config: PodConfig,
+    settings: InjectedSidecarSettings,
+    drain_secret: str,
+    times: TerminationTimes,
+    default_namespace: str,
+    policies: ResourcePolicies,
+    xds_port: int,
+) -> list[PatchOperation]:
+    """Build the operations that add the sidecar container, its volumes, and its image pull secrets."""
+    patch: list[PatchOperation] = []
+    made = make_sidecar_container(config, settings, drain_secret, times, default_namespace)
+    made["securityContext"] = make_security_context(metadata, spec)
+    if xds_port:
+        made["env"].append({"name": xds_bootstrap.PORT_VARIABLE, "value": str(xds_port)})
+    defaults = config_volume.raise_memory_limit(settings.resources, config)
+    if resources := fit_sidecar_resources(
+        spec, merge_resources(defaults, config.sidecar_resources), policies
+    ):
+        made["resources"] = resources
+    if spec.get("hostIPC"):
+        # With hostIPC, /dev/shm is shared with the node, so the cache would not be private to the pod.
+        made["env"] = [e for e in made["env"] if e["name"] != "ROLLBOOK_CACHE_DIR"]
+    name = _find_free_volume_name(spec, TOKEN_VOLUME)
+    volumes = [_make_token_volume(name, settings)]
+    made["volumeMounts"] = [{"name": name, "mountPath": TOKEN_DIR, "readOnly": True}]
+    if config.configs:
+        volume_name = _find_free_volume_name(spec, config_volume.CONFIG_VOLUME)
+        volume = config_volume.make_config_volume(volume_name, config, resources)
+        state = config_volume.make_memory_volume(_find_free_volume_name(spec, config_volume.STATE_VOLUME))
+        made["volumeMounts"].append({"name": volume["name"], "mountPath": config_volume.CONFIG_DIR})
+        made["volumeMounts"].append({"name": state["name"], "mountPath": config_volume.STATE_DIR})
+        made["env"] = config_volume.add_mount_points(made["env"], metadata, spec, config, volume_name)
+        user = config_volume.find_signalled_user(metadata, spec, config)
+        made["securityContext"] |= {} if user is None else {"runAsUser": user}
+        volumes += [volume, state]
+        # Add the mounts first, because inserting the sidecar shifts the indexes of the init containers.
+        patch += config_volume.create_mount_patch(metadata, spec, config, volume["name"])
+    patch += _append_to_list(spec, "initContainers", made, first=True)
+    patch += _append_to_list(spec, "volumes", *volumes)
+    existing = {secret.get("name") for secret in spec.get("imagePullSecrets") or []}
+    secrets = [{"name": name} for name in settings.pull_secrets if name not in existing]
+    patch += _append_to_list(spec, "imagePullSecrets", *secrets)
+    return patch
+
+
+def _find_free_volume_name(spec: Mapping[str, Any], wanted: str) -> str:
+    taken = {volume.get("name") for volume in spec.get("volumes") or []}
+    names = itertools.chain([wanted], (f"{wanted}-{n}" for n in itertools.count(2)))
+    return next(name for name in names if name not in taken)
+
+
+def _find_sidecar(spec: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    containers = [*(spec.get("initContainers") or []), *(spec.get("containers") or [])]
+    return next((each for each in containers if each.get("name") == SIDECAR_CONTAINER), None)
+
+
+def _read_drain_secret(sidecar: Mapping[str, Any]) -> str:
+    """Return an injected sidecar's drain secret, or an empty string if another tool added the container."""
+    found = (
+        item.get("value") for item in sidecar.get("env") or [] if item.get("name") == DRAIN_SECRET_VARIABLE
+    )
+    return next(found, None) or ""
+
+
+def _find_warnings(spec: Mapping[str, Any], times: TerminationTimes, xds_port: int) -> list[str]:
+    warnings = []
+    if times.drain + times.linger > times.grace:
+        warnings.append(
+            f"{pod_annotations.DRAIN_TIMEOUT} and {pod_annotations.LINGER} add up to "
+            f"{times.drain + times.linger:g} s, which exceeds terminationGracePeriodSeconds "
+            f"({times.grace:g}); the application may be killed before draining completes"
+        )
+    taken = {p["containerPort"] for p in declared_ports(spec)} & {LOOKUP_PORT, HOOKS_PORT, xds_port}
+    warnings += [
+        f"rollbook: a container declares port {port}, which is reserved for the sidecar"
+        for port in sorted(taken)
+    ]
+    return warnings
+
+
+def _create_label_patch(metadata: Mapping[str, Any]) -> list[PatchOperation]:
+    labels = metadata.get("labels")
+    if (labels or {}).get(pod_annotations.MANAGED_LABEL) == "true":
+        return []
+    if labels is None:
+        return [{"op": "add", "path": "/metadata/labels", "value": {pod_annotations.MANAGED_LABEL: "true"}}]
+    key = pod_annotations.MANAGED_LABEL.replace("~", "~0").replace("/", "~1")
+    return [{"op": "add", "path": f"/metadata/labels/{key}", "value": "true"}]
+
+
+def _annotation_path(name: str) -> str:
+    return f"/metadata/annotations/{name.replace('/', '~1')}"
+
+
+def _create_annotation_patch(metadata: Mapping[str, Any], name: str, text: str) -> list[PatchOperation]:
+    annotations = {**(metadata.get("annotations") or {}), name: text}
+    size = sum(len(f"{key}{value}".encode()) for key, value in annotations.items())
+    return (
+        [{"op": "add", "path": _annotation_path(name), "value": text}] if size <= MAX_ANNOTATION_BYTES else []
+    )
+
+
+def _create_gate_patch(spec: Mapping[str, Any], config: PodConfig) -> list[PatchOperation]:
+    gates = [gate.get("conditionType") for gate in spec.get("readinessGates") or []]
+    if not (config.readiness_gate and config.register) or REGISTERED_CONDITION in gates:
+        return []
+    return _append_to_list(spec, "readinessGates", {"conditionType": REGISTERED_CONDITION})
+
+
+def _append_to_list(
+    spec: Mapping[str, Any], field: str, *values: Any, first: bool = False
+) -> list[PatchOperation]:
+    if not spec.get(field):
+        return [{"op": "add", "path": f"/spec/{field}", "value": list(values)}] if values else []
+    index = "0" if first else "-"
+    return [{"op": "add", "path": f"/spec/{field}/{index}", "value": value} for value in values]
+
+
+def _make_token_volume(name: str, settings: InjectedSidecarSettings) -> dict[str, Any]:
+    token = {"path": "token", "audience": settings.audience, "expirationSeconds": TOKEN_LIFETIME}
+    return {"name": name, "projected": {"sources": [{"serviceAccountToken": token}]}}
+
+
+def _variable_from_field(name: str, path: str) -> dict[str, Any]:
+    return {"name": f"ROLLBOOK_{name}", "valueFrom": {"fieldRef": {"fieldPath": path}}}
+
+
+def _format_duration(seconds: float | None) -> str:
+    return "" if seconds is None else f"{round(seconds * 1000)}ms"

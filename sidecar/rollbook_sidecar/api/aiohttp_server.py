@@ -1,0 +1,144 @@
+"""Serves the requests that the HTTP fast path cannot handle, including all proxied requests.
+
+This module imports aiohttp, so ``http_server`` loads it only when the first such request arrives.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final
+
+from aiohttp import web
+
+from rollbook.errors import Problem
+from rollbook_common.net.aiohttp_connection import AiohttpConnection, shorten_parser_error
+from rollbook_sidecar.api.http_server import SERVER_SHUTDOWN_TIMEOUT
+from rollbook_sidecar.api.lookups import MAX_REPORT_BYTES
+from rollbook_sidecar.http_responses import SidecarResponse, respond_with_problem
+
+if TYPE_CHECKING:
+    from rollbook_sidecar.api.http_server import SidecarHttpServer
+
+MAX_PROXY_HEADER_BYTES: Final = 32 * 1024
+"""Maximum size of the start line and of each header in a proxied message.
+
+The limit leaves room for large cookies and Kerberos tokens. If the proxy is disabled, aiohttp's default limit
+applies.
+"""
+
+_HTTP2_PARSER_ERROR: Final = "Pause on PRI/Upgrade"
+"""The error that aiohttp's parser reports for HTTP/2 with prior knowledge, which gRPC clients use."""
+
+
+class MalformedBodyError(Problem):
+    """The HTTP parser failed partway through a request body."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__("bad_value", f"malformed HTTP request body: {reason}", field="request")
+
+
+class SidecarAiohttpConnection(AiohttpConnection):
+    """An aiohttp handler that responds to malformed requests with problem details instead of logging them."""
+
+    __slots__ = ()
+
+    def handle_parser_error(self, reason: str) -> None:
+        # aiohttp queues the error response behind the current request. Fail that request's body, or a handler
+        # that is reading it would wait forever.
+        if not self.latest_request_body.is_eof():
+            self.latest_request_body.set_exception(MalformedBodyError(reason))
+
+    def handle_error(
+        self,
+        request: web.BaseRequest,
+        status: int = 500,
+        exc: BaseException | None = None,
+        message: str | None = None,
+    ) -> web.StreamResponse:
+        if status != web.HTTPBadRequest.status_code:
+            return super().handle_error(request, status, exc, message)
+        reason = shorten_parser_error(message or "")
+        if reason == _HTTP2_PARSER_ERROR:
+            problem = Problem(
+                "not_supported",
+                "the sidecar does not support HTTP/2 or gRPC",
+                accepted="HTTP/1.1; for gRPC, call GET /services/{service}/pick and connect directly",
+            )
+        elif "more than" in reason or "many headers" in reason:
+            problem = Problem(
+                "head_too_large", f"request line or headers too large: {reason}", field="request"
+            )
+        else:
+            problem = Problem("bad_value", f"malformed HTTP request: {reason}", field="request")
+        return to_aiohttp_problem(problem, close_connection=True)
+
+    def log_exception(self, *args: Any, **options: Any) -> None:
+        if not isinstance(options.get("exc_info"), MalformedBodyError):
+            super().log_exception(*args, **options)
+
+
+class AiohttpServer:
+    """Creates aiohttp handlers for connections that the fast-path server has already accepted."""
+
+    def __init__(self, runner: web.BaseRunner, options: dict[str, Any]) -> None:
+        self._runner = runner
+        self._options = options
+
+    def create_protocol(self) -> SidecarAiohttpConnection:
+        server = self._runner.server
+        if server is None:
+            raise RuntimeError("the server has been shut down")
+        return SidecarAiohttpConnection(server, loop=asyncio.get_running_loop(), **self._options)
+
+    async def aclose(self) -> None:
+        """Finish in-flight requests and close all connections."""
+        await self._runner.cleanup()
+
+
+async def start_aiohttp_server(server: SidecarHttpServer) -> AiohttpServer:
+    handler, proxy = server.handler, server.handler.proxy
+
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        if proxy is not None and proxy.is_proxy_request(request.raw_path):
+            return await proxy(request)
+        try:
+            body = await _read_limited_body(request)
+        except MalformedBodyError as problem:
+            return to_aiohttp_problem(problem, close_connection=True)
+        headers = {name.lower(): value for name, value in request.raw_headers}
+        response = server.reject_headers(headers) or handler.handle_aiohttp_request(request, body)
+        return to_aiohttp_response(response if isinstance(response, SidecarResponse) else await response)
+
+    # Cancel the handler when its client disconnects.
+    runner = web.ServerRunner(
+        web.Server(handle, handler_cancellation=True, access_log=None),
+        shutdown_timeout=SERVER_SHUTDOWN_TIMEOUT,
+    )
+    await runner.setup()
+    # Disable decompression, because the proxy must forward bodies unchanged.
+    options: dict[str, Any] = {"access_log": None, "auto_decompress": False}
+    if proxy is not None:
+        options |= {"max_line_size": MAX_PROXY_HEADER_BYTES, "max_field_size": MAX_PROXY_HEADER_BYTES}
+    return AiohttpServer(runner, options)
+
+
+async def _read_limited_body(request: web.BaseRequest) -> bytes:
+    """Read the request body, stopping as soon as it exceeds the size limit."""
+    if not request.can_read_body:
+        return b""
+    body = b""
+    while len(body) <= MAX_REPORT_BYTES and (part := await request.content.readany()):
+        body += part
+    return body
+
+
+def to_aiohttp_response(response: SidecarResponse) -> web.Response:
+    headers = dict(line.split(": ", 1) for line in response.header_lines.splitlines())
+    return web.Response(status=response.status, headers=headers, body=response.body)
+
+
+def to_aiohttp_problem(problem: Problem, *, close_connection: bool = False) -> web.Response:
+    response = to_aiohttp_response(respond_with_problem(problem))
+    if close_connection:
+        response.force_close()
+    return response

@@ -1,0 +1,279 @@
+"""The sidecar's two HTTP servers: the lookup API on loopback, and the kubelet hooks on the pod IP.
+
+Almost all requests are served by the fast path (:mod:`rollbook_common.net.http_fast_path`). aiohttp is
+imported only when a request needs it, because it increases memory use by a third. The import takes a few
+hundred milliseconds, so it runs in a thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import importlib
+import math
+from typing import TYPE_CHECKING, Final, Protocol
+
+from rollbook.errors import Problem
+from rollbook_common.net.browser_origin import check_browser_origin
+from rollbook_common.net.http_fast_path import FastPathConnection, FastPathParser, ResponseEncoder
+from rollbook_sidecar.api.kubelet_hooks import DRAIN_SECRET_HEADER
+from rollbook_sidecar.http_responses import SidecarResponse, respond_with_problem
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection
+
+    from aiohttp import web
+
+    from rollbook_common.net.http_fast_path import FastPathRequest
+    from rollbook_sidecar.api.aiohttp_server import AiohttpServer, SidecarAiohttpConnection
+    from rollbook_sidecar.api.kubelet_hooks import HookApi
+    from rollbook_sidecar.api.lookups import LookupApi
+    from rollbook_sidecar.http_responses import PendingResponse
+    from rollbook_sidecar.proxy import Proxy
+
+MAX_FAST_BODY_BYTES: Final = 4096
+
+MAX_HOOKS_CONNECTIONS: Final = 100
+"""Connection limit for the hooks port, which any pod in the Kubernetes cluster may be able to reach."""
+
+SERVER_SHUTDOWN_TIMEOUT: Final = 2.0
+
+
+class ListenError(Exception):
+    """A server could not bind its address. The message names the address, the port and the relevant flag."""
+
+
+class RequestHandler(Protocol):
+    """Handles the requests for one server, whether they arrive through the fast path or through aiohttp."""
+
+    proxy: Proxy | None
+    """The handler for proxied requests, which always go through aiohttp."""
+
+    def handle_fast_request(
+        self, method: str, target: str, request: FastPathRequest, /
+    ) -> PendingResponse: ...
+    def handle_aiohttp_request(self, request: web.BaseRequest, body: bytes, /) -> PendingResponse: ...
+
+
+class _LookupRequestHandler:
+    def __init__(self, lookup_api: LookupApi, proxy: Proxy | None) -> None:
+        self._lookup_api = lookup_api
+        self.proxy = proxy
+
+    def handle_fast_request(self, method: str, target: str, request: FastPathRequest, /) -> PendingResponse:
+        head = request.head
+        return self._lookup_api.handle_lookup(
+            method, target, if_none_match=head.if_none_match, accept=head.accept, body=request.body
+        )
+
+    def handle_aiohttp_request(self, request: web.BaseRequest, body: bytes, /) -> PendingResponse:
+        return self._lookup_api.handle_lookup(
+            request.method,
+            request.raw_path,
+            if_none_match=request.headers.get("If-None-Match", ""),
+            accept=_join_accept_headers(request),
+            body=body,
+        )
+
+
+class _HookRequestHandler:
+    proxy: Proxy | None = None
+
+    def __init__(self, hook_api: HookApi) -> None:
+        self._hook_api = hook_api
+
+    def handle_fast_request(self, method: str, target: str, request: FastPathRequest, /) -> PendingResponse:
+        head = request.head
+        return self._hook_api.handle_hook(method, target, secret=head.extra_header, accept=head.accept)
+
+    def handle_aiohttp_request(self, request: web.BaseRequest, _: bytes, /) -> PendingResponse:
+        return self._hook_api.handle_hook(
+            request.method,
+            request.raw_path,
+            secret=request.headers.get(DRAIN_SECRET_HEADER, ""),
+            accept=_join_accept_headers(request),
+        )
+
+
+def _join_accept_headers(request: web.BaseRequest) -> str:
+    return ",".join(request.headers.getall("Accept", ()))
+
+
+class SidecarConnection(FastPathConnection):
+    """A client connection to the lookup server or the hooks server."""
+
+    __slots__ = ("_server",)
+
+    def __init__(self, server: SidecarHttpServer) -> None:
+        super().__init__(server.parser)
+        self._server = server
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._server.add_connection(self)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._server.connections.pop(self, None)
+        super().connection_lost(exc)
+
+    def handle_request(self, request: FastPathRequest) -> bytes | Awaitable[bytes] | None:
+        method, _, target = request.method_and_target.partition(" ")
+        handler = self._server.handler
+        # The fast path cannot encode a HEAD response, which has a Content-Length but no body.
+        if method == "HEAD" or (handler.proxy is not None and handler.proxy.is_proxy_request(target)):
+            return None
+        if request.missing_bytes:
+            return b""
+        response = handler.handle_fast_request(method, target, request)
+        if isinstance(response, SidecarResponse):
+            return self._encode_response(response, request)
+        return self._encode_later(response, request)
+
+    def create_aiohttp_protocol(self) -> SidecarAiohttpConnection | Awaitable[SidecarAiohttpConnection]:
+        return self._server.create_aiohttp_protocol()
+
+    def _encode_response(self, response: SidecarResponse, request: FastPathRequest) -> bytes:
+        return self._server.encoder.encode_response(*response, close_connection=request.head.should_close)
+
+    async def _encode_later(self, response: Awaitable[SidecarResponse], request: FastPathRequest) -> bytes:
+        return self._encode_response(await response, request)
+
+
+class SidecarHttpServer:
+    """An HTTP server that uses the fast path and loads aiohttp on demand.
+
+    Args:
+        allowed_hosts: names to accept in the ``Host`` header, in addition to ``localhost`` and IP addresses.
+            Cross-site browser requests are rejected with 403 (see :func:`check_browser_origin`). ``None``
+            disables both checks.
+        extra_header: an additional request header to pass to the handler.
+        max_connections: the connection limit. At the limit, a new connection evicts the oldest connection
+            that is not waiting for a response.
+    """
+
+    def __init__(
+        self,
+        handler: RequestHandler,
+        allowed_hosts: Collection[str] | None,
+        *,
+        extra_header: str = "",
+        max_connections: float = math.inf,
+    ) -> None:
+        self.port = 0
+        self.handler = handler
+        self.encoder = ResponseEncoder()
+        self.connections: dict[SidecarConnection, None] = {}
+        """Open connections, ordered from oldest to newest."""
+        self.parser = FastPathParser(
+            max_body=MAX_FAST_BODY_BYTES,
+            allow_close=True,
+            extra_header=extra_header.lower().encode(),
+            accepts_headers=lambda headers: self.reject_headers(headers) is None,
+        )
+        self._allowed_hosts = allowed_hosts
+        self._max_connections = max_connections
+        self._aiohttp_server: AiohttpServer | None = None
+        self._loading: asyncio.Task[AiohttpServer] | None = None
+        self._listener: asyncio.Server | None = None
+
+    async def listen_on(self, host: str, port: int, flag: str) -> None:
+        """Start listening. Port 0 selects a free port.
+
+        Raises:
+            ListenError: the port is in use, or the address does not belong to this machine.
+        """
+        self._listener = await open_listener(lambda: SidecarConnection(self), host=host, port=port, flag=flag)
+        self.port = int(self._listener.sockets[0].getsockname()[1])
+
+    async def aclose(self) -> None:
+        """Stop listening, and give in-flight requests :data:`SERVER_SHUTDOWN_TIMEOUT` seconds to finish."""
+        if self._listener is not None:
+            self._listener.close()
+        if self.connections:
+            closing = [asyncio.create_task(each.finish_and_close()) for each in self.connections]
+            _, late = await asyncio.wait(closing, timeout=SERVER_SHUTDOWN_TIMEOUT)
+            for task in late:
+                task.cancel()
+        if self._loading is not None:
+            with contextlib.suppress(Exception):  # a failure to load aiohttp has already been logged
+                await (await self._loading).aclose()
+
+    def reject_headers(self, headers: dict[bytes, bytes]) -> SidecarResponse | None:
+        """Return an error response if the request fails :func:`check_browser_origin`, otherwise ``None``."""
+        if self._allowed_hosts is None:
+            return None
+        try:
+            check_browser_origin(headers, self._allowed_hosts)
+        except Problem as problem:
+            return respond_with_problem(problem)
+        return None
+
+    def add_connection(self, connection: SidecarConnection) -> None:
+        if len(self.connections) >= self._max_connections:
+            idle = next((each for each in self.connections if not each.is_preparing_response()), None)
+            if idle is not None and idle.transport is not None:
+                del self.connections[idle]
+                idle.transport.abort()
+        self.connections[connection] = None
+
+    def create_aiohttp_protocol(self) -> SidecarAiohttpConnection | Awaitable[SidecarAiohttpConnection]:
+        if self._aiohttp_server is not None:
+            return self._aiohttp_server.create_protocol()
+        return self._create_aiohttp_protocol_later()
+
+    async def _create_aiohttp_protocol_later(self) -> SidecarAiohttpConnection:
+        if self._loading is None:
+            self._loading = asyncio.create_task(self._load_aiohttp_server(), name="aiohttp")
+        # Shield the import, because other connections still need it if this one closes.
+        self._aiohttp_server = await asyncio.shield(self._loading)
+        return self._aiohttp_server.create_protocol()
+
+    async def _load_aiohttp_server(self) -> AiohttpServer:
+        try:
+            return await _start_aiohttp_server(self)
+        except Exception:
+            # The import can fail temporarily if file descriptors run out, so let the next request retry.
+            self._loading = None
+            raise
+
+
+async def open_listener(
+    make_connection: Callable[[], asyncio.Protocol], *, host: str, port: int, flag: str
+) -> asyncio.Server:
+    try:
+        return await asyncio.get_running_loop().create_server(make_connection, host, port, backlog=128)
+    except OSError as error:
+        raise ListenError(
+            f"cannot listen on {host} port {port} ({flag}): {error.strerror or error}"
+        ) from None
+
+
+async def _start_aiohttp_server(server: SidecarHttpServer) -> AiohttpServer:
+    await asyncio.to_thread(importlib.import_module, "rollbook_sidecar.api.aiohttp_server")
+    from rollbook_sidecar.api.aiohttp_server import start_aiohttp_server  # noqa: PLC0415  # loads aiohttp
+
+    return await start_aiohttp_server(server)
+
+
+async def serve_lookups(
+    lookup_api: LookupApi, proxy: Proxy | None, *, host: str, port: int, allowed_hosts: Collection[str] = ()
+) -> SidecarHttpServer:
+    """Start the server for the lookup API and, if it is enabled, the proxy."""
+    server = SidecarHttpServer(_LookupRequestHandler(lookup_api, proxy), allowed_hosts)
+    await server.listen_on(host, port, "--lookup-port")
+    return server
+
+
+async def serve_hooks(
+    hook_api: HookApi, *, host: str, port: int, allowed_hosts: Collection[str] = ()
+) -> SidecarHttpServer:
+    """Start the server for the startup probe and the drain hooks."""
+    server = SidecarHttpServer(
+        _HookRequestHandler(hook_api),
+        # Browser checks are unnecessary when a secret is required, because no web page knows it.
+        allowed_hosts if hook_api.is_unauthenticated else None,
+        extra_header=DRAIN_SECRET_HEADER,
+        max_connections=MAX_HOOKS_CONNECTIONS,
+    )
+    await server.listen_on(host, port, "--hooks-port")
+    return server

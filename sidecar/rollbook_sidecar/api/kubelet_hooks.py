@@ -1,0 +1,88 @@
+"""The endpoints that the kubelet calls on the pod IP: the startup probe and the preStop hooks.
+
+Other pods can reach this port, so the preStop hooks require a per-pod secret. The port also serves
+``/metrics`` if ``--hooks-metrics`` is set.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+from typing import TYPE_CHECKING, Final
+
+from rollbook.errors import Problem
+from rollbook_sidecar.http_responses import (
+    SidecarResponse,
+    await_response,
+    respond_unknown_route,
+    respond_with_json,
+    respond_with_problem,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rollbook_sidecar.http_responses import PendingResponse
+    from rollbook_sidecar.lifecycle.drain import Drain
+
+DRAIN_SECRET_HEADER: Final = "X-Rollbook-Drain"  # noqa: S105  # a header name, not a secret
+
+
+class HookApi:
+    def __init__(
+        self,
+        drain: Drain,
+        *,
+        is_serving: Callable[[], bool],
+        get_waiting_reason: Callable[[], str] = str,
+        secret: str,
+        render_metrics: Callable[[str], SidecarResponse] | None = None,
+    ) -> None:
+        """``get_waiting_reason`` returns why the application cannot start yet, or an empty string."""
+        self.is_unauthenticated = not secret
+        self._drain = drain
+        self._is_serving = is_serving
+        self._get_waiting_reason = get_waiting_reason
+        self._secret = secret
+        self._render_metrics = render_metrics
+
+    def handle_hook(self, method: str, target: str, *, secret: str, accept: str = "") -> PendingResponse:
+        # The drain hooks accept only GET, so that a HEAD request has no side effects.
+        path = target.partition("?")[0]
+        if path == "/startup" and method in {"GET", "HEAD"}:
+            return self._respond_to_startup_probe()
+        if path == "/metrics" and method == "GET" and self._render_metrics is not None:
+            return self._render_metrics(accept)
+        if method != "GET" or path not in {"/drain/self", "/drain/wait"}:
+            return respond_unknown_route(method, path)
+        if self._secret and not _secrets_match(secret, self._secret):
+            return respond_with_problem(
+                Problem(
+                    "forbidden",
+                    f"missing or incorrect {DRAIN_SECRET_HEADER} header",
+                    field=DRAIN_SECRET_HEADER,
+                    accepted="this pod's drain secret",
+                )
+            )
+        if path == "/drain/wait":
+            return await_response(self._respond_when_drained(), path)
+        self._drain.deregister_application()
+        return respond_with_json({"deregistered": True})
+
+    def _respond_to_startup_probe(self) -> SidecarResponse:
+        if not self._is_serving():
+            return respond_with_problem(Problem("not_ready", "the lookup API has not started yet"))
+        if reason := self._get_waiting_reason():
+            return respond_with_problem(Problem("not_ready", reason))
+        return respond_with_json({"status": "ok"})
+
+    async def _respond_when_drained(self) -> SidecarResponse:
+        return respond_with_json(await self._drain.wait_until_drained())
+
+
+def _secrets_match(given: str, expected: str) -> bool:
+    return hmac.compare_digest(_hash_secret(given), _hash_secret(expected))
+
+
+def _hash_secret(text: str) -> bytes:
+    return hashlib.sha256(text.encode(errors="surrogateescape")).digest()

@@ -1,0 +1,415 @@
+"""The lookup API that the application calls on localhost.
+
+The URLs have the same meaning as on the registry, except that ``GET /services`` returns only the services
+that this sidecar subscribes to. Responses come from memory, and both parsed queries and encoded lists are
+cached, so a repeated lookup does almost no work.
+
+During a registry outage, the sidecar serves the last known lists, and the ``Age`` and ``X-Rollbook-Stale``
+headers tell the caller how fresh they are. If the sidecar has no data for a service, it returns 503. It never
+makes up an empty list, which would look like a service without instances.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from urllib.parse import parse_qsl, unquote
+
+import msgspec
+
+from rollbook import __version__
+from rollbook.errors import (
+    Problem,
+    bad_value,
+    missing_value,
+    problem_from_validation,
+    unknown_query_parameter,
+)
+from rollbook.filters import NO_FILTER, InstanceFilter, parse_cluster_names
+from rollbook.model import ServicePage, identifiers
+from rollbook.model.balancing_settings import MAX_SLOW_START_SECONDS, Balancing, check_balancing
+from rollbook.model.identifiers import DEFAULT_GROUP, InstanceKey
+from rollbook.selector import parse_selector
+from rollbook_common.settings.parsing import (
+    ACCEPTED_BOOLEAN,
+    ACCEPTED_DURATION,
+    parse_boolean,
+    parse_duration,
+    parse_integer,
+    parse_number,
+)
+from rollbook_sidecar.http_responses import (
+    JSON_HEADER,
+    SidecarResponse,
+    await_response,
+    respond_unknown_route,
+    respond_with_error,
+    respond_with_json,
+    respond_with_problem,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook_sidecar.configs.service import ConfigService
+    from rollbook_sidecar.discovery.cache import CachedService, ListSnapshot, ServiceCache
+    from rollbook_sidecar.http_responses import PendingResponse
+    from rollbook_sidecar.lifecycle.registration import Registrar
+    from rollbook_sidecar.metrics import SidecarMetrics
+
+N = TypeVar("N", bool, int, float)
+
+DEFAULT_SERVICES_PER_PAGE: Final = 100
+MAX_SERVICES_PER_PAGE: Final = 1000
+
+MAX_CACHED_URLS: Final = 4096
+
+MAX_REPORT_BYTES: Final = 4096
+MAX_REPORTED_SECONDS: Final = 24 * 3600.0
+
+MAX_POLL_TIMEOUT: Final = 60.0
+_ACCEPTED_POLL_TIMEOUT: Final = f"{ACCEPTED_DURATION}, up to {MAX_POLL_TIMEOUT:g}s"
+_ACCEPTED_SLOW_START: Final = f"{ACCEPTED_DURATION}, up to {MAX_SLOW_START_SECONDS:g}s"
+
+_LIST_PARAMETERS: Final = ("namespace", "group", "cluster", "healthy", "selector", "wait", "revision")
+_PICK_PARAMETERS: Final = (
+    "strategy", "key", "prefer_zone", "slow_start", "cluster", "selector", "tried", "report",
+    "namespace", "group",
+)  # fmt: skip
+
+
+class ListQuery(NamedTuple):
+    """A parsed list request. For a long poll, ``revision`` is the revision that the client already has."""
+
+    service: ServiceKey
+    instance_filter: InstanceFilter
+    revision: str | None
+    wait: float
+
+
+class PickQuery(NamedTuple):
+    service: ServiceKey
+    balancing: Balancing
+    instance_filter: InstanceFilter
+    key: str
+    tried: frozenset[InstanceKey]
+    expects_report: bool
+
+
+class RequestReport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    key: InstanceKey
+    seconds: float
+    failed: bool = False
+
+
+class LookupApi:
+    def __init__(
+        self,
+        cache: ServiceCache,
+        registrar: Registrar,
+        metrics: SidecarMetrics,
+        *,
+        home_namespace: str,
+        open_configs: Callable[[], ConfigService],
+        describe_configs: Callable[[], dict[str, Any]],
+        xds_bootstrap: str = "",
+    ) -> None:
+        """``open_configs`` returns the configuration service, loading it on the first call."""
+        self._cache = cache
+        self._open_configs = open_configs
+        self._describe_configs = describe_configs
+        self._xds_bootstrap = xds_bootstrap
+        self._registrar = registrar
+        self._metrics = metrics
+        self._home_namespace = home_namespace
+        self._query_by_url: dict[str, ListQuery | PickQuery] = {}
+
+    def handle_lookup(
+        self, method: str, target: str, *, if_none_match: str = "", accept: str = "", body: bytes = b""
+    ) -> PendingResponse:
+        try:
+            known = self._query_by_url.get(target) if method == "GET" else None
+            if known is None:
+                return self._route_lookup(method, target, if_none_match, accept, body)
+            return self._respond_to_query(known, if_none_match)
+        except Exception as error:  # noqa: BLE001
+            return respond_with_error(error, target)
+
+    def _route_lookup(
+        self, method: str, target: str, if_none_match: str, accept: str, body: bytes
+    ) -> PendingResponse:
+        path, _, query = target.partition("?")
+        pairs = parse_qsl(query, keep_blank_values=True)
+        if all(name != "namespace" for name, _ in pairs):
+            pairs.append(("namespace", self._home_namespace))
+        response: PendingResponse
+        match method, path.split("/")[1:]:
+            case "GET" | "HEAD", ["services", name] if name:
+                list_query = parse_list_query(unquote(name), pairs)
+                response = self._respond_to_query(self._cache_query(target, list_query), if_none_match)
+            case "GET" | "HEAD", ["services", name, "pick"] if name:
+                pick_query = parse_pick_query(unquote(name), pairs)
+                response = self._respond_to_query(self._cache_query(target, pick_query), if_none_match)
+            case "POST", ["services", name, "report"] if name:
+                response = self._accept_report(unquote(name), pairs, body)
+            case "GET" | "HEAD", ["configs", data_id] if data_id:
+                configs = self._open_configs().lookup_api
+                response = configs.handle_lookup(unquote(data_id), pairs, if_none_match)
+            case "GET" | "HEAD", ["services"]:
+                response = self._list_followed_services(pairs)
+            case "GET" | "HEAD", ["metrics"]:
+                response = self._metrics.respond_with_metrics(accept)
+            case "GET" | "HEAD", ["healthz"]:
+                response = self._respond_with_health()
+            case "GET" | "HEAD", ["xds", "bootstrap"]:
+                response = self._respond_with_xds_bootstrap()
+            case _:
+                response = respond_unknown_route(method, path)
+        return response
+
+    def _respond_with_xds_bootstrap(self) -> SidecarResponse:
+        if not self._xds_bootstrap:
+            raise Problem("not_found", "xDS is disabled; start the sidecar with --xds-port to enable it")
+        return SidecarResponse(200, JSON_HEADER, self._xds_bootstrap.encode())
+
+    def _cache_query(self, target: str, query: ListQuery | PickQuery) -> ListQuery | PickQuery:
+        if isinstance(query, PickQuery) and (query.key or query.tried):
+            # URLs with a key or a list of tried instances rarely repeat, so they are not worth caching.
+            return query
+        if len(self._query_by_url) >= MAX_CACHED_URLS:
+            self._query_by_url.clear()
+        self._query_by_url[target] = query
+        return query
+
+    def _respond_to_query(self, query: ListQuery | PickQuery, if_none_match: str) -> PendingResponse:
+        started = time.perf_counter()
+        cached = self._cache.get_cached_service(query.service)
+        if cached is None:
+            return await_response(
+                self._respond_after_first_list(query, if_none_match, started), str(query.service)
+            )
+        if isinstance(query, PickQuery):
+            return self._respond_with_pick(cached, query, started)
+        if query.revision is not None and query.revision == cached.current_snapshot.revision:
+            return await_response(self._long_poll_list(cached, query, if_none_match), str(query.service))
+        return self._respond_with_list(cached.current_snapshot, query, if_none_match, started)
+
+    async def _respond_after_first_list(
+        self, query: ListQuery | PickQuery, if_none_match: str, started: float
+    ) -> SidecarResponse:
+        cached = await self._cache.wait_for_initial_list(query.service)
+        if isinstance(query, PickQuery):
+            return self._respond_with_pick(cached, query, started)
+        if query.revision is not None and query.revision == cached.current_snapshot.revision:
+            return await self._long_poll_list(cached, query, if_none_match)
+        return self._respond_with_list(cached.current_snapshot, query, if_none_match, started)
+
+    async def _long_poll_list(
+        self, cached: CachedService, query: ListQuery, if_none_match: str
+    ) -> SidecarResponse:
+        snapshot = await self._cache.poll_snapshot(cached, query.revision or "", query.wait)
+        return self._respond_with_list(snapshot, query, if_none_match, None)
+
+    def _respond_with_list(
+        self, snapshot: ListSnapshot, query: ListQuery, if_none_match: str, started: float | None
+    ) -> SidecarResponse:
+        headers = f'{self._make_age_headers(snapshot)}ETag: "{snapshot.revision}"\r\n'
+        if if_none_match and etag_matches(if_none_match, snapshot.revision):
+            return SidecarResponse(304, headers, b"")
+        response = SidecarResponse(200, headers + JSON_HEADER, snapshot.list_json(query.instance_filter))
+        if started is not None:
+            self._metrics.list_seconds.observe(time.perf_counter() - started)
+        return response
+
+    def _respond_with_pick(self, cached: CachedService, query: PickQuery, started: float) -> SidecarResponse:
+        service, balancing, instance_filter, key, tried, expects_report = query
+        snapshot = cached.current_snapshot
+        chosen = cached.picker.pick_instance(snapshot, balancing, instance_filter, key=key, tried=tried)
+        headers = self._make_age_headers(snapshot)
+        if chosen is None:
+            problem = Problem(
+                "no_instance",
+                f"{service} has no eligible instance"
+                + (" that matches the request" if instance_filter != NO_FILTER or tried else "")
+                + f" ({len(snapshot.instances)} registered); an eligible instance is healthy and enabled, "
+                "and has a nonzero weight and port",
+            )
+            return respond_with_problem(problem, headers)
+        if expects_report:
+            cached.picker.pending_reports.expect_report(chosen.key)
+        response = respond_with_json(chosen, headers)
+        self._metrics.pick_seconds.observe(time.perf_counter() - started)
+        return response
+
+    def _accept_report(self, name: str, pairs: list[tuple[str, str]], body: bytes) -> SidecarResponse:
+        service = _parse_query_service(name, check_query_parameters(pairs, ("namespace", "group")))
+        report = _decode_report(body)
+        cached = self._cache.get_cached_service(service)
+        if cached is None:
+            raise Problem("not_found", f"the sidecar is not subscribed to {service}; pick an instance first")
+        if cached.view.get_instance(report.key) is None:
+            raise Problem("unknown_instance", f"{service} has no instance with the key {report.key!r}")
+        cached.picker.pending_reports.record_report(report.key, report.seconds, failed=report.failed)
+        return SidecarResponse(204, "", b"")
+
+    def _list_followed_services(self, pairs: list[tuple[str, str]]) -> SidecarResponse:
+        query = check_query_parameters(pairs, ("namespace", "group", "page", "size"))
+        namespace = identifiers.check_namespace(query["namespace"])
+        group = identifiers.check_group(query["group"]) if "group" in query else None
+        page = _parse_page_parameter(query, "page", default=1, maximum=1_000_000)
+        size = _parse_page_parameter(
+            query, "size", default=DEFAULT_SERVICES_PER_PAGE, maximum=MAX_SERVICES_PER_PAGE
+        )
+        found = [
+            snapshot
+            for snapshot in self._cache.list_snapshots()
+            if snapshot.service.namespace == namespace and group in {None, snapshot.service.group}
+        ]
+        shown = found[(page - 1) * size : page * size]
+        response = ServicePage(
+            total=len(found), page=page, size=size, services=[s.count_instances() for s in shown]
+        )
+        return respond_with_json(
+            response, format_age_headers(None if self._cache.connected else self._cache.cache_age)
+        )
+
+    def _respond_with_health(self) -> SidecarResponse:
+        return respond_with_json(
+            {
+                "status": "ok",
+                "version": __version__,
+                "connected": self._cache.connected,
+                "registry": self._cache.registry_url,
+                "age": int(self._cache.cache_age),
+                "registration": self._registrar.state,
+                "services": len(self._cache),
+                **self._describe_configs(),
+            }
+        )
+
+    def _make_age_headers(self, snapshot: ListSnapshot) -> str:
+        return format_age_headers(self._cache.list_staleness(snapshot.service))
+
+
+def format_age_headers(staleness: float | None) -> str:
+    if staleness is None:
+        return "Age: 0\r\nX-Rollbook-Stale: false\r\n"
+    return f"Age: {int(staleness)}\r\nX-Rollbook-Stale: true\r\n"
+
+
+def _decode_report(body: bytes) -> RequestReport:
+    if len(body) > MAX_REPORT_BYTES:
+        accepted = f"at most {MAX_REPORT_BYTES} bytes"
+        raise Problem("too_large", f"the report is too large: must be {accepted}")
+    try:
+        report = msgspec.json.decode(body, type=RequestReport)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise problem_from_validation(msgspec.DecodeError(str(error)), RequestReport) from None
+    if not 0 <= report.seconds <= MAX_REPORTED_SECONDS:
+        raise bad_value("seconds", report.seconds, f"a number between 0 and {MAX_REPORTED_SECONDS:g}")
+    return report
+
+
+def etag_matches(if_none_match: str, revision: str) -> bool:
+    # If-None-Match uses weak comparison (RFC 9110, section 13.1.2).
+    wanted = f'"{revision}"'
+    tags = (tag.strip().removeprefix("W/") for tag in if_none_match.split(","))
+    return any(tag in {"*", wanted} for tag in tags)
+
+
+def parse_list_query(name: str, parameters: Iterable[tuple[str, str]]) -> ListQuery:
+    query = check_query_parameters(parameters, _LIST_PARAMETERS)
+    wait = parse_poll_timeout(query)
+    if "wait" in query and "revision" not in query:
+        raise missing_value("revision", "the revision from a previous response when wait is set")
+    return ListQuery(
+        service=_parse_query_service(name, query),
+        instance_filter=InstanceFilter(
+            parse_cluster_names(query["cluster"]) if "cluster" in query else None,
+            _parse_parameter(query, "healthy", parse_boolean, ACCEPTED_BOOLEAN),
+            parse_selector(query.get("selector", "")),
+        ),
+        revision=query.get("revision") if wait else None,
+        wait=wait,
+    )
+
+
+def parse_pick_query(name: str, parameters: Iterable[tuple[str, str]]) -> PickQuery:
+    query = check_query_parameters(parameters, _PICK_PARAMETERS)
+    return PickQuery(
+        service=_parse_query_service(name, query),
+        balancing=check_balancing(
+            Balancing(
+                strategy=query.get("strategy"),
+                prefer_zone=_parse_parameter(query, "prefer_zone", parse_number, "a number between 0 and 1"),
+                slow_start=_parse_parameter(
+                    query,
+                    "slow_start",
+                    parse_duration,
+                    _ACCEPTED_SLOW_START,
+                    maximum=MAX_SLOW_START_SECONDS,
+                ),
+            )
+        ),
+        instance_filter=InstanceFilter(
+            parse_cluster_names(query["cluster"]) if "cluster" in query else None,
+            selector=parse_selector(query.get("selector", "")),
+        ),
+        key=query.get("key", ""),
+        tried=frozenset(InstanceKey(key) for key in query.get("tried", "").split(",") if key),
+        expects_report=_parse_parameter(query, "report", parse_boolean, ACCEPTED_BOOLEAN) or False,
+    )
+
+
+def check_query_parameters(
+    parameters: Iterable[tuple[str, str]], accepted: tuple[str, ...]
+) -> dict[str, str]:
+    found: dict[str, str] = {}
+    for name, value in parameters:
+        if name not in accepted:
+            raise unknown_query_parameter(name, accepted)
+        if name in found:
+            raise bad_value(name, [found[name], value], "a single value")
+        found[name] = value
+    return found
+
+
+def _parse_query_service(name: str, query: dict[str, str]) -> ServiceKey:
+    return identifiers.make_service_key(
+        name, namespace=query["namespace"], group=query.get("group", DEFAULT_GROUP)
+    )
+
+
+def parse_poll_timeout(query: dict[str, str]) -> float:
+    return (
+        _parse_parameter(query, "wait", parse_duration, _ACCEPTED_POLL_TIMEOUT, maximum=MAX_POLL_TIMEOUT)
+        or 0.0
+    )
+
+
+def _parse_page_parameter(query: dict[str, str], name: str, *, default: int, maximum: int) -> int:
+    accepted = f"an integer between 1 and {maximum}"
+    number = _parse_parameter(query, name, parse_integer, accepted, minimum=1, maximum=maximum)
+    return default if number is None else number
+
+
+def _parse_parameter(
+    query: dict[str, str],
+    name: str,
+    parse: Callable[[str], N],
+    accepted: str,
+    *,
+    minimum: float = -math.inf,
+    maximum: float = math.inf,
+) -> N | None:
+    text = query.get(name)
+    if text is None:
+        return None
+    with contextlib.suppress(ValueError):
+        value = parse(text)
+        if minimum <= value <= maximum:
+            return value
+    raise bad_value(name, text, accepted)

@@ -1,0 +1,1 @@
+"""Caches the instance lists of the services that the application calls, and picks from them."""

@@ -1,0 +1,162 @@
+"""Picks instances for the lookup API and the proxy.
+
+The strategies themselves are in :mod:`rollbook.balance`. This module holds the per-service state that they
+need, tracks requests whose outcome the application has promised to report, and detects the local zone.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import random
+import time
+from typing import TYPE_CHECKING, Final
+
+from rollbook.balance import Balancer, Feedback, Outliers, Surroundings
+from rollbook.balance.outlier_detection import DEFAULT_OUTLIER_RULES
+from rollbook.errors import Problem
+from rollbook.filters import NO_FILTER
+from rollbook.model.balancing_settings import DEFAULT_BALANCING
+from rollbook.model.identifiers import DEFAULT_CLUSTER, make_service_key
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from rollbook.balance import Rules
+    from rollbook.filters import InstanceFilter
+    from rollbook.model import Instance
+    from rollbook.model.balancing_settings import Balancing
+    from rollbook.model.identifiers import InstanceKey, ServiceKey
+    from rollbook_sidecar.discovery.cache import ListSnapshot, ServiceCache
+    from rollbook_sidecar.settings import SidecarSettings
+
+MAX_CACHED_BALANCERS: Final = 64
+"""Maximum number of balancers to cache per service."""
+
+REPORT_TIMEOUT: Final = 60.0
+"""Seconds after which an unreported request is no longer considered in flight."""
+
+MAX_PENDING_REPORTS: Final = 10_000
+"""Maximum number of outstanding reports to track per instance."""
+
+_EXPIRY_INTERVAL: Final = 1.0
+
+
+class PendingReports:
+    """Tracks picks whose outcome the caller will report. Until then, each counts as an in-flight request."""
+
+    def __init__(self, feedback: Feedback) -> None:
+        self._feedback = feedback
+        self._deadlines: dict[InstanceKey, collections.deque[float]] = {}
+        self._next_expiry = 0.0
+
+    def expect_report(self, key: InstanceKey) -> None:
+        self.expire_reports()
+        now = self._feedback.clock()
+        due = self._deadlines.setdefault(key, collections.deque())
+        if len(due) >= MAX_PENDING_REPORTS:
+            due.popleft()
+            self._feedback.abandoned(key, waited=False)
+        due.append(now + REPORT_TIMEOUT)
+        self._feedback.begun(key)
+
+    def record_report(self, key: InstanceKey, seconds: float, *, failed: bool) -> None:
+        due = self._deadlines.get(key)
+        if due is None:
+            self._feedback.reported(key, seconds, failed=failed)
+            return
+        due.popleft()
+        if not due:
+            del self._deadlines[key]
+        self._feedback.ended(key, seconds, failed=failed)
+
+    def expire_reports(self) -> None:
+        if not self._deadlines:
+            return
+        now = self._feedback.clock()
+        if now < self._next_expiry:
+            return
+        self._next_expiry = now + _EXPIRY_INTERVAL
+        for key, due in list(self._deadlines.items()):
+            while due and due[0] <= now:
+                due.popleft()
+                self._feedback.abandoned(key, waited=False)
+            if not due:
+                del self._deadlines[key]
+
+
+class InstancePicker:
+    """Picks instances of one service, using a separate balancer per filter and set of balancing options."""
+
+    def __init__(
+        self,
+        default_balancing: Balancing = DEFAULT_BALANCING,
+        *,
+        rules: Rules = DEFAULT_OUTLIER_RULES,
+        zone: Callable[[], str | None] = lambda: "",
+        rng: random.Random | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.feedback = Feedback(clock, Outliers(rules))
+        self.pending_reports = PendingReports(self.feedback)
+        self._default_balancing = default_balancing
+        self._surroundings = Surroundings(rng or random.Random(), clock, self.feedback, zone=zone)  # noqa: S311
+        self._balancers: dict[tuple[Balancing, InstanceFilter], Balancer] = {}
+        self._snapshot: ListSnapshot | None = None
+
+    def pick_instance(
+        self,
+        snapshot: ListSnapshot,
+        balancing: Balancing = DEFAULT_BALANCING,
+        instance_filter: InstanceFilter = NO_FILTER,
+        *,
+        key: str = "",
+        tried: Collection[InstanceKey] = (),
+    ) -> Instance | None:
+        balancer = self._balancers.get((balancing, instance_filter))
+        if balancer is None:
+            balancer = Balancer(self._surroundings, balancing, defaults=self._default_balancing)
+            if len(self._balancers) >= MAX_CACHED_BALANCERS:
+                del self._balancers[next(iter(self._balancers))]
+            self._balancers[balancing, instance_filter] = balancer
+        if snapshot is not self._snapshot:
+            self._snapshot = snapshot
+            if len(self.feedback):
+                self.feedback.look(snapshot.instances)
+        self.pending_reports.expire_reports()
+        balancer.apply_service_settings(snapshot.balancing)
+        eligible, matching = snapshot.select_candidates(instance_filter)
+        return balancer.pick(eligible, matching, key, tried=tried)
+
+
+class ZoneDetector:
+    """Determines the sidecar's zone, which is the instance cluster of its application.
+
+    In Kubernetes, only the operator knows the node's zone, so the sidecar looks up its own pod in the
+    registry.
+    """
+
+    def __init__(self, settings: SidecarSettings) -> None:
+        self._owner = settings.owner
+        self._service: ServiceKey | None = None
+        self._zone: str | None = settings.cluster
+        if settings.owner and settings.cluster == DEFAULT_CLUSTER:
+            self._zone = None if settings.service else ""
+        if settings.service:
+            self._service = make_service_key(
+                settings.service, namespace=settings.namespace, group=settings.group
+            )
+
+    def detect_zone(self, cache: ServiceCache) -> str | None:
+        """Return the zone, an empty string if there is no zone, or ``None`` if it is not known yet."""
+        if self._zone is None and self._service is not None:
+            with contextlib.suppress(Problem):
+                # If the cache is full, this fails and picks proceed without zone preference.
+                cache.pin_services((self._service,))
+            cached = cache.get_cached_service(self._service)
+            if cached is not None:
+                # Ignore the default cluster, which means that the operator has not reported this pod's zone
+                # yet.
+                clusters = (i.cluster for i in cached.current_snapshot.instances if i.owner == self._owner)
+                self._zone = next((cluster for cluster in clusters if cluster != DEFAULT_CLUSTER), None)
+        return self._zone

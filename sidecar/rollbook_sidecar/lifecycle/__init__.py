@@ -1,0 +1,1 @@
+"""Registers the application, checks its health, and drains it."""

@@ -1,0 +1,197 @@
+"""Drains the application, so that no requests fail when its container or pod terminates.
+
+A drain first marks the application's instances unhealthy. It then uses a registry barrier to wait until all
+subscribers have acknowledged the change. Finally, it lingers for callers that had just looked up the address.
+
+If the registry is unreachable, the drain waits for it, because it may be restarting. In that case, the
+subscribers have been disconnected too. A barrier only covers connected subscribers, so the drain gives them
+:data:`RECONNECT_WINDOW` seconds to reconnect.
+
+A container's preStop hook does not reveal whether the whole pod is terminating. The kubelet also runs the
+hook when it restarts a container after a failed liveness probe, and the instances must then become healthy
+again. They are therefore deregistered only when the sidecar's own hook or the registry reports that the pod
+is terminating.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from typing import TYPE_CHECKING, Final, Literal
+
+import msgspec
+import structlog
+
+from rollbook.errors import Problem
+from rollbook.events import Connected, Disconnected
+from rollbook.timeouts import MAX_BACKOFF
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from rollbook.client import Client
+    from rollbook.events import Event
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook_sidecar.lifecycle.registration import Registrar
+    from rollbook_sidecar.metrics import SidecarMetrics
+
+log = structlog.get_logger("rollbook.sidecar")
+
+DrainOutcome = Literal["acknowledged", "timeout", "unreachable", "refused", "nothing"]
+"""The result of waiting for subscribers. ``nothing`` means that the sidecar has no service to drain."""
+
+ATTACH_TIMEOUT: Final = 1.0
+"""Seconds to wait for a new session to attach to the lease.
+
+Without this wait, the barrier could reach the registry before the deregistration that it must cover.
+"""
+
+RECONNECT_WINDOW: Final = MAX_BACKOFF + 1.0
+"""Seconds within which all clients are expected to reconnect after an outage."""
+
+BARRIER_REQUEST_TIMEOUT: Final = 30.0
+"""Maximum seconds per barrier request. The registry limits their duration, so long drains send several."""
+
+_POLL_INTERVAL: Final = 0.02
+
+
+class DrainResult(msgspec.Struct, frozen=True, kw_only=True):
+    outcome: DrainOutcome
+    waited: float
+    lingered: float
+
+
+class Drain:
+    """Runs a single drain on behalf of all containers and hooks that request one."""
+
+    def __init__(
+        self,
+        client: Client,
+        registrar: Registrar,
+        *,
+        services: tuple[ServiceKey, ...],
+        timeout: float,
+        linger: float,
+        metrics: SidecarMetrics,
+        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._client = client
+        self._registrar = registrar
+        self._services = services
+        self._timeout = timeout
+        self._linger = linger
+        self._metrics = metrics
+        self._sleep = sleep
+        self._clock = clock
+        self._task: asyncio.Task[DrainResult] | None = None
+        self._pod_terminating = False
+        self._deregistration_pending = False
+        self._disconnected = False
+        self._reconnected_at = -math.inf
+        self._completed_at_pod_end = False
+        self.on_drain_start: Callable[[], None] = lambda: None
+
+    def handle_client_event(self, event: Event) -> None:
+        match event:
+            case Disconnected():
+                self._disconnected = True
+            case Connected() if self._disconnected:
+                self._disconnected = False
+                self._reconnected_at = self._clock()
+            case _:
+                pass
+
+    def deregister_application(self) -> None:
+        # After a registry restart, subscribers keep instances that are merely missing from the list. The
+        # instances must therefore stay registered as unhealthy until every subscriber has had time to
+        # reconnect.
+        self._pod_terminating = True
+        if self._services and not (self._client.connected and self._reconnect_time_left <= 0):
+            self._deregistration_pending = True
+            self._start_drain()
+        else:
+            self._registrar.remove_application()
+
+    async def wait_until_drained(self) -> DrainResult:
+        # Shield the drain so that it continues if the caller disconnects.
+        return await asyncio.shield(self._start_drain())
+
+    async def aclose(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+
+    @property
+    def _reconnect_time_left(self) -> float:
+        return self._reconnected_at + RECONNECT_WINDOW - self._clock()
+
+    def _start_drain(self) -> asyncio.Task[DrainResult]:
+        if self._task is None or (self._task.done() and not self._completed_at_pod_end):
+            self.on_drain_start()
+            self._task = asyncio.create_task(self._run_drain(), name="rollbook-drain")
+        return self._task
+
+    async def _run_drain(self) -> DrainResult:
+        started = self._clock()
+        deadline = started + self._timeout
+        already_removed = self._pod_terminating and not self._deregistration_pending
+        outcome = await self._wait_for_subscribers(deadline)
+        self._complete_deregistration()
+        if self._pod_terminating and not already_removed:
+            # Pod termination began during the drain, so subscribers must also acknowledge the removal.
+            outcome = await self._wait_for_subscribers(deadline)
+        waited = self._clock() - started
+        await self._sleep(self._linger)
+        self._complete_deregistration()
+        total = self._clock() - started
+        self._metrics.drain_seconds.labels(outcome).observe(total)
+        result = DrainResult(outcome=outcome, waited=round(waited, 3), lingered=round(total - waited, 3))
+        log.info("drained", outcome=outcome, waited=result.waited, lingered=result.lingered)
+        self._completed_at_pod_end = self._pod_terminating
+        return result
+
+    def _complete_deregistration(self) -> None:
+        if self._deregistration_pending:
+            self._deregistration_pending = False
+            self._registrar.remove_application()
+
+    async def _wait_for_subscribers(self, deadline: float) -> DrainOutcome:
+        if not self._services:
+            return "nothing"
+        try:
+            async with asyncio.timeout(deadline - self._clock()):
+                while True:
+                    if not self._client.connected:
+                        self._client.hurry()
+                        await self._client.wait_connected()
+                    await self._wait_until_attached()
+                    outcome = await self._request_barrier(deadline)
+                    if outcome == "unreachable":
+                        await asyncio.sleep(_POLL_INTERVAL)
+                        continue
+                    if outcome != "acknowledged" or self._reconnect_time_left <= 0:
+                        return outcome
+                    await self._sleep(self._reconnect_time_left)
+        except TimeoutError:
+            return "timeout" if self._client.connected else "unreachable"
+
+    async def _request_barrier(self, deadline: float) -> DrainOutcome:
+        while True:
+            timeout = max(0.0, min(BARRIER_REQUEST_TIMEOUT, deadline - self._clock()))
+            try:
+                if await self._client.barrier(*self._services, timeout=timeout):
+                    return "acknowledged"
+            except Problem as problem:
+                log.warning("barrier_refused", code=problem.code, reason=problem.detail)
+                return "unreachable" if problem.code == "registry_unreachable" else "refused"
+            if timeout < BARRIER_REQUEST_TIMEOUT:
+                return "timeout"
+
+    async def _wait_until_attached(self) -> None:
+        if not self._registrar.has_entries:
+            return
+        deadline = self._clock() + ATTACH_TIMEOUT
+        while self._client.connected and not self._client.session.attached and self._clock() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_INTERVAL)

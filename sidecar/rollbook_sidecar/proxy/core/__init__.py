@@ -1,0 +1,1 @@
+"""Routing, header rewriting, and retry budgets. These modules perform no I/O."""

@@ -1,0 +1,1 @@
+"""The xDS protocol. These modules perform no I/O."""

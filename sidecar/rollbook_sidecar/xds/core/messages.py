@@ -1,0 +1,141 @@
+"""The protobuf encoding of the xDS messages that gRPC clients need.
+
+The protobuf runtime and Envoy's generated classes would take more memory than the rest of the xDS server, so
+these few messages are encoded by hand. The tests decode them with the generated classes.
+"""
+
+from __future__ import annotations
+
+import functools
+from itertools import starmap
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from rollbook_sidecar.xds.core.endpoints import Locality
+
+_TYPE_PREFIX: Final = "type.googleapis.com/envoy."
+LISTENER_TYPE: Final = f"{_TYPE_PREFIX}config.listener.v3.Listener"
+CLUSTER_TYPE: Final = f"{_TYPE_PREFIX}config.cluster.v3.Cluster"
+ENDPOINTS_TYPE: Final = f"{_TYPE_PREFIX}config.endpoint.v3.ClusterLoadAssignment"
+_MANAGER_TYPE: Final = (
+    f"{_TYPE_PREFIX}extensions.filters.network.http_connection_manager.v3.HttpConnectionManager"
+)
+_ROUTER_TYPE: Final = f"{_TYPE_PREFIX}extensions.filters.http.router.v3.Router"
+
+_VARINT: Final = 0
+_LENGTH_DELIMITED: Final = 2
+_FIXED_SIZES: Final = {1: 8, 5: 4}  # by wire type
+_CONTINUATION_BIT: Final = 0x80
+
+
+class DiscoveryRequest(NamedTuple):
+    """A subscription to resources. It also acknowledges or rejects the response identified by ``nonce``.
+
+    Attributes:
+        error: Why the client rejected that response, or ``None`` if it did not.
+    """
+
+    type_url: str
+    names: frozenset[str]
+    nonce: str
+    error: str | None
+
+
+def decode_request(data: bytes) -> DiscoveryRequest:
+    """Decode a ``DiscoveryRequest``, or raise ``ValueError`` if it is malformed."""
+    fields = list(_read_fields(data))
+    last = dict(fields)
+    status = last.get(6)
+    return DiscoveryRequest(
+        type_url=last.get(4, b"").decode(),
+        names=frozenset(value.decode() for number, value in fields if number == 3),  # noqa: PLR2004
+        nonce=last.get(5, b"").decode(),
+        error=None if status is None else dict(_read_fields(status)).get(2, b"").decode(errors="replace"),
+    )
+
+
+def encode_response(type_url: str, resources: Iterable[bytes], *, nonce: int) -> bytes:
+    """Encode a ``DiscoveryResponse``. The nonce doubles as its version."""
+    packed = b"".join(_field(2, _pack_any(type_url, resource)) for resource in resources)
+    return _field(1, str(nonce)) + packed + _field(4, type_url) + _field(5, str(nonce))
+
+
+def encode_listener(name: str) -> bytes:
+    """Encode a ``Listener`` that routes every call to the cluster with the same name."""
+    route = _field(1, _field(1, "")) + _field(2, _field(1, name))  # match.prefix, route.cluster
+    virtual_host = _field(1, name) + _field(2, "*") + _field(3, route)  # name, domains, routes
+    router = _field(1, "router") + _field(4, _pack_any(_ROUTER_TYPE, b""))  # name, typed_config
+    manager = _field(4, _field(1, name) + _field(2, virtual_host)) + _field(5, router)
+    return _field(1, name) + _field(19, _field(1, _pack_any(_MANAGER_TYPE, manager)))  # name, api_listener
+
+
+def encode_cluster(name: str) -> bytes:
+    """Encode a round-robin ``Cluster`` whose endpoints are sent on the same stream."""
+    source = _field(3, b"") + _field(6, 2)  # ads, resource_api_version = V3
+    return _field(1, name) + _field(2, 3) + _field(3, _field(1, source))  # type = EDS, eds_cluster_config
+
+
+def encode_endpoints(name: str, localities: Iterable[Locality]) -> bytes:
+    """Encode a ``ClusterLoadAssignment``."""
+    return _field(1, name) + b"".join(_field(2, _encode_locality(locality)) for locality in localities)
+
+
+def _encode_locality(locality: Locality) -> bytes:
+    name = _field(1, _field(2, locality.zone) + _field(3, locality.sub_zone))
+    endpoints = b"".join(starmap(_encode_endpoint, locality.addresses))
+    return name + endpoints + _field(3, _field(1, locality.weight)) + _field(5, locality.priority)
+
+
+@functools.lru_cache(maxsize=4096)  # an update repeats nearly all endpoints of the previous list
+def _encode_endpoint(ip: str, port: int) -> bytes:
+    socket_address = _field(2, ip) + _field(3, port)
+    return _field(2, _field(1, _field(1, _field(1, socket_address))))  # lb_endpoints.endpoint.address
+
+
+def _pack_any(type_url: str, message: bytes) -> bytes:
+    return _field(1, type_url) + _field(2, message)
+
+
+def _field(number: int, value: bytes | str | int) -> bytes:
+    if isinstance(value, int):
+        return _encode_varint(number << 3 | _VARINT) + _encode_varint(value)
+    data = value.encode() if isinstance(value, str) else value
+    return _encode_varint(number << 3 | _LENGTH_DELIMITED) + _encode_varint(len(data)) + data
+
+
+def _encode_varint(value: int) -> bytes:
+    if value < _CONTINUATION_BIT:
+        return value.to_bytes()
+    return (value & 0x7F | _CONTINUATION_BIT).to_bytes() + _encode_varint(value >> 7)
+
+
+def _read_varint(data: bytes, start: int) -> tuple[int, int]:
+    """Return the value at ``start`` and the position after it."""
+    value = 0
+    for index, byte in enumerate(data[start : start + 10]):
+        value |= (byte & 0x7F) << 7 * index
+        if byte < _CONTINUATION_BIT:
+            return value, start + index + 1
+    raise ValueError("a number is truncated or too long")
+
+
+def _read_fields(data: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the number and content of each length-delimited field, and skip all other fields."""
+    position = 0
+    while position < len(data):
+        tag, position = _read_varint(data, position)
+        wire_type = tag & 7
+        if wire_type == _VARINT:
+            _, position = _read_varint(data, position)
+        elif wire_type == _LENGTH_DELIMITED:
+            size, start = _read_varint(data, position)
+            position = start + size
+            yield tag >> 3, data[start:position]
+        elif wire_type in _FIXED_SIZES:
+            position += _FIXED_SIZES[wire_type]
+        else:
+            raise ValueError(f"wire type {wire_type} is not supported")
+    if position > len(data):
+        raise ValueError("a field is truncated")

@@ -1,0 +1,327 @@
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import time
+
+import pytest
+import structlog.testing
+from aiohttp import web
+
+from descriptorkit import no_descriptors
+from rollbook_common.net.application_health import HealthState, check_http_health, check_tcp_health
+from rollbook_sidecar.lifecycle import health_checks as health
+from rollbook_sidecar.lifecycle import registration
+from rollbook_sidecar.settings import SidecarSettings
+
+
+def judged(outcomes, **options):
+    health_state = HealthState(**options)
+    return [
+        (health_state.record_result(healthy=ok), health_state.alive, health_state.next_check_delay)
+        for ok in outcomes
+    ]
+
+
+def test_unhealthy_until_the_first_success_and_checked_every_second():
+    assert HealthState().alive is False
+    assert HealthState().next_check_delay == 1.0
+    assert judged([False, False]) == [(False, False, 1.0), (False, False, 1.0)]
+
+
+def test_first_success_makes_healthy():
+    assert judged([True]) == [(True, True, 5.0)]
+    assert judged([False, False, False, True])[-1] == (True, True, 5.0)
+
+
+def test_two_failures_in_a_row_make_unhealthy():
+    assert [alive for _, alive, _ in judged([True, False, True, False, True])] == [True] * 5
+    assert [alive for _, alive, _ in judged([True, False, False])] == [True, True, False]
+
+
+def test_change_is_reported_once():
+    assert [changed for changed, _, _ in judged([True, True, False, False, False, True])] == [
+        True,
+        False,
+        False,
+        True,
+        False,
+        True,
+    ]
+
+
+def test_checks_are_frequent_after_a_failure():
+    assert [pause for _, _, pause in judged([True, False, True, False, False, True])] == [5, 1, 5, 1, 1, 5]
+
+
+def test_thresholds_and_interval_are_configurable():
+    assert [alive for _, alive, _ in judged([True, False], failures=1)] == [True, False]
+    assert judged([True], interval=0.5)[-1][2] == 0.5
+    assert judged([False], interval=0.5)[-1][2] == 0.5
+
+
+def test_several_successes_can_be_required():
+    outcomes = [True, False, True, True, False, False, True, True]
+    alive = [False, False, False, True, True, False, False, True]
+    assert [alive for _, alive, _ in judged(outcomes, successes=2)] == alive
+
+
+def doubted(outcomes, seconds=30.0):
+    health_state = HealthState()
+    health_state.record_result(healthy=True)
+    health_state.expect_restart(seconds)
+    assert health_state.alive is False
+    assert health_state.next_check_delay == 1.0
+    return [health_state.record_result(healthy=ok) for ok in outcomes]
+
+
+def test_restarting_application_is_healthy_after_a_failure_and_a_success():
+    assert doubted([True, True, False, False, True]) == [False, False, False, False, True]
+
+
+def test_application_that_never_ended_is_healthy_after_the_grace_period():
+    assert doubted([True, True, True], seconds=3.0) == [False, False, True]
+
+
+class EnoughError(Exception):
+    pass
+
+
+async def watched(outcomes, *, timeout=1.0):
+    """Run a monitor through outcomes; return the changes that it reported and its pauses."""
+    changes, pauses = [], []
+    left = iter(outcomes)
+
+    async def check():
+        outcome = next(left)
+        if outcome == "hangs":
+            await asyncio.Event().wait()
+        return outcome
+
+    async def sleep(seconds):
+        pauses.append(seconds)
+        if len(pauses) == len(outcomes):
+            raise EnoughError
+
+    target = health.HealthCheckTarget(check, ("ref",), "a check")
+    with pytest.raises(EnoughError):
+        await health.HealthMonitor(
+            target, HealthState(), lambda refs, alive: changes.append((refs, alive)), timeout=timeout
+        ).monitor_health(sleep)
+    return changes, pauses
+
+
+async def test_monitor_reports_each_change_with_its_entries():
+    changes, pauses = await watched(["refused", "", "refused", "refused", ""])
+    assert changes == [(("ref",), True), (("ref",), False), (("ref",), True)]
+    assert pauses == [1.0, 5.0, 1.0, 1.0, 5.0]
+
+
+async def test_waiting_for_the_application_is_logged_once():
+    with structlog.testing.capture_logs() as logs:
+        await watched(["refused", "refused", "", "refused", "refused"])
+    assert [(entry["event"], entry.get("reason")) for entry in logs] == [
+        ("waiting_for_application", "refused"),
+        ("application_up", None),
+        ("application_down", "refused"),
+    ]
+
+
+async def test_restarting_application_is_unhealthy_and_checked_at_once():
+    """The next regular check is due in an hour, and would miss a quick restart."""
+    changes, looked = [], asyncio.Queue()
+    outcomes = iter(["", "refused", ""])
+
+    async def check():
+        looked.put_nowait(None)
+        return next(outcomes, "")
+
+    watch = health.HealthMonitor(
+        health.HealthCheckTarget(check, ("ref",), "a check"),
+        HealthState(interval=3600.0),
+        lambda _, alive: changes.append(alive),
+        timeout=1.0,
+    )
+    running = asyncio.create_task(watch.monitor_health())
+    await looked.get()
+    await asyncio.sleep(0)
+    watch.mark_restarting(30.0)
+    assert changes == [True, False]
+    await looked.get()
+    await looked.get()
+    await asyncio.sleep(0)
+    running.cancel()
+    assert changes == [True, False, True]
+
+
+async def test_hanging_check_fails():
+    changes, _ = await watched(["", "hangs", "hangs"], timeout=0.01)
+    assert changes == [(("ref",), True), (("ref",), False)]
+
+
+async def test_raising_check_fails():
+    def check():
+        raise ValueError("unheard of")
+
+    ended = asyncio.Event()
+    health_state = HealthState(failures=1)
+    health_state.record_result(healthy=True)
+
+    async def sleep(_):
+        ended.set()
+        await asyncio.Event().wait()
+
+    changes = []
+    target = health.HealthCheckTarget(check, ("ref",), "a check")
+    watch = asyncio.create_task(
+        health.HealthMonitor(
+            target, health_state, lambda _, alive: changes.append(alive), timeout=1.0
+        ).monitor_health(sleep)
+    )
+    await ended.wait()
+    watch.cancel()
+    assert changes == [False]
+
+
+async def test_tcp_check_succeeds_if_the_port_accepts(free_port):
+    server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
+    port = server.sockets[0].getsockname()[1]
+    async with server:
+        assert await check_tcp_health("127.0.0.1", port) == ""
+    assert await check_tcp_health("127.0.0.1", free_port()) != ""
+
+
+@pytest.fixture
+async def application():
+    statuses = {"/ok": 200, "/moved": 302, "/missing": 404, "/broken": 500}
+
+    async def answer(request):
+        status = statuses[request.path]
+        return web.Response(status=status, headers={"Location": "/broken"} if status == 302 else {})
+
+    app = web.Application()
+    app.router.add_get("/{path}", answer)
+    runner = web.AppRunner(app)
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    yield runner.addresses[0][1]
+    await runner.cleanup()
+
+
+@pytest.mark.parametrize(
+    ("path", "expected"), [("/ok", ""), ("/moved", ""), ("/missing", "status 404"), ("/broken", "status 500")]
+)
+async def test_http_check_accepts_200_to_399_without_following_redirects(application, path, expected):
+    assert await check_http_health("127.0.0.1", application, path) == expected
+
+
+async def test_http_check_fails_without_a_listener(free_port):
+    assert await check_http_health("127.0.0.1", free_port(), "/") != ""
+
+
+@pytest.mark.parametrize(
+    ("response", "fault"),
+    [(b"", "closed"), (b"SSH-2.0\r\n", "not HTTP"), (b"x" * 70_000, "limit"), (b"HTTP/1.1 200", "")],
+)
+async def test_http_check_reports_a_non_http_response(response, fault):
+    async def answer(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(response)
+        writer.close()
+
+    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
+        found = await check_http_health("127.0.0.1", server.sockets[0].getsockname()[1], "/")
+    assert fault in found
+    assert bool(fault) is bool(found)
+
+
+def targets(**fields):
+    settings = SidecarSettings(registry=("r",), service="orders", **fields)
+    entries = registration.make_registration_entries(settings, ip=settings.ip, host="h")
+    return [
+        (t.description, [ref.port for ref in t.refs]) for t in health.list_check_targets(settings, entries)
+    ]
+
+
+def test_tcp_checks_each_port_at_the_registered_address():
+    assert targets(ports="a=80,b=81", ip="10.0.0.1", health_check="tcp") == [
+        ("tcp 10.0.0.1 port 80", [80]),
+        ("tcp 10.0.0.1 port 81", [81]),
+    ]
+
+
+def test_http_checks_the_port_named_http_for_all():
+    assert targets(ports="grpc=81,http=80", ip="10.0.0.1", health_check="http:/ready") == [
+        ("http://10.0.0.1:80/ready", [81, 80])
+    ]
+
+
+def test_http_checks_the_first_port_if_none_is_named_so():
+    assert targets(ports="81", ip="fd00::1", health_check="http:/ready") == [
+        ("http://[fd00::1]:81/ready", [81])
+    ]
+
+
+def test_check_none_always_passes():
+    assert targets(ports="a=80,b=81", ip="10.0.0.1", health_check="none") == [("none", [80, 81])]
+
+
+async def test_connection_to_itself_fails(free_port, monkeypatch):
+    connect = asyncio.open_connection
+
+    async def from_that_very_port(ip, port):
+        sock = socket.socket()
+        sock.setblocking(False)
+        sock.bind((ip, port))
+        await asyncio.get_running_loop().sock_connect(sock, (ip, port))
+        return await connect(sock=sock)
+
+    monkeypatch.setattr(asyncio, "open_connection", from_that_very_port)
+    assert await check_tcp_health("127.0.0.1", free_port()) == "nothing is listening on this port"
+
+
+async def test_missing_descriptors_leave_the_application_healthy(application):
+    """A burst of proxied requests may use them all."""
+    changes = []
+    target = health.HealthCheckTarget(lambda: check_http_health("127.0.0.1", application, "/ok"), (), "http")
+    monitor = health.HealthMonitor(target, HealthState(), lambda _, alive: changes.append(alive), timeout=5.0)
+    rounds = 0
+
+    async def sleep(_):
+        nonlocal rounds
+        rounds += 1
+        if rounds == 1:
+            stack.enter_context(no_descriptors())
+        elif rounds == 5:
+            raise asyncio.CancelledError
+
+    stopped = pytest.raises(asyncio.CancelledError)
+    with contextlib.ExitStack() as stack, structlog.testing.capture_logs() as logs, stopped:
+        await monitor.monitor_health(sleep)
+    assert changes == [True]
+    assert [line["event"] for line in logs] == ["application_up", "application_not_checked"]
+
+
+async def test_time_in_which_the_sidecar_was_stopped_does_not_count():
+    """As under a low processor limit."""
+
+    async def check():
+        time.sleep(0.2)
+        for _ in range(5):
+            await asyncio.sleep(0)
+        return ""
+
+    async def sleep(_):
+        raise asyncio.CancelledError
+
+    changes = []
+    monitor = health.HealthMonitor(
+        health.HealthCheckTarget(check, (), "late"),
+        HealthState(),
+        lambda _, up: changes.append(up),
+        timeout=0.1,
+    )
+    with pytest.raises(asyncio.CancelledError):
+        await monitor.monitor_health(sleep)
+    assert changes == [True]
