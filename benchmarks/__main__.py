@@ -11,51 +11,41 @@ from typing import Final
 
 import uvloop
 
-from benchmarks import machine, process, report
-from benchmarks.comparison import Options
+from benchmarks.harness import machine, process, report
+from benchmarks.harness.comparison import Options
 
-NAMES: Final = (
-    "startup",
-    "memory",
-    "push_latency",
-    "session_beats",
-    "sessions",
-    "http_beats",
-    "registry_lists",
-    "registrations",
-    "tls",
-    "replicated_push",
-    "replicated_load",
-    "replication",
-    "joining",
-    "durable_writes",
-    "configs",
-    "nacos_http",
-    "nacos_udp",
-    "nacos_grpc",
-    "nacos_configs",
-    "checks",
-    "store",
-    "commands",
-    "silence",
-    "balancing",
-    "queues",
-    "deltas",
-    "sidecar_lookups",
-    "sidecar_life",
-    "drains",
-    "bridge",
-    "proxy",
-    "xds",
-    "catalog_size",
-    "collector",
-    "cluster_detection",
-    "pods",
-    "rollout",
-    "endpoint_slices",
-)
-CAPACITY: Final = ("capacity_sqlite", "capacity_etcd", "capacity_sidecar", "capacity_operator")
+SUBJECTS: Final = {
+    "footprint": ("startup", "memory"),
+    "registry": (
+        "push_latency",
+        "session_beats",
+        "sessions",
+        "http_beats",
+        "registry_lists",
+        "registrations",
+        "tls",
+        "configs",
+        "checks",
+        "store",
+        "commands",
+        "silence",
+        "catalog_size",
+        "collector",
+    ),
+    "replicas": ("replicated_push", "replicated_load", "replication", "joining", "durable_writes"),
+    "nacos": ("nacos_http", "nacos_udp", "nacos_grpc", "nacos_configs", "bridge"),
+    "sdk": ("balancing", "queues", "deltas"),
+    "sidecar": ("sidecar_lookups", "sidecar_life", "drains", "proxy", "xds"),
+    "cluster": ("cluster_detection", "pods", "rollout", "endpoint_slices"),
+    "capacity": ("capacity_sqlite", "capacity_etcd", "capacity_sidecar", "capacity_operator"),
+}
+"""The names of the benchmarks in each package."""
+MODULES: Final = {
+    name: f"benchmarks.{subject}.{name}" for subject, names in SUBJECTS.items() for name in names
+}
+CAPACITY: Final = SUBJECTS["capacity"]
 """The parts of ``capacity``. They take several minutes and gigabytes, so they run only on request."""
+NAMES: Final = tuple(name for name in MODULES if name not in CAPACITY)
 
 MIN_SCALE: Final = 0.005
 OUT: Final = process.ROOT / "build" / "benchmarks"
@@ -112,7 +102,7 @@ def _run(name: str, options: Options, *, profile: bool) -> None:
         process.profile_directory = OUT / "profile" / name
     watch, began = machine.Watch(), time.monotonic()
     try:
-        result = uvloop.run(importlib.import_module(f"benchmarks.{name}").run(options))
+        result = uvloop.run(importlib.import_module(MODULES[name]).run(options))
     except process.Skipped as reason:
         print(f"{name}: skipped: {reason}\n")
         return

@@ -11,9 +11,9 @@ import json
 import re
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from benchmarks import peer_table
-from benchmarks.process import ROOT
-from benchmarks.report import number
+from benchmarks.harness.process import ROOT
+from benchmarks.harness.report import number
+from benchmarks.peers import table as peer_table
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -16,8 +16,8 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
-from benchmarks import endpoint_slices
-from benchmarks.comparison import Options
+from benchmarks.cluster import endpoint_slices
+from benchmarks.harness.comparison import Options
 
 from clusters import UnsupportedError
 from processkit import RegistryProcess

@@ -1,4 +1,4 @@
-"""500 pods at once on nodes that kwok simulates. `benchmarks/pods.py` measures 5,000.
+"""500 pods at once on nodes that kwok simulates. `benchmarks/cluster/pods.py` measures 5,000.
 
 The machine may be busy, so the time limits only catch hangs.
 """
@@ -8,8 +8,8 @@ import contextlib
 import time
 
 import pytest
-from benchmarks import kwok_nodes
-from benchmarks.machine import cpu_seconds
+from benchmarks.cluster import kwok_nodes
+from benchmarks.harness.machine import cpu_seconds
 
 from scenes.control_plane import ControlPlane, Pods, until
 

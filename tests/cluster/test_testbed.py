@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 import pytest
-from benchmarks import kwok_nodes
+from benchmarks.cluster import kwok_nodes
 
 from clusters import ClusterError, machine, until
 from clusters.daemons import process_ids, start_time

@@ -3,8 +3,8 @@
 import importlib
 
 import pytest
-from benchmarks.comparison import Options
-from benchmarks.process import Skipped
+from benchmarks.harness.comparison import Options
+from benchmarks.harness.process import Skipped
 
 
 @pytest.mark.timeout(600)
@@ -18,7 +18,9 @@ from benchmarks.process import Skipped
 )
 async def test_a_small_run_reaches_every_limit_and_measures_every_row(part):
     try:
-        result = await importlib.import_module(f"benchmarks.capacity_{part}").run(Options(scale=0.005))
+        result = await importlib.import_module(f"benchmarks.capacity.capacity_{part}").run(
+            Options(scale=0.005)
+        )
     except Skipped as reason:
         pytest.skip(str(reason))
     assert any("restarted" in row.name for row in result.rows)

@@ -1,4 +1,4 @@
-"""A small, short run of the soak test, ``benchmarks/soak.py``."""
+"""A small, short run of the soak test, ``benchmarks/soak``."""
 
 from __future__ import annotations
 

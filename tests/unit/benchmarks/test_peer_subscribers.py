@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from benchmarks.peer_subscribers import encode_ack
+from benchmarks.peers.subscribers import encode_ack
 
 from rollbook_common.nacos.payload import Payload, decode_payload, encode_payload
 

@@ -4,7 +4,8 @@ import json
 import re
 
 import pytest
-from benchmarks import page, peer_table
+from benchmarks import page
+from benchmarks.peers import table as peer_table
 
 TEMPLATE = "before\n<!-- table: peers -->\nold\n<!-- end -->\nafter\n"
 

@@ -7,7 +7,7 @@ import contextlib
 import gc
 
 import pytest
-from benchmarks.grpc_client import GrpcClient
+from benchmarks.clients.grpc_client import GrpcClient
 
 from grpckit import an_instance, wire
 from loginkit import SECRET, Rig

@@ -7,7 +7,7 @@ import math
 import random
 
 import pytest
-from benchmarks import queues
+from benchmarks.sdk import queues
 from hypothesis import given, settings
 from hypothesis import strategies as st
 

@@ -1,0 +1,47 @@
+"""``python -m benchmarks.baselines.kopf_operator KUBECONFIG PORT``: a kopf operator with an empty handler for the same
+pods.
+
+Apart from the selection of pods it has kopf's default settings. It answers at the port while it runs.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from typing import Any
+
+import kopf
+import uvloop
+
+from rollbook_operator.pods.cluster_reader import MANAGED_SELECTOR
+
+
+async def main(kubeconfig: str, port: str) -> None:
+    os.environ["KUBECONFIG"] = kubeconfig
+    registry = kopf.OperatorRegistry()
+    settings = kopf.OperatorSettings()
+    settings.watching.label_selectors["", "v1", "pods"] = MANAGED_SELECTOR
+    settings.scanning.disabled = True
+    settings.posting.enabled = False
+
+    @kopf.on.login(registry=registry)
+    def login(**details: Any) -> kopf.ConnectionInfo | None:
+        return kopf.login_with_kubeconfig(**details)
+
+    @kopf.on.event("", "v1", "pods", registry=registry)
+    async def nothing(**_: Any) -> None:
+        pass
+
+    await kopf.operator(
+        registry=registry,
+        settings=settings,
+        clusterwide=True,
+        standalone=True,
+        liveness_endpoint=f"http://127.0.0.1:{port}/",
+    )
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.ERROR)
+    uvloop.run(main(*sys.argv[1:]))

@@ -1,0 +1,1 @@
+"""Fills an installation to its default limits and measures its size."""

@@ -1,0 +1,7 @@
+"""The size of a registry at all of its limits, with the bundled etcd."""
+
+import functools
+
+from benchmarks.capacity import installation
+
+run = functools.partial(capacity.measure, with_etcd=True)

@@ -1,0 +1,7 @@
+"""The size of a registry at all of its limits, with SQLite."""
+
+import functools
+
+from benchmarks.capacity import installation
+
+run = functools.partial(capacity.measure, with_etcd=False)

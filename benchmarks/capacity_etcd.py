@@ -1,7 +1,0 @@
-"""The size of a registry at all of its limits, with the bundled etcd. See :mod:`benchmarks.capacity`."""
-
-import functools
-
-from benchmarks import capacity
-
-run = functools.partial(capacity.measure, with_etcd=True)

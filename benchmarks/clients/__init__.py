@@ -1,0 +1,1 @@
+"""Lightweight clients that generate load."""

@@ -1,0 +1,1 @@
+"""The start-up time and the memory usage of every program."""

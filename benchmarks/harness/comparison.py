@@ -1,0 +1,134 @@
+"""Measures Rollbook and the limit in turns, A B A B, so that disturbances affect both."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import time
+from typing import TYPE_CHECKING, Final, Protocol
+
+from benchmarks.harness.report import Row, Spread, spread
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+UNCOUNTED: Final = 0.5
+"""Seconds of the first round of each side, which warms the server up."""
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Options:
+    """The duration of a measurement.
+
+    Attributes:
+        rounds: of each, ours and the limit.
+        seconds: of one round.
+        warm_up: seconds of load before each round that don't count.
+        scale: the fraction of each limit that the capacity benchmarks use.
+    """
+
+    rounds: int = 4
+    seconds: float = 1.2
+    warm_up: float = 0.2
+    scale: float = 1.0
+
+
+class Load(Protocol):
+    """A load that keeps a server as busy as it can."""
+
+    async def start(self) -> None:
+        pass
+
+    def done(self) -> int:
+        """Return the number of responses so far."""
+
+    async def stop(self) -> None:
+        pass
+
+
+class Server(Protocol):
+    """The server under load: one process or several."""
+
+    @property
+    def cpu_seconds(self) -> float | None:
+        pass
+
+    def profile_from_here(self) -> None:
+        """Make a profile, if there is one, ignore everything so far."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Side:
+    """A server and its load. Each round has a new load."""
+
+    process: Server
+    load: Callable[[], Load]
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Round:
+    """Responses per second, and the shares of a core that server and load used."""
+
+    rate: float
+    server_busy: float | None
+    load_busy: float
+
+
+async def measure_round(side: Side, options: Options, times: int = 1) -> Round:
+    load = side.load()
+    await load.start()
+    try:
+        await asyncio.sleep(options.warm_up)
+        side.process.profile_from_here()
+        done, began = load.done(), time.perf_counter()
+        used, own = side.process.cpu_seconds, time.process_time()
+        await asyncio.sleep(options.seconds)
+        done, took = load.done() - done, time.perf_counter() - began
+        after, own = side.process.cpu_seconds, time.process_time() - own
+    finally:
+        await load.stop()
+    return Round(
+        rate=done * times / took,
+        server_busy=None if used is None or after is None else (after - used) / took,
+        load_busy=own / took,
+    )
+
+
+async def compare(name: str, ours: Side, limit: Side, options: Options, *, times: int = 1) -> Row:
+    """Measure both in turns, after a short round of each that does not count.
+
+    Args:
+        name: of the row.
+        ours: Rollbook.
+        limit: the limit.
+        options: the duration.
+        times: how much one response counts.
+    """
+    found: dict[Side, list[Round]] = {ours: [], limit: []}
+    for side in found:
+        await measure_round(side, dataclasses.replace(options, seconds=UNCOUNTED), times)
+    for _ in range(options.rounds):
+        for side, measured in found.items():
+            measured.append(await measure_round(side, options, times))
+    a, b = found[ours], found[limit]
+    return Row(
+        name=name,
+        unit="/s",
+        ours=Spread(tuple(r.rate for r in a)),
+        limit=Spread(tuple(r.rate for r in b)),
+        more={
+            "x limit per CPU s": spread(
+                [
+                    (x.rate / x.server_busy) / (y.rate / y.server_busy)
+                    for x, y in zip(a, b, strict=True)
+                    if x.server_busy and y.server_busy
+                ]
+            ),
+            "server µs each": spread([1e6 * r.server_busy / r.rate for r in a if r.server_busy and r.rate]),
+            "server busy": spread([r.server_busy for r in a if r.server_busy is not None]),
+            "load busy": spread([r.load_busy for r in a]),
+            "limit busy": spread([r.server_busy for r in b if r.server_busy is not None]),
+            "load at limit": spread([r.load_busy for r in b]),
+        },
+    )

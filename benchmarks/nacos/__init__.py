@@ -1,0 +1,1 @@
+"""Benchmarks of the Nacos APIs and the bridge."""

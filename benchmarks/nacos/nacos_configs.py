@@ -1,0 +1,166 @@
+"""Nacos' configurations over gRPC: the time from a publish until all listeners have the text.
+
+As official clients do, a listener acknowledges the push, says which text it has, and asks for the new one. So
+a change takes three round trips after the publish. The limit makes as many, with as many bytes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from typing import TYPE_CHECKING, Final
+
+from benchmarks.harness.report import Result, Row, Spread
+from benchmarks.nacos.nacos_grpc import (
+    AT_ONCE,
+    PATIENCE,
+    BareGrpc,
+    GrpcRegistry,
+    connect_client,
+    encode_request,
+)
+from benchmarks.registry.configs import TEXT_BYTES, make_text
+from benchmarks.registry.push_latency import percentile
+from rollbook.model.configs import compute_md5
+from rollbook_common.nacos import payload
+
+if TYPE_CHECKING:
+    from benchmarks.clients.grpc_client import GrpcClient
+    from benchmarks.harness.comparison import Options
+
+SIZES: Final = ((1, 300), (100, 30))
+"""Listeners, and changes of each side in all rounds."""
+
+WARM_UP: Final = 10
+
+_CONFIG: Final = {"dataId": "app.yaml", "group": "DEFAULT_GROUP", "tenant": ""}
+
+
+class Listener:
+    """A connection that follows a configuration."""
+
+    def __init__(self) -> None:
+        self.client: GrpcClient
+        self._md5 = ""
+
+    async def begin(self, port: int) -> None:
+        self.client = await connect_client(port, self._listen_request())
+
+    def _listen_request(self) -> bytes:
+        contexts = [_CONFIG | {"md5": self._md5}]
+        return encode_request("ConfigBatchListenRequest", listen=True, configListenContexts=contexts)
+
+    async def follow_change(self, number: int) -> float:
+        """Wait for a change, and return the time at which its text is there."""
+        push = json.loads(payload.decode_payload(await self.client.read()).body)
+        self.client.write(
+            encode_request("ConfigChangeNotifyResponse", requestId=push["requestId"], resultCode=200)
+        )
+        await self.client.request(self._listen_request())
+        answer = await self.client.request(encode_request("ConfigQueryRequest", **_CONFIG))
+        arrived = time.perf_counter()
+        text = json.loads(payload.decode_payload(answer).body)["content"].encode()
+        if text != make_text(number):
+            raise RuntimeError(f"expected text {number}, got {text[:20]!r}")
+        self._md5 = compute_md5(text)
+        await self.client.request(self._listen_request())
+        return arrived
+
+
+class BareListener(Listener):
+    """The same for the limit."""
+
+    async def begin(self, port: int) -> None:
+        self.client = await connect_client(port)
+
+    async def follow_change(self, number: int) -> float:
+        del number
+        await self.client.read()
+        self.client.write(bytes(80))
+        await self.client.request(b"read")
+        await self.client.request(b"read")
+        arrived = time.perf_counter()
+        await self.client.request(b"read")
+        return arrived
+
+
+class _Side:
+    def __init__(self, port: int, listener: type[Listener]) -> None:
+        self._port = port
+        self._kind = listener
+        self._publisher: GrpcClient
+        self._listeners: list[Listener] = []
+        self.latencies: list[list[float]] = []
+
+    async def connect(self, count: int) -> None:
+        self._publisher = await connect_client(self._port)
+        for first in range(0, count, AT_ONCE):
+            some = [self._kind() for _ in range(min(AT_ONCE, count - first))]
+            await asyncio.gather(*(listener.begin(self._port) for listener in some))
+            self._listeners += some
+
+    async def change(self, number: int) -> list[float]:
+        """Publish a text, and return its time to each listener in milliseconds."""
+        data = b"change"
+        if self._kind is Listener:
+            text = make_text(number).decode()
+            data = encode_request("ConfigPublishRequest", content=text, **_CONFIG)
+        began = time.perf_counter()
+        async with asyncio.timeout(PATIENCE):
+            following = [asyncio.create_task(one.follow_change(number)) for one in self._listeners]
+            await self._publisher.request(data)
+            return [(arrived - began) * 1000 for arrived in await asyncio.gather(*following)]
+
+    def close(self) -> None:
+        for client in (self._publisher, *(listener.client for listener in self._listeners)):
+            client.close()
+
+
+async def _measure(listeners: int, changes: int, options: Options) -> list[Row]:
+    with GrpcRegistry() as registry, BareGrpc(TEXT_BYTES) as bare:
+        sides = (_Side(registry.grpc_port, Listener), _Side(bare.grpc_port, BareListener))
+        for side in sides:
+            await side.connect(listeners)
+        number = 0
+        for _ in range(WARM_UP):
+            number += 1
+            for side in sides:
+                await side.change(number)
+        registry.profile_from_here()
+        for _ in range(options.rounds):
+            for side in sides:
+                side.latencies.append([])
+                for n in range(max(1, changes // options.rounds)):
+                    side.latencies[-1] += await side.change(number + n + 1)
+            number += max(1, changes // options.rounds)
+        for side in sides:
+            side.close()
+    ours, limit = sides
+    return [
+        Row(
+            name=f"{listeners:,} listener{'s' if listeners > 1 else ''}: {name}",
+            unit="ms",
+            ours=_spread(ours, share),
+            limit=_spread(limit, share),
+        )
+        for name, share in (("p50", 0.5), ("p99", 0.99))
+    ]
+
+
+def _spread(side: _Side, share: float) -> Spread:
+    return Spread(tuple(percentile(each, share) for each in side.latencies))
+
+
+async def run(options: Options) -> Result:
+    rows: list[Row] = []
+    for listeners, changes in SIZES:
+        rows += await _measure(listeners, changes, options)
+    return Result(
+        rows=rows,
+        limit="a bare grpc.aio server with as many round trips and bytes, which stores nothing",
+        notes=[
+            f"a text has {TEXT_BYTES:,} bytes, and is flushed to the disk before anybody gets it",
+            "one process makes all requests one after the other: a good part of each figure is its own",
+        ],
+    )

@@ -1,0 +1,253 @@
+"""Nacos' gRPC: the time from a registration until subscribers have the list, and the cost of a connection.
+
+Publisher and subscribers are connections of this process, each with its own HTTP/2 connection, like SDKs.
+Subscribers acknowledge each push. One change is pending at a time. The limit sends as many bytes
+to as many streams on request, and reads as many acknowledgements.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import json
+import sys
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from benchmarks.clients.grpc_client import GrpcClient
+from benchmarks.harness import machine, sample_instances
+from benchmarks.harness.process import Process, Registry, free_port
+from benchmarks.harness.report import Result, Row, Spread
+from benchmarks.registry.push_latency import percentile
+from rollbook_common.nacos import payload
+from rollbook_common.nacos.payload import Payload
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from benchmarks.harness.comparison import Options
+
+SERVICE: Final = "orders"
+PATIENCE: Final = 120.0
+WARM_UP: Final = 5
+SIZES: Final = ((1, 300), (100, 150), (1000, 30))
+"""Subscribers, and changes of each side in all rounds."""
+
+AT_ONCE: Final = 50
+"""Connections opened at the same time."""
+
+STANDING: Final = 10
+"""Instances of the service, which make a list of about 4 KB."""
+
+SETTLE: Final = 1.0
+"""Seconds until memory is measured."""
+
+
+def encode_request(kind: str, **body: Any) -> bytes:
+    return payload.encode_payload(Payload(kind, json.dumps(body).encode(), client_ip="127.0.0.1"))
+
+
+_SETUP: Final = encode_request(
+    "ConnectionSetupRequest",
+    clientVersion="Nacos-Java-Client:v2.5.1",
+    tenant="public",
+    labels={"source": "sdk", "module": "naming"},
+)
+_OF_SERVICE: Final = {"namespace": "public", "serviceName": SERVICE, "groupName": "DEFAULT_GROUP"}
+_SUBSCRIBE: Final = encode_request("SubscribeServiceRequest", subscribe=True, clusters="", **_OF_SERVICE)
+
+
+def _instances(number: int) -> bytes:
+    instances = [
+        {
+            "ip": sample_instances.address(n),
+            "port": sample_instances.PORT,
+            "metadata": {**sample_instances.METADATA, "change": str(number)},
+        }
+        for n in range(STANDING)
+    ]
+    return encode_request(
+        "BatchInstanceRequest", type="batchRegisterInstance", instances=instances, **_OF_SERVICE
+    )
+
+
+async def connect_client(
+    port: int, *requests: bytes, on_message: Callable[[GrpcClient, bytes], object] | None = None
+) -> GrpcClient:
+    """Set a connection up, and send requests."""
+    client = await GrpcClient.connect(port)
+    if on_message is not None:
+        client.on_message = functools.partial(on_message, client)
+    client.write(_SETUP)
+    for data in requests:
+        # The setup may still be pending. SDKs retry as well.
+        while b"unregistered" in await client.request(data):
+            await asyncio.sleep(0.01)
+    return client
+
+
+class Push:
+    """A publisher and its subscribers, with the time that changes take between them."""
+
+    def __init__(self, port: int, *, ours: bool) -> None:
+        self._port = port
+        self._ours = ours
+        self._subscribers: list[GrpcClient] = []
+        self._arrivals: list[float] = []
+        self._all = asyncio.Event()
+        self._last = b""
+        self._ack = bytes(80)
+        self._publisher: GrpcClient
+
+    async def connect(self, subscribers: int) -> None:
+        """Open all connections, and subscribe."""
+        async with asyncio.timeout(PATIENCE):
+            self._publisher = await connect_client(self._port, *([_instances(0)] if self._ours else []))
+            requests = [_SUBSCRIBE] if self._ours else []
+            for first in range(0, subscribers, AT_ONCE):
+                count = min(AT_ONCE, subscribers - first)
+                self._subscribers += await asyncio.gather(
+                    *(
+                        connect_client(self._port, *requests, on_message=self._receive_push)
+                        for _ in range(count)
+                    )
+                )
+
+    def _receive_push(self, client: GrpcClient, data: bytes) -> None:
+        self._arrivals.append(time.perf_counter())
+        if self._ours and data != self._last:
+            # All subscribers get the same bytes, so they are parsed once.
+            self._last = data
+            request_id = json.loads(payload.decode_payload(data).body)["requestId"]
+            self._ack = encode_request(
+                "NotifySubscriberResponse",
+                requestId=request_id,
+                resultCode=200,
+                errorCode=0,
+                success=True,
+            )
+        if len(self._arrivals) == len(self._subscribers):
+            self._all.set()
+        client.write(self._ack)
+
+    async def change(self, number: int) -> list[float]:
+        """Make a change, and return its time to each subscriber in milliseconds."""
+        self._arrivals = []
+        self._all.clear()
+        data = _instances(number) if self._ours else b"change"
+        began = time.perf_counter()
+        async with asyncio.timeout(PATIENCE):
+            await self._publisher.request(data)
+            await self._all.wait()
+        found = [(arrival - began) * 1000 for arrival in self._arrivals]
+        # The acknowledgements are on their way. The next change must not be merged with this one.
+        await asyncio.sleep(0.02 + len(self._subscribers) / 5000)
+        return found
+
+    def close(self) -> None:
+        for client in (self._publisher, *self._subscribers):
+            client.close()
+
+    @property
+    def size(self) -> int:
+        """The size of a push in bytes."""
+        return len(self._last)
+
+
+class GrpcRegistry(Registry):
+    def __init__(self) -> None:
+        self.grpc_port = free_port()
+        # Clients are silent during the limit's rounds.
+        settings = {"ROLLBOOK_GRPC_PORT": str(self.grpc_port), "ROLLBOOK_NACOS_DETECT_AFTER": "10m"}
+        super().__init__({**sample_instances.LONG, **settings})
+
+
+class BareGrpc(Process):
+    def __init__(self, size: int) -> None:
+        super().__init__(
+            sys.executable,
+            "-m",
+            "benchmarks.baselines.grpc_server",
+            str(port := free_port()),
+            str(size),
+            name="bare_grpc",
+        )
+        self.grpc_port = port
+
+
+async def _size() -> int:
+    """Return the size of a push in bytes."""
+    with GrpcRegistry() as registry:
+        push = Push(registry.grpc_port, ours=True)
+        await push.connect(1)
+        await push.change(1)
+        push.close()
+        return push.size
+
+
+async def _latencies(subscribers: int, changes: int, size: int, options: Options) -> list[Row]:
+    with GrpcRegistry() as registry, BareGrpc(size) as bare:
+        sides = (Push(registry.grpc_port, ours=True), Push(bare.grpc_port, ours=False))
+        memory: list[float] = []
+        for side, process in zip(sides, (registry, bare), strict=True):
+            before = machine.resident_mib(process.pid)
+            await side.connect(subscribers)
+            await asyncio.sleep(SETTLE)
+            memory.append((machine.resident_mib(process.pid) - before) * 1024 / subscribers)
+        number = 0
+        found = [(list[list[float]](), list[list[float]]()) for _ in sides]
+        for _ in range(WARM_UP):
+            number += 1
+            for side in sides:
+                await side.change(number)
+        registry.profile_from_here()
+        bare.profile_from_here()
+        for _ in range(options.rounds):
+            for side, (any_, slowest) in zip(sides, found, strict=True):
+                any_.append([])
+                slowest.append([])
+                for n in range(max(1, changes // options.rounds)):
+                    took = await side.change(number + n + 1)
+                    any_[-1].extend(took)
+                    slowest[-1].append(max(took))
+            number += changes // options.rounds
+        for side in sides:
+            side.close()
+    rows = [
+        _row(f"{_counted(subscribers, 'subscriber')}, {what}: {name}", share, [f[n] for f in found])
+        for n, what in enumerate(("any of them", "the last"))
+        for name, share in (("p50", 0.5), ("p99", 0.99))
+    ]
+    rows.append(
+        Row(
+            name=f"{_counted(subscribers, 'connection')} with a subscription: each",
+            unit="KiB",
+            ours=Spread((memory[0],)),
+            limit=Spread((memory[1],)),
+        )
+    )
+    return rows
+
+
+def _counted(count: int, what: str) -> str:
+    return f"{count:,} {what}" + ("s" if count > 1 else "")
+
+
+def _row(name: str, share: float, found: Sequence[Sequence[Sequence[float]]]) -> Row:
+    ours, limit = (Spread(tuple(percentile(r, share) for r in side)) for side in found)
+    return Row(name=name, unit="ms", ours=ours, limit=limit)
+
+
+async def run(options: Options) -> Result:
+    size = await _size()
+    rows: list[Row] = []
+    for subscribers, changes in SIZES:
+        rows += await _latencies(subscribers, changes, size, options)
+    return Result(
+        rows=rows,
+        limit="a bare grpc.aio server that sends as many bytes to as many streams and reads the answers",
+        notes=[
+            f"a push has {size} bytes: a list of {STANDING}",
+            "one process reads all streams one after the other: a good part of each figure is its own",
+        ],
+    )

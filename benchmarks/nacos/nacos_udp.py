@@ -1,0 +1,235 @@
+"""UDP pushes to Nacos' 1.x clients: the time from a registration until subscribers have the list.
+
+Each subscriber has its own socket, requests the list once, and acknowledges each datagram like the Java
+client. One change is pending at a time. The limit is a process that only sends as many datagrams of the same
+bytes to the same sockets.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import json
+import math
+import socket
+import sys
+import time
+from typing import TYPE_CHECKING, Final
+
+from benchmarks.clients.http_load import HttpLoad
+from benchmarks.harness import sample_instances
+from benchmarks.harness.process import Process, Registry, free_port
+from benchmarks.harness.report import Result, Row, Spread
+from benchmarks.nacos.nacos_http import poll, registration
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from benchmarks.harness.comparison import Options
+
+SUBSCRIBERS: Final = 1000
+INSTANCES: Final = 10
+CHANGES: Final = 20
+WARM_UP: Final = 3
+SERVICE: Final = "orders"
+PATIENCE: Final = 60.0
+TARGET: Final = 0.1
+"""Seconds within which the last subscriber must have a change."""
+
+_ROOM: Final = {"ROLLBOOK_UDP_RETRY": "10", "ROLLBOOK_UDP_TIME_TO_LIVE": "10m"}
+
+
+class Subscriber(asyncio.DatagramProtocol):
+    """A subscriber that acknowledges each datagram and records its time."""
+
+    def __init__(self, listeners: Listeners) -> None:
+        self._listeners = listeners
+        self._transport: asyncio.DatagramTransport | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        # uvloop's transports have the interface, but not the base class.
+        self._transport = transport  # type: ignore[assignment]
+        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 18)
+
+    def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
+        now = time.perf_counter()
+        ack = self._listeners.record_datagram(data, now)
+        if self._transport is not None:
+            self._transport.sendto(ack, addr)
+
+    @property
+    def port(self) -> int:
+        assert self._transport is not None
+        return int(self._transport.get_extra_info("sockname")[1])
+
+    def close(self) -> None:
+        if self._transport is not None:
+            self._transport.close()
+
+
+class Listeners:
+    """All subscribers, and the time that changes take to them."""
+
+    def __init__(self) -> None:
+        self.all: list[Subscriber] = []
+        self.last = b""
+        self._ack = b""
+        self._arrivals: list[float] = []
+        self._done = asyncio.Event()
+
+    async def open(self, count: int) -> None:
+        loop = asyncio.get_running_loop()
+        for _ in range(count):
+            _, one = await loop.create_datagram_endpoint(
+                lambda: Subscriber(self), local_addr=("127.0.0.1", 0)
+            )
+            self.all.append(one)
+
+    def record_datagram(self, data: bytes, now: float) -> bytes:
+        """Record a datagram, and return its acknowledgement."""
+        if data != self.last:  # all get the same bytes, so they are parsed once
+            push = json.loads(gzip.decompress(data) if data[:2] == b"\x1f\x8b" else data)
+            self.last = data
+            self._ack = b'{"type": "push-ack", "lastRefTime": "%d", "data": ""}' % push["lastRefTime"]
+        self._arrivals.append(now)
+        if len(self._arrivals) == len(self.all):
+            self._done.set()
+        return self._ack
+
+    async def change(self, began: float) -> list[float]:
+        """Wait until all have received a change, and return each one's time in seconds.
+
+        Raises:
+            RuntimeError: some did not.
+        """
+        try:
+            async with asyncio.timeout(PATIENCE):
+                await self._done.wait()
+        except TimeoutError:
+            raise RuntimeError(f"{len(self._arrivals)} of {len(self.all)} received it") from None
+        return [arrival - began for arrival in self._arrivals]
+
+    def begin(self) -> float:
+        """Forget earlier datagrams, and return the time."""
+        self._arrivals = []
+        self._done.clear()
+        return time.perf_counter()
+
+    def close(self) -> None:
+        for one in self.all:
+            one.close()
+
+
+async def run(options: Options) -> Result:
+    rounds = [await _ours() for _ in range(options.rounds)]
+    limits = [await _limit(rounds[-1][1]) for _ in range(options.rounds)]
+    rows = [
+        _row("median", rounds, limits, 0.5),
+        _row("99%", rounds, limits, 0.99),
+        _row("last", rounds, limits, 1.0),
+    ]
+    return Result(
+        rows=rows,
+        limit="a process that sends the same bytes to the same sockets, one datagram after the other",
+        notes=[
+            f"{SUBSCRIBERS:,} subscribers with a socket each, in one process, which acknowledge",
+            f"{CHANGES} changes in a round, one at a time; {len(rounds[-1][1])} bytes",
+            f"target: the last of them within {TARGET * 1000:g} ms",
+        ],
+    )
+
+
+async def _ours() -> tuple[list[list[float]], bytes]:
+    listeners = Listeners()
+    with Registry({**sample_instances.LONG, **_ROOM}) as registry:
+        await listeners.open(SUBSCRIBERS)
+        try:
+            ours = (registration(n, SERVICE) for n in range(INSTANCES))
+            await HttpLoad(registry.port, ours).until(INSTANCES)
+            polls = [poll(SERVICE).replace(b"udpPort=0", b"udpPort=%d" % s.port) for s in listeners.all]
+            await HttpLoad(registry.port, iter(polls)).until(SUBSCRIBERS)
+            reader, writer = await asyncio.open_connection("127.0.0.1", registry.port)
+            took = []
+            for number in range(CHANGES + WARM_UP):
+                request = registration(number % INSTANCES, SERVICE).replace(
+                    b"weight=1.0", b"weight=%d" % (number + 2)
+                )
+                began = listeners.begin()
+                writer.write(request)
+                await reader.readuntil(b"ok")
+                took.append(await listeners.change(began))
+            writer.close()
+            return took[WARM_UP:], listeners.last
+        finally:
+            listeners.close()
+
+
+async def _limit(data: bytes) -> list[list[float]]:
+    """Measure a process that only sends."""
+    listeners = Listeners()
+    await listeners.open(SUBSCRIBERS)
+    control, port = socket.socket(socket.AF_INET, socket.SOCK_DGRAM), free_port()
+    try:
+        ports = ",".join(str(one.port) for one in listeners.all)
+        command = (sys.executable, "-m", "benchmarks.nacos.nacos_udp", str(port), data.hex(), ports)
+        with Process(*command, name="limit"):
+            control.settimeout(0.05)
+            while not _answers(control, port):
+                pass
+            took: list[list[float]] = []
+            for _ in range(CHANGES + WARM_UP):
+                began = listeners.begin()
+                control.sendto(b"go", ("127.0.0.1", port))
+                took.append(await listeners.change(began))
+            return took[WARM_UP:]
+    finally:
+        control.close()
+        listeners.close()
+
+
+def _answers(control: socket.socket, port: int) -> bool:
+    """Return whether the limit's process listens."""
+    control.sendto(b"hi", ("127.0.0.1", port))
+    try:
+        return control.recv(2048) == b"hi"
+    except OSError:
+        time.sleep(0.05)
+        return False
+
+
+def _row(
+    name: str, ours: Sequence[tuple[list[list[float]], bytes]], limits: Sequence[list[list[float]]], at: float
+) -> Row:
+    return Row(
+        name=f"{SUBSCRIBERS:,} subscribers, {name}",
+        unit="ms",
+        ours=Spread(tuple(_share(took, at) for took, _ in ours)),
+        limit=Spread(tuple(_share(took, at) for took in limits)),
+    )
+
+
+def _share(took: list[list[float]], at: float) -> float:
+    """Return the median over all changes of the time until this share has received one, in milliseconds."""
+    each = sorted(sorted(one)[math.ceil(at * len(one)) - 1] for one in took)
+    return each[len(each) // 2] * 1000
+
+
+def serve(port: int, data: bytes, ports: list[int]) -> None:
+    """Run the limit: send to all on request."""
+    # Acknowledgements go to a socket that is not read.
+    with (
+        socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as commands,
+        socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as out,
+    ):
+        commands.bind(("127.0.0.1", port))
+        while True:
+            command, sender = commands.recvfrom(2048)
+            if command == b"go":
+                for one in ports:
+                    out.sendto(data, ("127.0.0.1", one))
+            elif command == b"hi":
+                commands.sendto(command, sender)
+
+
+if __name__ == "__main__":
+    serve(int(sys.argv[1]), bytes.fromhex(sys.argv[2]), [int(one) for one in sys.argv[3].split(",")])

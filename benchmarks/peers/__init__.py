@@ -1,0 +1,1 @@
+"""Compares Rollbook with other Nacos-compatible registries."""

@@ -1,0 +1,395 @@
+"""``python -m benchmarks.peers``: Rollbook beside r-nacos and Nacos in one run of about 15 minutes.
+
+All servers run on one core, and the load on the other. They are measured in turns, several rounds each, so
+that disturbances affect all of them. Memory is measured with fresh servers. Everything runs in a
+network of its own, which reaches nothing else. ``python -m benchmarks.page`` puts the result into the page.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import itertools
+import json
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import uvloop
+
+from benchmarks.clients.http_load import CONNECTIONS, HttpLoad
+from benchmarks.harness import machine, process
+from benchmarks.harness.comparison import Options, Round, Side, measure_round
+from benchmarks.harness.report import Spread, number
+from benchmarks.nacos.nacos_grpc import GrpcRegistry
+from benchmarks.peers import servers as peer_servers
+from benchmarks.peers.requests import CONFIGS, Requests, make_nacos_requests, make_own_requests
+from benchmarks.peers.subscribers import ConfigListener, Subscribers
+from rollbook_common.program.system_resources import raise_descriptor_limit
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+
+OUT: Final = process.ROOT / "build" / "benchmarks" / "peers.json"
+PARTS: Final = ("grpc", "http", "memory")
+PUBLISHES: Final = "configurations of 5 KB: publishes, one at a time"
+"""Nacos' embedded database refuses some of several at once, because they wait for its locks."""
+
+OWN: Final = "Rollbook's own API"
+
+SETTLE: Final = 1.0
+"""Seconds until memory is measured."""
+
+RESUMED: Final = 0.7
+"""Seconds until a server that was paused has read the clock again; r-nacos refuses requests before."""
+
+STANDING: Final = 1000
+"""Instances that get heartbeats, and stay."""
+
+FRESH: Final = 100_000
+"""The first of the instances that registrations bring."""
+
+GROUP: Final = 2000
+"""Registrations until the load is checked."""
+
+
+class Scale(NamedTuple):
+    """How long and how much is measured.
+
+    Attributes:
+        rounds: of each server.
+        seconds: of a round of requests.
+        warm_up: seconds of requests until a JVM is fast.
+        subscribers: of the larger service.
+        changes: for subscribers, in a round.
+        fleet: instances whose heartbeats are too many for caches, and which are deregistered.
+        instances: in memory at a time.
+        quiet: seconds after which the memory of those that have left is measured again.
+    """
+
+    rounds: int = 4
+    seconds: float = 1.0
+    warm_up: float = 5.0
+    subscribers: int = 1000
+    changes: int = 3
+    fleet: int = 20_000
+    instances: int = 100_000
+    quiet: float = 120.0
+
+
+QUICK: Final = Scale(
+    rounds=1, seconds=0.3, warm_up=0.5, subscribers=100, changes=2, fleet=2000, instances=10_000, quiet=1.0
+)
+
+
+class Peer(NamedTuple):
+    """A server under comparison.
+
+    Attributes:
+        name: of its column.
+        start: returns the process, which has a ``grpc_port``.
+        requests: of one of its APIs.
+        compiles: whether it gets faster while it runs.
+    """
+
+    name: str
+    start: Callable[[], Any]
+    requests: Requests
+    compiles: bool = False
+
+
+class Figures:
+    """What was measured, by row and server."""
+
+    def __init__(self) -> None:
+        self.rows: dict[str, dict[str, Any]] = {}
+
+    def add(self, row: str, unit: str, peer: str, values: list[float], **more: float) -> None:
+        figure = Spread(tuple(values)).as_json() | more
+        self.rows.setdefault(row, {"name": row, "unit": unit, "figures": {}})["figures"][peer] = figure
+        print(f"{row:50} {peer:20} {number(figure['median']):>10} {unit}  {more or ''}", flush=True)
+
+
+class _RequestRows:
+    """Measures how many requests each server answers, and the processor time of one."""
+
+    def __init__(self, peers: dict[str, tuple[Any, Peer]], scale: Scale, figures: Figures) -> None:
+        self._peers = peers
+        self._scale = scale
+        self._figures = figures
+
+    async def measure_all(self) -> None:
+        for server, peer in self._peers.values():
+            await _prepare(server.port, peer.requests)
+        measure = self._measure_for_a_time
+        await measure("heartbeats", lambda r: (_cycle(r.heartbeat, range(STANDING)), r.heard))
+        await measure("lists of 10", lambda r: (itertools.repeat(r.list_instances("of-10")), 200))
+        await measure("lists of 100", lambda r: (itertools.repeat(r.list_instances("of-100")), 200))
+        await measure("configurations of 5 KB: reads", lambda r: (_cycle(r.read_config, range(CONFIGS)), 200))
+        await measure(PUBLISHES, lambda r: (map(r.publish, itertools.count(CONFIGS)), 200), connections=1)
+        fleet = range(STANDING, STANDING + self._scale.fleet)
+        for server, peer in self._peers.values():
+            await _send_all(server.port, peer.requests.register, fleet, peer.requests.registered)
+        await measure(
+            f"heartbeats of {len(fleet):,} instances", lambda r: (_cycle(r.heartbeat, fleet), r.heard)
+        )
+        await self._measure_deregistrations(fleet)
+        await measure("registrations", lambda r: (map(r.register, itertools.count(FRESH)), r.registered))
+
+    async def _measure_for_a_time(
+        self,
+        row: str,
+        make: Callable[[Requests], tuple[Iterator[bytes], int]],
+        connections: int = CONNECTIONS,
+    ) -> None:
+        sides = {
+            name: _make_side(server, *make(peer.requests), connections)
+            for name, (server, peer) in self._peers.items()
+        }
+
+        async def measure(name: str, number: int) -> Round:
+            warm_up = self._scale.warm_up if self._peers[name][1].compiles else 0.3
+            return await measure_round(
+                sides[name], Options(seconds=self._scale.seconds if number else warm_up)
+            )
+
+        await self._measure_in_turns(row, measure)
+
+    async def _measure_deregistrations(self, fleet: range) -> None:
+        """Each instance can leave only once, so a round is a part of the fleet."""
+        size = len(fleet) // (self._scale.rounds + 1)
+
+        async def measure(name: str, number: int) -> Round:
+            server, peer = self._peers[name]
+            requests = map(peer.requests.deregister, fleet[number * size : (number + 1) * size])
+            began, used, own = time.perf_counter(), server.cpu_seconds, time.process_time()
+            await HttpLoad(server.port, requests, peer.requests.deregistered).until(size)
+            took = time.perf_counter() - began
+            used, own = server.cpu_seconds - used, time.process_time() - own
+            return Round(rate=size / took, server_busy=used / took, load_busy=own / took)
+
+        await self._measure_in_turns("deregistrations", measure)
+
+    async def _measure_in_turns(self, row: str, measure: Callable[[str, int], Awaitable[Round]]) -> None:
+        """``measure`` gets a server's name and the round's number; round 0 doesn't count."""
+        found: dict[str, list[Round]] = {name: [] for name in self._peers}
+        for count in range(self._scale.rounds + 1):
+            for name, rounds in found.items():
+                async with _others_paused(self._peers, name):
+                    rounds.append(await measure(name, count))
+        for name, (_, *rounds) in found.items():
+            rates = [each.rate for each in rounds]
+            if not all(rates):
+                raise RuntimeError(f"{name} answered none of the requests of a round: {row}")
+            processor_us = sum(each.server_busy or 0 for each in rounds) / sum(rates) * 1e6
+            load_busy = max(each.load_busy for each in rounds)
+            self._figures.add(row, "/s", name, rates, processor_us=processor_us, load_busy=load_busy)
+
+
+@contextlib.asynccontextmanager
+async def _others_paused(peers: dict[str, tuple[Any, Peer]], name: str) -> AsyncIterator[None]:
+    """Stop the other servers: what they do after their own turn would slow down the measured one."""
+    pids = [server.pid for other, (server, _) in peers.items() if other != name]
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
+    try:
+        await asyncio.sleep(RESUMED)
+        yield
+    finally:
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
+
+
+def _cycle(make: Callable[[int], bytes], numbers: range) -> Iterator[bytes]:
+    return itertools.cycle([make(n) for n in numbers])
+
+
+async def _send_all(port: int, make: Callable[[int], bytes], numbers: range, status: int) -> None:
+    for first in numbers[::GROUP]:
+        group = range(first, min(first + GROUP, numbers.stop))
+        await HttpLoad(port, map(make, group), status).until(len(group))
+
+
+def _make_side(server: Any, requests: Iterator[bytes], status: int, connections: int) -> Side:
+    return Side(server, lambda: HttpLoad(server.port, requests, status, connections=connections))
+
+
+async def _prepare(port: int, requests: Requests) -> None:
+    """Register the instances and publish the configurations that are asked for."""
+    instances = [requests.register(n) for n in range(STANDING)]
+    instances += [requests.register(n, f"of-{size}") for size in (10, 100) for n in range(size)]
+    await HttpLoad(port, iter(instances), requests.registered).until(len(instances))
+    publishes = map(requests.publish, range(CONFIGS))
+    await HttpLoad(port, publishes, requests.created, connections=1).until(CONFIGS)
+
+
+async def _measure_changes(peers: dict[str, tuple[Any, Peer]], scale: Scale, figures: Figures) -> None:
+    """Measure how long changes take to Nacos' gRPC clients."""
+    makers: dict[str, Callable[[int], Subscribers | ConfigListener]] = {
+        "1 change → a gRPC subscriber": lambda port: Subscribers(port, 1),
+        f"1 change → the last of {scale.subscribers:,}": lambda port: Subscribers(port, scale.subscribers),
+        "configurations of 5 KB: publish → a gRPC listener": ConfigListener,
+    }
+    for row, make in makers.items():
+        clients = {name: make(server.grpc_port) for name, (server, _) in peers.items()}
+        for client in clients.values():
+            await client.connect()
+        took: dict[str, list[float]] = {name: [] for name in clients}
+        used = dict.fromkeys(clients, 0.0)
+        for _ in range(scale.rounds):
+            for name, client in clients.items():
+                async with _others_paused(peers, name):
+                    began = time.process_time()
+                    took[name] += [await client.change() for _ in range(scale.changes)]
+                    used[name] += time.process_time() - began
+        for name, client in clients.items():
+            figures.add(row, "ms", name, took[name], load_ms=used[name] / len(took[name]) * 1000)
+            client.close()
+
+
+async def _measure_memory(peers: list[Peer], scale: Scale, figures: Figures) -> None:
+    """Measure fresh servers without instances, with some, and after more than twice as many are gone."""
+
+    def note(row: str, name: str, pid: int) -> None:
+        figures.add(f"resident memory: {row}", "MiB", name, [machine.resident_mib(pid)])
+
+    gone = f"after {scale.instances * 24 // 10:,} came and went"
+    with contextlib.ExitStack() as running:
+        pids = {}
+        for peer in peers:
+            server = running.enter_context(peer.start())
+            pids[peer.name] = server.pid
+            # It has chosen its threads for one core. Its memory doesn't depend on its speed.
+            machine.allow_both_cores(server.pid)
+            async for row in _register_waves(server.port, peer.requests, scale.instances):
+                await asyncio.sleep(SETTLE)
+                note(row or gone, peer.name, server.pid)
+        await asyncio.sleep(scale.quiet)
+        for name, pid in pids.items():
+            note(f"{gone}, {scale.quiet:.0f} s later", name, pid)
+
+
+async def _register_waves(port: int, requests: Requests, most: int) -> AsyncIterator[str]:
+    """Yield what is registered; at the end, when nothing is, an empty text."""
+    yield "idle"
+    await _send_all(port, requests.register, range(most // 10), requests.registered)
+    yield f"{most // 10:,} instances"
+    await _send_all(port, requests.register, range(most // 10, most), requests.registered)
+    yield f"{most:,} instances"
+    await _send_all(port, requests.deregister, range(most), requests.deregistered)
+    for first in (most, most * 17 // 10):
+        others = range(first, first + most * 7 // 10)
+        await _send_all(port, requests.register, others, requests.registered)
+        await _send_all(port, requests.deregister, others, requests.deregistered)
+    yield ""
+
+
+async def compare_peers(peers: list[Peer], parts: list[str], scale: Scale) -> Figures:
+    figures = Figures()
+    raise_descriptor_limit(len(peers) * scale.subscribers)
+    if "http" in parts or "grpc" in parts:
+        with contextlib.ExitStack() as running:
+            started = {peer.name: (running.enter_context(peer.start()), peer) for peer in peers}
+            of_nacos = {name: each for name, each in started.items() if name != OWN}
+            # Registrations come last, since Nacos checks their heartbeats for as long as it runs.
+            if "grpc" in parts:
+                await _measure_changes(of_nacos, scale, figures)
+            if "http" in parts:
+                await _RequestRows(started, scale, figures).measure_all()
+    if "memory" in parts:
+        await _measure_memory([peer for peer in peers if peer.name != OWN], scale, figures)
+    return figures
+
+
+def _parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.peers",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--quick", action="store_true", help="try everything shortly; the result is not kept")
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, help="all by default")
+    parser.add_argument("--r-nacos", type=Path, metavar="PROGRAM", help="by default installed by Cargo")
+    parser.add_argument(
+        "--nacos",
+        type=Path,
+        metavar="DIRECTORY",
+        help=f"the unpacked release {peer_servers.NACOS_VERSION}; without it, Nacos is left out",
+    )
+    parser.add_argument("--network-is-private", action="store_true", help=argparse.SUPPRESS)
+    given = parser.parse_args()
+    if given.nacos is not None and not (given.nacos / peer_servers.NACOS_JAR).is_file():
+        parser.error(f"--nacos {given.nacos} has no {peer_servers.NACOS_JAR}")
+    return given
+
+
+def main() -> None:
+    given = _parse()
+    if not given.network_is_private:
+        _enter_private_network("--r-nacos", str(given.r_nacos or peer_servers.install_r_nacos()))
+    # A requested end leaves the ``with`` blocks, which stop the servers.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    machine.pin_load()
+    nacos_requests = make_nacos_requests()
+    peers = [
+        Peer(OWN, GrpcRegistry, make_own_requests()),
+        Peer("Rollbook", GrpcRegistry, nacos_requests),
+        Peer(
+            f"r-nacos {peer_servers.R_NACOS_VERSION}",
+            lambda: peer_servers.RNacos(given.r_nacos),
+            nacos_requests,
+        ),
+    ]
+    if given.nacos is not None:
+        name, home = f"Nacos {peer_servers.NACOS_VERSION}", given.nacos.resolve()
+        peers.append(Peer(name, lambda: peer_servers.Nacos(home), nacos_requests, compiles=True))
+    watch, began = machine.Watch(), time.monotonic()
+    figures = uvloop.run(compare_peers(peers, given.parts, QUICK if given.quick else Scale()))
+    others = watch.others()
+    print(f"took {time.monotonic() - began:.0f} s; others used {others or 0:.2f} cores meanwhile")
+    if not given.quick and set(given.parts) == set(PARTS):
+        _save([peer.name for peer in peers], figures, others)
+
+
+def _enter_private_network(*arguments: str) -> None:
+    """Start this program again where nothing but its own servers can be reached, and nothing reaches them."""
+    again = (
+        sys.executable,
+        "-m",
+        "benchmarks.peers",
+        *sys.argv[1:],
+        "--network-is-private",
+        *arguments,
+    )
+    command = (
+        "unshare",
+        "--net",
+        "--map-root-user",
+        "sh",
+        "-c",
+        'ip link set lo up && exec "$@"',
+        "sh",
+        *again,
+    )
+    os.execvp(command[0], command)
+
+
+def _save(columns: list[str], figures: Figures, others: float | None) -> None:
+    document = {
+        "benchmark": "peers",
+        "machine": machine.describe(),
+        "others": others,
+        "columns": columns,
+        "rows": list(figures.rows.values()),
+    }
+    OUT.parent.mkdir(parents=True, exist_ok=True)
+    OUT.write_text(json.dumps(document, indent=2, ensure_ascii=False) + "\n")
+    print(f"saved in {OUT}")
+
+
+if __name__ == "__main__":
+    main()

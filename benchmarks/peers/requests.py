@@ -1,0 +1,124 @@
+"""The HTTP requests by which registries are compared, by Nacos' API and by Rollbook's own.
+
+Each is encoded once. Numbers are put in by replacing equally long ones, so the load's process hardly notices.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Final, NamedTuple
+from urllib.parse import urlencode
+
+from benchmarks.clients.http_load import request
+from benchmarks.harness.sample_instances import METADATA, PER_SERVICE, PORT
+from benchmarks.nacos import nacos_http
+from benchmarks.registry.configs import make_text
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+CONFIGS: Final = 100
+
+_SERVICE: Final = b"orders-0000000"
+_ADDRESS: Final = b"10.100.100.100"
+_CONFIG: Final = b"config-00"
+_CHANGE: Final = b"00000000"
+_TEXT: Final = b"change: " + _CHANGE + b"\n" + make_text(0)
+
+_PATIENT: Final = METADATA | {
+    "preserved.heart.beat.timeout": "600000",
+    "preserved.ip.delete.timeout": "600000",
+}
+"""Instances stay without heartbeats for ten minutes."""
+
+
+class Requests(NamedTuple):
+    """An API's requests.
+
+    Attributes:
+        register: the n-th instance, by default ten to a service.
+        deregister: the same.
+        heartbeat: of the same.
+        list_instances: of a service.
+        publish: the n-th change, which is one of the hundred configurations.
+        read_config: the n-th of them.
+        registered: the status of a registration.
+        deregistered: the status of a deregistration.
+        heard: the status of a heartbeat.
+        created: the status of a new configuration.
+    """
+
+    register: Callable[..., bytes]
+    deregister: Callable[..., bytes]
+    heartbeat: Callable[..., bytes]
+    list_instances: Callable[[str], bytes]
+    publish: Callable[[int], bytes]
+    read_config: Callable[[int], bytes]
+    registered: int = 200
+    deregistered: int = 200
+    heard: int = 200
+    created: int = 200
+
+
+def _of_instance(template: bytes) -> Callable[..., bytes]:
+    def make(number: int, service: str = "") -> bytes:
+        name = service.encode() or b"orders-%07d" % (number // PER_SERVICE)
+        address = b"10.%d.%d.%d" % (
+            100 + number // 10_000 % 100,
+            100 + number // 100 % 100,
+            100 + number % 100,
+        )
+        return template.replace(_SERVICE, name).replace(_ADDRESS, address)
+
+    return make
+
+
+def _of_config(template: bytes) -> Callable[[int], bytes]:
+    def make(number: int) -> bytes:
+        return template.replace(_CONFIG, b"config-%02d" % (number % CONFIGS)).replace(
+            _CHANGE, b"%08d" % number
+        )
+
+    return make
+
+
+def make_nacos_requests() -> Requests:
+    instance = {
+        "serviceName": f"DEFAULT_GROUP@@{_SERVICE.decode()}",
+        "groupName": "DEFAULT_GROUP",
+        "namespaceId": "public",
+        "clusterName": "DEFAULT",
+        "ip": _ADDRESS.decode(),
+        "port": PORT,
+        "ephemeral": "true",
+    }
+    details = {"weight": "1.0", "enable": "true", "healthy": "true", "metadata": json.dumps(_PATIENT)}
+    config = {"dataId": _CONFIG.decode(), "group": "DEFAULT_GROUP"}
+    publication = request("POST", "/nacos/v1/cs/configs", urlencode(config | {"content": _TEXT}).encode())
+    return Requests(
+        register=_of_instance(nacos_http.request("POST", "/instance", instance | details)),
+        deregister=_of_instance(nacos_http.request("DELETE", "/instance", instance)),
+        heartbeat=_of_instance(nacos_http.request("PUT", "/instance/beat", instance)),
+        list_instances=nacos_http.poll,
+        publish=_of_config(publication.replace(b"application/json", b"application/x-www-form-urlencoded")),
+        read_config=_of_config(request("GET", f"/nacos/v1/cs/configs?{urlencode(config)}")),
+    )
+
+
+def make_own_requests() -> Requests:
+    address, service, config = _ADDRESS.decode(), _SERVICE.decode(), _CONFIG.decode()
+    body = {"ip": address, "port": PORT, "instance_id": address, "metadata": METADATA}
+    instance = f"/services/{service}/instances/{address}:{PORT}:DEFAULT"
+    publication = request("PUT", f"/configs/{config}", _TEXT)
+    return Requests(
+        register=_of_instance(request("POST", f"/services/{service}/instances", json.dumps(body).encode())),
+        deregister=_of_instance(request("DELETE", instance)),
+        heartbeat=_of_instance(request("PUT", f"{instance}/beat?term=1")),
+        list_instances=lambda name: request("GET", f"/services/{name}"),
+        publish=_of_config(publication.replace(b"application/json", b"text/plain")),
+        read_config=_of_config(request("GET", f"/configs/{config}")),
+        registered=201,
+        deregistered=204,
+        heard=202,
+        created=201,
+    )

@@ -1,0 +1,116 @@
+"""Starts other registries that understand Nacos' clients.
+
+Their settings are the defaults, except that instances stay without heartbeats, and that only warnings are
+logged, as by Rollbook.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+from typing import Final
+
+from benchmarks.harness.process import Process, free_port
+
+BUILDS: Final = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "rollbook" / "peers"
+NACOS_VERSION: Final = "2.5.1"
+R_NACOS_VERSION: Final = "0.8.8"
+
+NACOS_JAR: Final = "target/nacos-server.jar"
+NACOS_PORT: Final = 18_848
+
+SILENCE: Final = "600"
+"""Seconds that instances stay without heartbeats."""
+
+
+def install_r_nacos() -> Path:
+    """Return the program, which Cargo installs into ``~/.cache/rollbook/peers`` unless it is there."""
+    home = BUILDS / f"r-nacos-{R_NACOS_VERSION}"
+    program = home / "bin" / "rnacos"
+    if not program.exists():
+        install = f"cargo install rnacos@{R_NACOS_VERSION} --locked --jobs 1".split()
+        # An interrupted build goes on where it was.
+        unfinished = BUILDS / "cargo"
+        subprocess.run([*install, "--root", str(home), "--target-dir", str(unfinished)], check=True)
+        shutil.rmtree(unfinished)
+    return program
+
+
+class RNacos(Process):
+    """r-nacos on free ports."""
+
+    def __init__(self, program: Path) -> None:
+        self._directory = tempfile.TemporaryDirectory(prefix="rollbook-peer-")
+        self.grpc_port = free_port()
+        port = free_port()
+        super().__init__(
+            str(program),
+            name="r-nacos",
+            port=port,
+            ready="/nacos/v1/console/health/readiness",
+            python=False,
+            environment={
+                "RNACOS_DATA_DIR": self._directory.name,
+                "RNACOS_SDK_HOST": "127.0.0.1",
+                "RNACOS_HTTP_PORT": str(port),
+                "RNACOS_GRPC_PORT": str(self.grpc_port),
+                "RNACOS_HTTP_CONSOLE_PORT": "0",
+                "RNACOS_NAMING_HEALTH_TIMEOUT_SECOND": SILENCE,
+                "RNACOS_NAMING_INSTANCE_TIMEOUT_SECOND": SILENCE,
+                "RUST_LOG": "warn",
+            },
+        )
+
+    def stop(self) -> None:
+        super().stop()
+        self._directory.cleanup()
+
+
+class Nacos(Process):
+    """Nacos alone, with its embedded database and the memory of its own start script.
+
+    It needs a network of its own, since it listens at all addresses, on ports with fixed distances.
+
+    Args:
+        home: an unpacked release, with ``conf/`` and ``target/nacos-server.jar``.
+    """
+
+    start_timeout = 300.0
+
+    def __init__(self, home: Path) -> None:
+        self._directory = tempfile.TemporaryDirectory(prefix="rollbook-peer-")
+        self.grpc_port = NACOS_PORT + 1000
+        data = self._directory.name
+        logging = Path(data) / "logback.xml"
+        logging.write_text((home / "conf" / "nacos-logback.xml").read_text().replace('"INFO"', '"WARN"'))
+        super().__init__(
+            *(
+                "java",
+                "-Xms512m",
+                "-Xmx512m",
+                "-Xmn256m",
+                "-Dnacos.standalone=true",
+                "-Dnacos.server.ip=127.0.0.1",
+            ),
+            *(f"-Dnacos.home={data}", f"-Duser.home={data}", f"-Djava.io.tmpdir={data}"),
+            *(f"-Dderby.stream.error.file={data}/derby.log", "-jar", str(home / NACOS_JAR)),
+            f"--spring.config.additional-location=file:{home}/conf/",
+            f"--logging.config={logging}",
+            "--server.address=127.0.0.1",
+            f"--server.port={NACOS_PORT}",
+            f"--server.tomcat.basedir={data}",
+            "--server.tomcat.accesslog.enabled=false",
+            # Otherwise connections end after 100 requests.
+            "--server.tomcat.max-keep-alive-requests=-1",
+            name="nacos",
+            port=NACOS_PORT,
+            ready="/nacos/v1/console/health/readiness",
+            python=False,
+        )
+
+    def stop(self) -> None:
+        super().stop()
+        self._directory.cleanup()

@@ -1,0 +1,324 @@
+"""The cost of catalog operations with 1,000, 10,000 and 100,000 instances.
+
+Only the catalog, without sockets: commands, merge, digests, change logs and writes for other replicas. All
+sizes take turns, so that each is compared with the smallest one in the same round. Rates are in processor
+time.
+"""
+
+from __future__ import annotations
+
+import gc
+import random
+import time
+import tracemalloc
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from benchmarks.harness import sample_instances
+from benchmarks.harness.report import Result, Row, Spread, once
+from rollbook.model import Entry, EntryRef
+from rollbook.model.identifiers import LeaseId
+from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.events import LeaseChanged, LeaseDeadline
+from rollbook_registry.naming.expiry import (
+    ENTRIES_PER_STEP,
+    LeaseExpiry,
+    SelfPreservation,
+    SelfPreservationLimits,
+)
+from rollbook_registry.naming.leases import LeaseKind, http_lease_id
+from rollbook_registry.naming.quotas import Quotas
+from rollbook_registry.naming.state import ExpiryTimings
+from rollbook_registry.naming.timer_wheel import TimerWheel
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from benchmarks.harness.comparison import Options
+
+SIZES: Final = (1_000, 10_000, 100_000)
+SMALLEST: Final = SIZES[0]
+TICK: Final = 0.25
+DUE: Final = 100
+"""Leases that are due in one tick, for every size."""
+
+OPERATOR: Final = LeaseId("operator")
+
+_decode = msgspec.json.Decoder(Entry).decode
+_encode = msgspec.json.Encoder().encode
+
+
+class MeasuredCatalog:
+    """A catalog with its timer wheel and a number of instances: ten to a service, each with its own session.
+
+    One operator's lease registers half as many again for pods, to measure the cost of a large lease.
+    """
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+        self.now = 0.0
+        self.catalog = Catalog(ExpiryTimings(), Quotas(max_instances=10 * size))
+        self.timer_wheel: TimerWheel[LeaseId] = TimerWheel(0.0, tick=TICK)
+        self.expiry = _make_expiry(self.catalog, self.timer_wheel)
+        self.fresh = 2 * size
+        for number in range(size):
+            self.enter(number)
+        self.catalog.attach_lease(OPERATOR, kind=LeaseKind.OPERATOR, term=0, holder=self, now=0.0)
+        self.operator_entries = [self.pod(number) for number in range(size // 2)]
+        self.catalog.register_entries(OPERATOR, self.operator_entries, 0.0)
+        self.drain()
+        self.bare = {_lease(number): _Bare() for number in range(size)}
+
+    def drain(self) -> None:
+        _drain(self.catalog, self.expiry)
+
+    def enter(self, number: int) -> None:
+        """Attach a session and register its instance."""
+        lease = _lease(number)
+        self.catalog.attach_lease(lease, kind=LeaseKind.SESSION, term=0, holder=self, now=self.now)
+        # Encoded and decoded, so that no objects are shared.
+        entry = _decode(
+            _encode(sample_instances.entry(number, f"orders-{number // sample_instances.PER_SERVICE}"))
+        )
+        self.catalog.register_entries(lease, [entry], self.now)
+        self.drain()
+
+    def leave(self, number: int) -> None:
+        self.catalog.release_lease(_lease(number), self.now)
+        self.drain()
+
+    def pod(self, number: int, weight: float = 1.0) -> Entry:
+        return Entry(
+            service=f"pods-{number // sample_instances.PER_SERVICE}",
+            ip=sample_instances.address(number),
+            port=sample_instances.PORT,
+            owner=f"uid-{number}",
+            weight=weight,
+            ready=True,
+        )
+
+
+def _make_expiry(catalog: Catalog, timer_wheel: TimerWheel[LeaseId]) -> LeaseExpiry:
+    no_self_preservation = SelfPreservation(SelfPreservationLimits(share=1.0), random.Random(1))  # seeded
+    return LeaseExpiry(catalog, timer_wheel, no_self_preservation)
+
+
+def _drain(catalog: Catalog, expiry: LeaseExpiry) -> None:
+    """Take the events as the registry does."""
+    for event in catalog.take_events():
+        if isinstance(event, LeaseDeadline):
+            expiry.schedule_lease_check(event)
+        elif isinstance(event, LeaseChanged):
+            expiry.cancel_lease_check(event)
+
+
+def _lease(number: int) -> LeaseId:
+    return LeaseId(f"lease-{number}")
+
+
+def _register(measured: MeasuredCatalog, count: int) -> float:
+    first, measured.fresh = measured.fresh, measured.fresh + count
+    began = time.process_time()
+    for number in range(first, first + count):
+        measured.enter(number)
+    took = time.process_time() - began
+    for number in range(first, first + count):
+        measured.leave(number)
+    return took
+
+
+def _deregister(measured: MeasuredCatalog, count: int) -> float:
+    first, measured.fresh = measured.fresh, measured.fresh + count
+    for number in range(first, first + count):
+        measured.enter(number)
+    began = time.process_time()
+    for number in range(first, first + count):
+        measured.leave(number)
+    return time.process_time() - began
+
+
+def _renew(measured: MeasuredCatalog, count: int) -> float:
+    # In random order, as in practice.
+    leases = [_lease(n) for n in random.Random(1).choices(range(measured.size), k=count)]
+    nothing: frozenset[EntryRef] = frozenset()
+    began = time.process_time()
+    for lease in leases:
+        measured.catalog.renew_lease(lease, term=1, down=nothing, now=measured.now)
+        measured.drain()
+    return time.process_time() - began
+
+
+class _Bare:
+    """An object of the comparison for heartbeats."""
+
+    __slots__ = ("seen",)
+
+    def __init__(self) -> None:
+        self.seen = 0.0
+
+
+def _renew_bare(measured: MeasuredCatalog, count: int) -> float:
+    """A dict with as many objects as there are leases, looked up in the same order; one attribute is set."""
+    leases = [_lease(n) for n in random.Random(1).choices(range(measured.size), k=count)]
+    began = time.process_time()
+    for lease in leases:
+        measured.bare[lease].seen = measured.now
+    return time.process_time() - began
+
+
+def _change_operator_entries(measured: MeasuredCatalog, count: int) -> float:
+    numbers = [
+        n * (len(measured.operator_entries) // count or 1) % len(measured.operator_entries)
+        for n in range(count)
+    ]
+    changed = [measured.pod(number, weight=measured.now + 2.0 + n) for n, number in enumerate(numbers)]
+    began = time.process_time()
+    for entry in changed:
+        measured.catalog.register_entries(OPERATOR, [entry], measured.now)
+        measured.drain()
+    return time.process_time() - began
+
+
+def _check_renewed_leases(measured: MeasuredCatalog, count: int) -> float:
+    """Ticks with deadlines of leases that have sent heartbeats since."""
+    timer_wheel: TimerWheel[LeaseId] = TimerWheel(0.0, tick=TICK)
+    for number in range(measured.size):
+        # All others are due much later.
+        timer_wheel.schedule_key(_lease(number), 1000.0 + number % 240 * TICK)
+    expiry = _make_expiry(measured.catalog, timer_wheel)
+    took = 0.0
+    for turn in range(1, count // DUE + 1):
+        for number in range(DUE):
+            timer_wheel.schedule_key(_lease(number), turn * TICK)
+        began = time.process_time()
+        list(expiry.expiry_steps(turn * TICK))
+        took += time.process_time() - began
+        measured.catalog.take_events()
+    return took
+
+
+def _expire(measured: MeasuredCatalog, count: int) -> float:
+    """Many leases fall silent at once and expire. The others send heartbeats."""
+    first, measured.fresh = measured.fresh, measured.fresh + count
+    for number in range(first, first + count):
+        measured.enter(number)
+    nothing: frozenset[EntryRef] = frozenset()
+    took = 0.0
+    for _ in range(2):
+        measured.now += 15.0
+        for number in range(measured.size):
+            measured.catalog.renew_lease(_lease(number), term=1, down=nothing, now=measured.now)
+        measured.catalog.renew_lease(OPERATOR, term=1, down=nothing, now=measured.now)
+        measured.drain()
+        # The timers of the others are not part of this measurement.
+        due = measured.timer_wheel.pop_due_keys(measured.now)
+        mine = [_lease(number) for number in range(first, first + count)]
+        rest = set(due) - set(mine)
+        began = time.process_time()
+        for start in range(0, count, ENTRIES_PER_STEP):
+            measured.catalog.expire_leases(mine[start : start + ENTRIES_PER_STEP], measured.now)
+        took += time.process_time() - began
+        measured.drain()
+        measured.catalog.find_overdue_leases(rest, measured.now)
+        measured.drain()
+    if measured.catalog.get_lease(_lease(first)) is not None:
+        raise AssertionError("what was silent is still there")
+    return took
+
+
+OPERATIONS: Final[dict[str, tuple[Callable[[MeasuredCatalog, int], float], int]]] = {
+    "attach and register": (_register, 2_000),
+    "goodbye": (_deregister, 2_000),
+    "beat": (_renew, 20_000),
+    "operator's word about one pod": (_change_operator_entries, 2_000),
+    f"deadlines looked at, {DUE} a tick": (_check_renewed_leases, 10_000),
+    "silences: not alive, then out": (_expire, 1_000),
+}
+"""Measured operations, and their number in a round."""
+
+
+def _bytes_each(kind: str, size: int, *, left: bool = False) -> float:
+    """Return an instance's memory, by Python's allocator; with ``left`` after its deregistration."""
+    numbers = range(size)
+    bodies = [
+        _encode(sample_instances.entry(n, f"orders-{n // sample_instances.PER_SERVICE}")) for n in numbers
+    ]
+    gc.collect()
+    tracemalloc.start()
+    try:
+        catalog = Catalog(ExpiryTimings())
+        expiry = _make_expiry(catalog, TimerWheel(0.0, tick=TICK))
+        for number in numbers:
+            entry = _decode(bodies[number])
+            if kind == "http":
+                lease = http_lease_id(entry.ref)
+                catalog.register_http_instance(lease, entry, term=0, now=0.0)
+            else:
+                lease = LeaseId(f"lease-{number // 100:032x}")
+                if number % 100 == 0:
+                    catalog.attach_lease(lease, kind=LeaseKind.SESSION, term=0, holder=catalog, now=0.0)
+                catalog.register_entries(lease, [entry], 0.0)
+            _drain(catalog, expiry)
+        for number in numbers if left else ():
+            ref = _decode(bodies[number]).ref
+            catalog.deregister_entries(http_lease_id(ref), [ref], 0.0)
+            _drain(catalog, expiry)
+        gc.collect()
+        return tracemalloc.get_traced_memory()[0] / size
+    finally:
+        tracemalloc.stop()
+
+
+async def run(options: Options) -> Result:
+    measured_catalogs = [MeasuredCatalog(size) for size in SIZES]
+    gc.collect()
+    gc.freeze()
+    try:
+        rows = [row for name in OPERATIONS for row in _rows(name, measured_catalogs, options)]
+    finally:
+        gc.unfreeze()
+    del measured_catalogs
+    memory = [
+        once("an instance of a plain HTTP client", "bytes", _bytes_each("http", 20_000)),
+        once("the same after it has left", "bytes", _bytes_each("http", 20_000, left=True)),
+        once("an instance of a session of a hundred", "bytes", _bytes_each("session", 20_000)),
+    ]
+    return Result(
+        rows=rows + memory,
+        limit=(
+            f"the same operation with {SMALLEST:,} instances in the same round; for heartbeats, as many "
+            "objects in a dict, looked up in the same order, one attribute set"
+        ),
+        notes=[
+            "one process, no sockets; rates are per second of its processor time",
+            "each instance has a session of its own, ten to a service; half as many more are one operator's",
+            "bytes are what Python's allocator gave out for 20,000 instances with metadata, divided by them",
+        ],
+    )
+
+
+def _rows(name: str, measured_catalogs: list[MeasuredCatalog], options: Options) -> list[Row]:
+    operation, count = OPERATIONS[name]
+    found: dict[int, list[float]] = {measured.size: [] for measured in measured_catalogs}
+    bare: dict[int, list[float]] = {measured.size: [] for measured in measured_catalogs}
+    for turn in range(options.rounds + 1):
+        for measured in measured_catalogs:
+            took = operation(measured, count)
+            if turn:  # the first round warms up
+                found[measured.size].append(count / took)
+                if operation is _renew:
+                    bare[measured.size].append(count / _renew_bare(measured, count))
+
+    def _limit(size: int) -> list[float]:
+        return bare[size] or (found[SMALLEST] if size != SMALLEST else [])
+
+    return [
+        Row(
+            name=f"{name}, {size:,}",
+            unit="/s",
+            ours=Spread(tuple(rates)),
+            limit=Spread(tuple(limit)) if (limit := _limit(size)) else None,
+        )
+        for size, rates in found.items()
+    ]

@@ -1,0 +1,30 @@
+"""HTTP heartbeats: ``PUT .../beat`` of 1,000 instances in turn, over keep-alive connections."""
+
+from __future__ import annotations
+
+import itertools
+
+from benchmarks.clients.http_load import CONNECTIONS, HttpLoad
+from benchmarks.harness import sample_instances
+from benchmarks.harness.comparison import Options, Side, compare
+from benchmarks.harness.process import Bare, Registry
+from benchmarks.harness.report import Result
+
+INSTANCES = 1000
+
+
+async def run(options: Options) -> Result:
+    heartbeats = [sample_instances.heartbeat(n) for n in range(INSTANCES)]
+    with Registry(sample_instances.LONG) as registry, Bare() as bare:
+        await sample_instances.register(registry.port, range(INSTANCES))
+        row = await compare(
+            "light beats",
+            Side(registry, lambda: HttpLoad(registry.port, itertools.cycle(heartbeats), 202)),
+            Side(bare, lambda: HttpLoad(bare.port, itertools.cycle(heartbeats), 202)),
+            options,
+        )
+    return Result(
+        rows=[row],
+        limit="a bare aiohttp application that answers the same requests with an empty 202",
+        notes=[f"{CONNECTIONS} connections, one request under way on each; {INSTANCES} instances in turn"],
+    )

@@ -1,0 +1,36 @@
+"""Registrations: ``POST .../instances`` of new instances, ten to a service."""
+
+from __future__ import annotations
+
+import itertools
+import json
+
+from benchmarks.clients.http_load import CONNECTIONS, HttpLoad, get
+from benchmarks.harness import sample_instances
+from benchmarks.harness.comparison import Options, Side, compare
+from benchmarks.harness.process import Bare, Registry
+from benchmarks.harness.report import Result
+
+
+async def run(options: Options) -> Result:
+    # Each request registers a new instance, in all rounds together.
+    fresh = (sample_instances.registration(n) for n in itertools.count(1))
+    same = (sample_instances.registration(n) for n in itertools.count(1))
+    with Registry(sample_instances.LONG) as registry:
+        await sample_instances.register(registry.port, range(1))
+        instance = json.loads(get(registry.port, "/services/orders-0"))["instances"][0]
+        size = len(json.dumps({"instance": instance, "term": 1}, separators=(",", ":")))
+        with Bare(register=size) as bare:
+            row = await compare(
+                "registrations",
+                Side(registry, lambda: HttpLoad(registry.port, fresh, 201)),
+                Side(bare, lambda: HttpLoad(bare.port, same, 201)),
+                options,
+            )
+    return Result(
+        rows=[row],
+        limit="a bare aiohttp application that reads the same bodies and answers with as many prepared bytes",
+        notes=[
+            f"{CONNECTIONS} connections, one request under way on each; every instance is new; no subscribers"
+        ],
+    )

@@ -1,0 +1,1 @@
+"""Benchmarks of replication and of durable writes through etcd."""

@@ -1,0 +1,199 @@
+"""Durable writes with three replicas and three members of etcd: writes per second, and the delay of a change.
+
+Many clients register persistent instances at one replica, each waiting for its response. The limit is the
+same transactions, sent to etcd by the same load. Then an override is written at one replica repeatedly, and
+the time until a subscriber of another replica has it is measured. All replicas and members share one core and
+one disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from functools import partial
+from itertools import count, cycle
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from benchmarks.clients.http_load import HttpLoad, request
+from benchmarks.clients.web_socket import WebSocket, connect, masked
+from benchmarks.harness import sample_instances
+from benchmarks.harness.comparison import Options, Side, compare
+from benchmarks.harness.etcd import MEMBERS, Etcd
+from benchmarks.harness.replicas import COUNT, Replicas
+from benchmarks.harness.report import Result, Row, Spread
+from benchmarks.registry.push_latency import percentile
+from rollbook import protocol
+from rollbook.model.records import Check, PersistentInstance
+from rollbook_registry.naming.record_kinds import Override, OverrideChange, PersistentInstanceChange
+from rollbook_registry.storage.core import codec
+from rollbook_registry.storage.etcd.core import json_codec
+
+if TYPE_CHECKING:
+    from rollbook_registry.storage.core.record_kind import RecordChange
+
+WRITERS: Final = (1, 100)
+INSTANCES: Final = 1000
+"""Each is written repeatedly."""
+
+CHANGES: Final = 200
+WARM_UP: Final = 20
+SERVICE: Final = "orders"
+PATIENCE: Final = 10.0
+
+_encode = msgspec.msgpack.Encoder().encode
+_answers = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
+
+
+def _registration_request(number: int) -> bytes:
+    """Return the request that registers a persistent instance."""
+    entry = sample_instances.entry(number, f"stock-{number // sample_instances.PER_SERVICE}")
+    body = {
+        "ip": entry.ip,
+        "port": entry.port,
+        "instance_id": entry.instance_id,
+        "metadata": entry.metadata,
+        "ephemeral": False,
+        "check": {"type": "none"},
+    }
+    return request("POST", f"/services/{entry.service}/instances", json.dumps(body).encode())
+
+
+def _transaction(change: RecordChange) -> bytes:
+    """Return the registry's request to etcd for it."""
+    body = json_codec.encode_txn_request([([codec.encode_record(change)], {})], prefix=b"/limit/")
+    return request("POST", json_codec.TXN_PATH, body)
+
+
+def _etcd_request(number: int) -> bytes:
+    entry = msgspec.structs.replace(
+        sample_instances.entry(number, f"stock-{number // sample_instances.PER_SERVICE}"), ephemeral=False
+    )
+    return _transaction(
+        PersistentInstanceChange(entry.ref, PersistentInstance(entry=entry, check=Check(type="none")))
+    )
+
+
+class _Asking:
+    """A connection with one pending request."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader = reader
+        self._writer = writer
+
+    async def ask(self, request: bytes) -> None:
+        """Send a request, and wait for the response.
+
+        Raises:
+            RuntimeError: its status is not the expected one.
+        """
+        self._writer.write(request)
+        head = await self._reader.readuntil(b"\r\n\r\n")
+        body = await self._reader.readexactly(int(head.lower().split(b"content-length: ")[1].split(b"\r")[0]))
+        if not head.startswith(b"HTTP/1.1 200"):
+            raise RuntimeError(f"expected 200, got {head!r} {body!r}")
+
+    def close(self) -> None:
+        self._writer.close()
+
+
+async def _asking(port: int) -> _Asking:
+    return _Asking(*await asyncio.open_connection("127.0.0.1", port))
+
+
+class _Follower:
+    """A subscriber that records when a change arrives."""
+
+    def __init__(self) -> None:
+        self.came = 0.0
+        self.news = asyncio.Event()
+        self._socket: WebSocket | None = None
+
+    async def start(self, port: int) -> None:
+        self._socket = await connect(port, self._on_message)
+        self._socket.write(masked(_encode(protocol.Subscribe(id=1, service=SERVICE))))
+        await self.news.wait()
+
+    def _on_message(self, socket: WebSocket, payload: bytes) -> None:
+        now = time.perf_counter()
+        answer = _answers.decode_registry_frame(payload)
+        if isinstance(answer, protocol.Snapshot | protocol.Delta):
+            socket.write(masked(_encode(protocol.Ack(service=SERVICE, revision=answer.revision))))
+            self.came = now
+            self.news.set()
+
+    def close(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
+
+
+async def _measure_notifications(replicas: Replicas, etcd: Etcd, options: Options) -> list[Row]:
+    """Measure the time of an override from one replica to a subscriber of another."""
+    one, other, _ = replicas.all
+    await sample_instances.register(one.port, range(1), SERVICE)
+    key = f"{sample_instances.address(0)}:{sample_instances.PORT}:DEFAULT"
+    entry = sample_instances.entry(0, SERVICE)
+    follower, ours, limit = _Follower(), await _asking(one.port), await _asking(etcd.members[0].port)
+    found: list[list[float]] = []
+    bare: list[list[float]] = []
+    async with asyncio.timeout(PATIENCE):
+        await follower.start(other.session_port)
+    weights = count(2)
+    for round_ in range(options.rounds + 1):
+        found.append([])
+        bare.append([])
+        for _ in range(CHANGES // options.rounds if round_ else WARM_UP):
+            weight = next(weights)
+            body = json.dumps({"weight": weight}).encode()
+            follower.news.clear()
+            began = time.perf_counter()
+            async with asyncio.timeout(PATIENCE):
+                await ours.ask(request("PUT", f"/services/{SERVICE}/instances/{key}/override", body))
+                await follower.news.wait()
+            found[-1].append((follower.came - began) * 1000)
+            override = Override(weight=weight, at=time.time())
+            began = time.perf_counter()
+            await limit.ask(_transaction(OverrideChange(entry.ref, override)))
+            bare[-1].append((time.perf_counter() - began) * 1000)
+    for end in (follower, ours, limit):
+        end.close()
+    return [
+        Row(
+            name=f"an override until another replica's subscriber has it: {name}",
+            unit="ms",
+            ours=Spread(tuple(percentile(r, share) for r in found[1:])),
+            limit=Spread(tuple(percentile(r, share) for r in bare[1:])),
+        )
+        for name, share in (("p50", 0.5), ("p99", 0.99))
+    ]
+
+
+async def run(options: Options) -> Result:
+    ours = [_registration_request(n) for n in range(INSTANCES)]
+    theirs = [_etcd_request(n) for n in range(INSTANCES)]
+    rows = []
+    with (
+        Etcd() as etcd,
+        Replicas({**sample_instances.LONG, "ROLLBOOK_ETCD_ENDPOINTS": etcd.endpoints}) as replicas,
+    ):
+        replica, member = replicas.all[0], etcd.members[0]
+        rows += [
+            await compare(
+                f"persistent instances, {writers} at a time",
+                Side(replica, partial(HttpLoad, replica.port, cycle(ours), 201, connections=writers)),
+                Side(member, partial(HttpLoad, member.port, cycle(theirs), connections=writers)),
+                options,
+            )
+            for writers in WRITERS
+        ]
+        rows += await _measure_notifications(replicas, etcd, options)
+    return Result(
+        rows=rows,
+        limit="the same transactions, sent to etcd by the same load; of an override: until etcd answers it",
+        notes=[
+            f"{COUNT} replicas and {MEMBERS} members on one core and one disk; each commit is flushed",
+            f"{CHANGES} overrides, one at a time",
+        ],
+    )

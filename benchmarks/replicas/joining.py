@@ -1,0 +1,122 @@
+"""How long a new replica takes to load a large catalog and to answer clients.
+
+It has no snapshot, and gets every lease from the others. For comparison, a similar process reads and decodes
+as many records from a file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+import tempfile
+import time
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from benchmarks.clients.http_load import get
+from benchmarks.harness import sample_instances
+from benchmarks.harness.process import Process
+from benchmarks.harness.replicas import COUNT, PATIENCE, Replicas, instances
+from benchmarks.harness.report import Result, Row, Spread
+from rollbook_registry.naming.leases import EntryRecord, LeaseKind, LeaseWrite, http_lease_id
+
+if TYPE_CHECKING:
+    from benchmarks.harness.comparison import Options
+
+INSTANCES: Final = 100_000
+STARTS: Final = 3
+INTERVAL: Final = 0.002
+"""Seconds between readiness checks of a replica."""
+
+_SETTINGS: Final = {**sample_instances.LONG, "ROLLBOOK_MAX_INSTANCES": str(2 * INSTANCES)}
+
+
+async def _taken_back(replicas: Replicas) -> None:
+    """Wait until the others have the new replica's own leases. Until then they treat it as lost."""
+    others, newcomer = replicas.all[:-1], str(COUNT - 1)
+    async with asyncio.timeout(PATIENCE):
+        for other in others:
+            while True:
+                own = json.loads(get(other.port, "/cluster"))["streams"].get(newcomer)
+                if own is not None and own["complete"] and own["orphaned"] is None:
+                    break
+                await asyncio.sleep(0.1)
+
+
+async def _starts(replicas: Replicas) -> tuple[Spread, Spread | None]:
+    """Start a replica without a disk repeatedly.
+
+    Returns:
+        The time until it answered, and the processor time used by then.
+    """
+    newcomer = replicas.all[-1]
+    took, used = [], []
+    for _ in range(STARTS):
+        newcomer.end()
+        newcomer.forget()
+        began = time.perf_counter()
+        newcomer.start(beside=True)
+        await asyncio.to_thread(newcomer.wait_ready, INTERVAL)
+        took.append(time.perf_counter() - began)
+        if (cpu := newcomer.cpu_seconds) is not None:
+            used.append(cpu)
+        if (count := instances(newcomer)) != INSTANCES:
+            raise RuntimeError(f"the new replica has {count} instances of {INSTANCES}")
+        await _taken_back(replicas)
+    return Spread(tuple(took)), Spread(tuple(used)) if used else None
+
+
+_DECODING: Final = """
+import sys
+from pathlib import Path
+import msgspec
+from rollbook_registry.naming.leases import LeaseWrite
+msgspec.msgpack.decode(Path(sys.argv[1]).read_bytes(), type=list[LeaseWrite])
+"""
+
+
+def _decodes() -> Spread:
+    """Return the time of a process that starts, reads and decodes as many records."""
+    writes = []
+    for n in range(INSTANCES):
+        entry = sample_instances.entry(n, sample_instances.service(n))
+        record = EntryRecord(entry=entry, order=n, since=n, term=1)
+        writes.append(
+            LeaseWrite(
+                id=http_lease_id(entry.ref), kind=LeaseKind.HTTP, term=1, n=1, whole=True, put=[record]
+            )
+        )
+    took = []
+    with tempfile.NamedTemporaryFile(prefix="rollbook-bench-") as file:
+        file.write(msgspec.msgpack.encode(writes))
+        file.flush()
+        for _ in range(STARTS):
+            process = Process(sys.executable, "-c", _DECODING, file.name, name="decoding")
+            began = time.perf_counter()
+            process.start()
+            try:
+                if process.wait():
+                    raise RuntimeError("the records could not be decoded")
+                took.append(time.perf_counter() - began)
+            finally:
+                process.stop()
+    return Spread(tuple(took))
+
+
+async def run(options: Options) -> Result:
+    del options  # the number of starts is its own
+    with Replicas(_SETTINGS) as replicas:
+        await replicas.fill(range(INSTANCES))
+        ready, used = await _starts(replicas)
+    name = f"until a new replica has {INSTANCES:,} and answers"
+    more = {"processor time": used}
+    return Result(
+        rows=[Row(name=name, unit="s", ours=ready, limit=_decodes(), more=more)],
+        limit="a process that reads as many records from a file",
+        notes=[
+            f"{COUNT} replicas; each instance has a lease of its own",
+            "the new replica has a core of its own, the others share one",
+        ],
+    )

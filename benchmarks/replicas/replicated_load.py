@@ -1,0 +1,82 @@
+"""Load on three replicas and on a single registry: heartbeats, registrations and lists of plain HTTP clients.
+
+Both get the same load, with each connection to one replica. All share one core, so the difference is the cost
+of replication. With a core each, three replicas answer three times as much.
+"""
+
+from __future__ import annotations
+
+import itertools
+from typing import TYPE_CHECKING, Final
+
+from benchmarks.clients.http_load import CONNECTIONS, HttpLoad, request
+from benchmarks.harness import sample_instances
+from benchmarks.harness.comparison import Options, Side, compare
+from benchmarks.harness.process import Registry
+from benchmarks.harness.replicas import COUNT, Replicas
+from benchmarks.harness.report import Result
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from benchmarks.harness.comparison import Load
+    from benchmarks.harness.report import Row
+
+INSTANCES: Final = 1000
+EACH: Final = CONNECTIONS // COUNT
+
+
+class Divided:
+    """One load, divided among several registries.
+
+    Args:
+        loads: of each registry.
+    """
+
+    def __init__(self, loads: list[HttpLoad]) -> None:
+        self._loads = loads
+
+    async def start(self) -> None:
+        for load in self._loads:
+            await load.start()
+
+    def done(self) -> int:
+        """Return the number of all responses."""
+        return sum(load.done() for load in self._loads)
+
+    async def stop(self) -> None:
+        for load in self._loads:
+            await load.stop()
+
+
+async def run(options: Options) -> Result:
+    heartbeats = [sample_instances.heartbeat(n) for n in range(INSTANCES)]
+    with Replicas(sample_instances.LONG) as replicas, Registry(sample_instances.LONG) as alone:
+        await sample_instances.register(replicas.all[0].port, range(INSTANCES))
+        await sample_instances.register(alone.port, range(INSTANCES))
+
+        async def row(name: str, ours: Iterator[bytes], limit: Iterator[bytes], status: int) -> Row:
+            def three() -> Load:
+                return Divided([HttpLoad(r.port, ours, status, connections=EACH) for r in replicas.all])
+
+            def one() -> Load:
+                return HttpLoad(alone.port, limit, status, connections=COUNT * EACH)
+
+            return await compare(name, Side(replicas, three), Side(alone, one), options)
+
+        lists = [request("GET", "/services/orders-1")]
+        # Each request registers an instance that is new to its side.
+        new, same = (map(sample_instances.registration, itertools.count(INSTANCES)) for _ in range(2))
+        rows = [
+            await row("beats", itertools.cycle(heartbeats), itertools.cycle(heartbeats), 202),
+            await row("lists of 10", itertools.cycle(lists), itertools.cycle(lists), 200),
+            await row("registrations", new, same, 201),
+        ]
+    return Result(
+        rows=rows,
+        limit="one registry that is alone, on the same core",
+        notes=[
+            f"{COUNT * EACH} connections, one request under way on each, divided among {COUNT} replicas",
+            "a beat that comes to another replica than its instance's owner is passed on",
+        ],
+    )

@@ -1,0 +1,144 @@
+"""Bytes that replicas send each other.
+
+The replicas count their messages without the headers of WebSocket (2 to 14 bytes each) and TCP.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from benchmarks.clients.http_load import HttpLoad, request
+from benchmarks.harness import sample_instances
+from benchmarks.harness.replicas import COUNT, Replicas
+from benchmarks.harness.report import Result, Row, Spread
+from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.replication.core import membership
+
+if TYPE_CHECKING:
+    from benchmarks.harness.comparison import Options
+
+SMALL: Final = 1000
+INSTANCES: Final = 100_000
+CHANGES: Final = 200
+ROUNDS: Final = 2
+SETTLE: Final = 0.2
+IDLE: Final = 10.0
+"""Seconds: two digest rounds."""
+
+TICK: Final = 0.25
+"""Seconds for which forwarded heartbeats are collected."""
+
+_SETTINGS: Final = {**sample_instances.LONG, "ROLLBOOK_MAX_INSTANCES": str(2 * INSTANCES)}
+
+
+class _Found:
+    """The figures of a catalog of one size."""
+
+    def __init__(self) -> None:
+        self.change: list[float] = []
+        self.idle: list[float] = []
+
+
+def _changed(number: int, weight: int) -> bytes:
+    """Return the request by which a client changes an instance's weight."""
+    entry = sample_instances.entry(number, sample_instances.service(number))
+    body = {
+        "ip": entry.ip,
+        "port": entry.port,
+        "instance_id": entry.instance_id,
+        "metadata": entry.metadata,
+        "weight": weight,
+    }
+    return request("POST", f"/services/{entry.service}/instances", json.dumps(body).encode())
+
+
+async def _traffic(replicas: Replicas, found: _Found) -> None:
+    """Measure the traffic of single changes, and of idle replicas."""
+    links = COUNT * (COUNT - 1)
+    for round_ in range(ROUNDS):
+        before = replicas.sent()["change"]
+        for n in range(CHANGES):
+            load = HttpLoad(replicas.all[0].port, iter([_changed(n, round_ + 2)]), 201)
+            await load.until(1)
+        await asyncio.sleep(SETTLE)
+        found.change.append((replicas.sent()["change"] - before) / CHANGES / (COUNT - 1))
+        began, before = time.perf_counter(), sum(replicas.sent().values())
+        await asyncio.sleep(IDLE)
+        sent = sum(replicas.sent().values()) - before
+        found.idle.append(sent / (time.perf_counter() - began) / links)
+
+
+async def _forwarded(replicas: Replicas) -> Spread:
+    """Send HTTP heartbeats to replicas that don't own the leases, and return the forwarded bytes of each."""
+    all_replicas = set(range(COUNT))
+    heartbeats = [
+        sample_instances.heartbeat(n)
+        for n in range(CHANGES, SMALL)  # the earlier instances have another term since they were changed
+        if membership.choose_lease_owner(
+            http_lease_id(sample_instances.entry(n, sample_instances.service(n)).ref), all_replicas
+        )
+        != 0
+    ]
+    found = []
+    for round_ in range(ROUNDS + 1):
+        before = replicas.sent().get("forward", 0)
+        await HttpLoad(replicas.all[0].port, iter(heartbeats), 202).until(len(heartbeats))
+        await asyncio.sleep(SETTLE + TICK)
+        if round_:  # the first heartbeat moves a lease to its owner
+            found.append((replicas.sent()["forward"] - before) / len(heartbeats))
+    return Spread(tuple(found))
+
+
+async def run(options: Options) -> Result:
+    del options  # the duration is its own
+    least = Spread(
+        (len(msgspec.msgpack.encode(sample_instances.entry(CHANGES, sample_instances.service(CHANGES)))),)
+    )
+    rows = []
+    with Replicas(_SETTINGS) as replicas:
+        there = 0
+        for size in (SMALL, INSTANCES):
+            await replicas.fill(range(there, size))
+            there = size
+            found = _Found()
+            await _traffic(replicas, found)
+            what = f"a catalog of {size:,}"
+            rows += [
+                Row(
+                    name=f"{what}: bytes to each replica for a change",
+                    unit="bytes",
+                    ours=Spread(tuple(found.change)),
+                    limit=least,
+                ),
+                Row(
+                    name=f"{what}: bytes a second to each replica at rest",
+                    unit="bytes",
+                    ours=Spread(tuple(found.idle)),
+                    limit=None,
+                ),
+            ]
+            if size == SMALL:
+                heartbeat = msgspec.msgpack.encode(
+                    http_lease_id(sample_instances.entry(CHANGES, sample_instances.service(CHANGES)).ref)
+                )
+                rows.append(
+                    Row(
+                        name="bytes for a forwarded beat",
+                        unit="bytes",
+                        ours=await _forwarded(replicas),
+                        limit=Spread((len(heartbeat),)),
+                    )
+                )
+    return Result(
+        rows=rows,
+        limit="the changed instance, or the name of the lease that beats",
+        notes=[
+            f"{COUNT} replicas; each instance has a lease of its own; beats are sent for one row only",
+            f"changes: {CHANGES}, one after the other; rest: {IDLE:g} s, two rounds of digests",
+        ],
+    )

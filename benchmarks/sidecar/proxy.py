@@ -1,0 +1,126 @@
+"""The sidecar's proxy: requests per second, and the time that it adds to each."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import statistics
+import sys
+import time
+from typing import TYPE_CHECKING, Final, cast
+
+from benchmarks.clients.http_load import CONNECTIONS, HttpLoad, request
+from benchmarks.harness import sample_instances
+from benchmarks.harness.comparison import Side, compare
+from benchmarks.harness.process import Process, Registry, Sidecar, free_port
+from benchmarks.harness.report import Result, Row, Spread
+
+if TYPE_CHECKING:
+    from benchmarks.harness.comparison import Options
+
+SIZES: Final = (200, 10_000)
+"""Bytes of the responses."""
+
+SINGLE: Final = 1000
+"""Consecutive requests in a round."""
+
+PATH: Final = "/proxy/orders/items/7?page=2"
+
+
+class Instance(asyncio.Protocol):
+    """An upstream that sends the same response to each request, which must arrive in one piece."""
+
+    answer = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.WriteTransport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        if not data.endswith(b"\r\n\r\n"):
+            raise RuntimeError(f"no whole request: {data!r}")
+        self._transport.write(Instance.answer)
+
+
+def _answer(size: int) -> bytes:
+    head = f"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {size}\r\n\r\n"
+    return head.encode() + b"x" * size
+
+
+async def run(options: Options) -> Result:
+    server = await asyncio.get_running_loop().create_server(Instance, "127.0.0.1", 0)
+    instance = int(server.sockets[0].getsockname()[1])
+    with Registry(sample_instances.LONG) as registry, Sidecar(registry.session_port) as sidecar:
+        entry = json.dumps({"ip": "127.0.0.1", "port": instance}).encode()
+        entered = iter([request("POST", "/services/orders/instances", entry)])
+        await HttpLoad(registry.port, entered, 201, connections=1).until(1)
+        port = free_port()
+        command = (sys.executable, "-m", "benchmarks.baselines.reverse_proxy", str(port), str(instance))
+        bare = Process(*command, name="bare_proxy", port=port)
+        requests = itertools.cycle([request("GET", PATH)])
+        rows = []
+        with bare:
+            for size in SIZES:
+                Instance.answer = _answer(size)
+                await _listening(port)
+                rows.append(
+                    await compare(
+                        f"answers of {size:,} bytes",
+                        Side(sidecar, lambda: HttpLoad(sidecar.port, requests)),
+                        Side(bare, lambda: HttpLoad(port, requests)),
+                        options,
+                    )
+                )
+            Instance.answer = _answer(SIZES[0])
+            rows.append(await _added(sidecar.port, port, instance, options))
+    server.close()
+    return Result(
+        rows=rows,
+        limit="a bare reverse proxy of thirty lines, with aiohttp's server and client, to one place",
+        notes=[
+            f"{CONNECTIONS} connections, one request under way on each; the load is the instance, too",
+            f"added time: the median of {SINGLE} requests in a row, less that of as many without a proxy",
+        ],
+    )
+
+
+async def _listening(port: int) -> None:
+    async with asyncio.timeout(10):
+        while True:
+            try:
+                _, writer = await asyncio.open_connection("127.0.0.1", port)
+            except ConnectionRefusedError:
+                await asyncio.sleep(0.05)
+            else:
+                writer.close()
+                return
+
+
+async def _added(sidecar: int, bare: int, instance: int, options: Options) -> Row:
+    """Measure the added time of both in turns."""
+    found: dict[int, list[float]] = {sidecar: [], bare: []}
+    for _ in range(options.rounds):
+        straight = await _median(instance)
+        for port, times in found.items():
+            times.append((await _median(port) - straight) * 1000)
+    return Row(
+        name="time added to a request, p50",
+        unit="ms",
+        ours=Spread(tuple(found[sidecar])),
+        limit=Spread(tuple(found[bare])),
+    )
+
+
+async def _median(port: int) -> float:
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    sent, times = request("GET", PATH), []
+    for _ in range(SINGLE):
+        began = time.perf_counter()
+        writer.write(sent)
+        head = await reader.readuntil(b"\r\n\r\n")
+        await reader.readexactly(SIZES[0])
+        times.append(time.perf_counter() - began)
+        if not head.startswith(b"HTTP/1.1 200"):
+            raise RuntimeError(head.decode(errors="replace"))
+    writer.close()
+    return statistics.median(times)

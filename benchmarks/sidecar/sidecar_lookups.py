@@ -1,0 +1,46 @@
+"""Lookups at the sidecar: ``GET /services/{service}`` and ``/pick`` with 10 and 100 instances."""
+
+from __future__ import annotations
+
+import itertools
+from typing import TYPE_CHECKING
+
+from benchmarks.clients.http_load import CONNECTIONS, HttpLoad, get, request
+from benchmarks.harness import sample_instances
+from benchmarks.harness.comparison import Options, Side, compare
+from benchmarks.harness.process import Bare, Registry, Sidecar
+from benchmarks.harness.report import Result
+
+if TYPE_CHECKING:
+    from benchmarks.harness.report import Row
+
+SIZES = (10, 100)
+
+
+async def run(options: Options) -> Result:
+    with Registry(sample_instances.LONG) as registry, Sidecar(registry.session_port) as sidecar:
+        rows = []
+        for size in SIZES:
+            service = f"of-{size}"
+            await sample_instances.register(registry.port, range(size), service)
+            rows.append(await _row(sidecar, f"/services/{service}", f"list of {size}", options))
+        rows += [
+            await _row(sidecar, f"/services/of-{size}/pick", f"pick of {size}", options) for size in SIZES
+        ]
+    return Result(
+        rows=rows,
+        limit="a bare aiohttp application that answers the same requests with as many prepared bytes",
+        notes=[f"{CONNECTIONS} connections, one request under way on each; the list does not change"],
+    )
+
+
+async def _row(sidecar: Sidecar, path: str, name: str, options: Options) -> Row:
+    answer = get(sidecar.port, path)
+    requests = itertools.cycle([request("GET", path)])
+    with Bare(list=len(answer), pick=len(answer)) as bare:
+        return await compare(
+            f"{name} ({len(answer):,} bytes)",
+            Side(sidecar, lambda: HttpLoad(sidecar.port, requests)),
+            Side(bare, lambda: HttpLoad(bare.port, requests)),
+            options,
+        )

@@ -1,0 +1,1 @@
+"""A soak test that keeps changing a fleet of instances."""
