@@ -14,7 +14,7 @@ FAULT_SECONDS ?= 240
 CONTAINER_TOOL ?= docker
 TAG ?= $(shell sed -n 's/^appVersion: "*\([^"]*\)"*$$/\1/p' charts/rollbook/Chart.yaml)
 # The demo, the benchmarks and the test helpers are not installed, so they are imported from the checkout.
-export PYTHONPATH := $(CURDIR)/tests/cluster:$(CURDIR)/tests/conformance:$(CURDIR)/tests/support:$(CURDIR)
+export PYTHONPATH := $(CURDIR)/tests/cluster:$(CURDIR)/tests/conformance:$(CURDIR)
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # Tests start hundreds of Python processes. Without cached bytecode, each would recompile every module.
 unexport PYTHONDONTWRITEBYTECODE

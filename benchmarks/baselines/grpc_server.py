@@ -1,7 +1,7 @@
 """The limit of Nacos' gRPC: a ``grpc.aio`` server that sends prepared bytes, to all streams or as an answer.
 
-``python -m benchmarks.baselines.grpc_server PORT BYTES``. It has the same two methods, and reads messages without parsing
-them.
+``python -m benchmarks.baselines.grpc_server PORT BYTES``. It has the same two methods, and reads messages
+without parsing them.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """The limit: a bare aiohttp server on uvloop that does nothing.
 
-``python -m benchmarks.baselines.http_server PORT [list=BYTES] [pick=BYTES] [register=BYTES] [nacos=BYTES] [follow=PORT]``. It
-accepts the same requests as the registry and the sidecar, at routes of the same form, and answers each
-with that many prepared bytes. Its WebSocket reads frames, whose first byte says what they are for:
+``python -m benchmarks.baselines.http_server PORT [list=BYTES] [pick=BYTES] [register=BYTES] [nacos=BYTES]
+[follow=PORT]``. It accepts the same requests as the registry and the sidecar, at routes of the same form, and
+answers each with that many prepared bytes. Its WebSocket reads frames, whose first byte says what they are
+for:
 
     D...       discard it
     P...       answer it with itself, as a ping

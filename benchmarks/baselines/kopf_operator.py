@@ -1,7 +1,7 @@
-"""``python -m benchmarks.baselines.kopf_operator KUBECONFIG PORT``: a kopf operator with an empty handler for the same
-pods.
+"""The baseline for the operator: a kopf operator that watches the same pods with an empty handler.
 
-Apart from the selection of pods it has kopf's default settings. It answers at the port while it runs.
+Run it as ``python -m benchmarks.baselines.kopf_operator KUBECONFIG PORT``. It uses kopf's default settings,
+and responds on the port while it is running.
 """
 
 from __future__ import annotations

@@ -4,4 +4,4 @@ import functools
 
 from benchmarks.capacity import installation
 
-run = functools.partial(capacity.measure, with_etcd=True)
+run = functools.partial(installation.measure, with_etcd=True)

@@ -1,4 +1,4 @@
-"""``python -m benchmarks.harness.lean_program MODULE``: a program as in its image, without the development packages.
+"""Runs a program as in its image, without the development packages. The argument is its module.
 
 structlog loads ``rich`` and ``greenlet`` if they are installed, which takes 3 MiB and a fifth of a sidecar's
 start time.

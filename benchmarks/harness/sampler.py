@@ -1,4 +1,4 @@
-"""A sampling profiler: ``python -m benchmarks.harness.sampler OUT PROGRAM ARGUMENT...`` runs a Python program.
+"""A sampling profiler, which runs as ``python -m benchmarks.harness.sampler OUT PROGRAM ARGUMENT...``.
 
 It records the main thread's position for every millisecond of processor time, or as often as the system's
 timer allows. At the end it writes each function's share of the samples to OUT, alone and with its callees,

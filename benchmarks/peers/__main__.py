@@ -26,7 +26,7 @@ from benchmarks.harness import machine, process
 from benchmarks.harness.comparison import Options, Round, Side, measure_round
 from benchmarks.harness.report import Spread, number
 from benchmarks.nacos.nacos_grpc import GrpcRegistry
-from benchmarks.peers import servers as peer_servers
+from benchmarks.peers import servers
 from benchmarks.peers.requests import CONFIGS, Requests, make_nacos_requests, make_own_requests
 from benchmarks.peers.subscribers import ConfigListener, Subscribers
 from rollbook_common.program.system_resources import raise_descriptor_limit
@@ -318,19 +318,19 @@ def _parse() -> argparse.Namespace:
         "--nacos",
         type=Path,
         metavar="DIRECTORY",
-        help=f"the unpacked release {peer_servers.NACOS_VERSION}; without it, Nacos is left out",
+        help=f"the unpacked release {servers.NACOS_VERSION}; without it, Nacos is left out",
     )
     parser.add_argument("--network-is-private", action="store_true", help=argparse.SUPPRESS)
     given = parser.parse_args()
-    if given.nacos is not None and not (given.nacos / peer_servers.NACOS_JAR).is_file():
-        parser.error(f"--nacos {given.nacos} has no {peer_servers.NACOS_JAR}")
+    if given.nacos is not None and not (given.nacos / servers.NACOS_JAR).is_file():
+        parser.error(f"--nacos {given.nacos} has no {servers.NACOS_JAR}")
     return given
 
 
 def main() -> None:
     given = _parse()
     if not given.network_is_private:
-        _enter_private_network("--r-nacos", str(given.r_nacos or peer_servers.install_r_nacos()))
+        _enter_private_network("--r-nacos", str(given.r_nacos or servers.install_r_nacos()))
     # A requested end leaves the ``with`` blocks, which stop the servers.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     machine.pin_load()
@@ -339,14 +339,14 @@ def main() -> None:
         Peer(OWN, GrpcRegistry, make_own_requests()),
         Peer("Rollbook", GrpcRegistry, nacos_requests),
         Peer(
-            f"r-nacos {peer_servers.R_NACOS_VERSION}",
-            lambda: peer_servers.RNacos(given.r_nacos),
+            f"r-nacos {servers.R_NACOS_VERSION}",
+            lambda: servers.RNacos(given.r_nacos),
             nacos_requests,
         ),
     ]
     if given.nacos is not None:
-        name, home = f"Nacos {peer_servers.NACOS_VERSION}", given.nacos.resolve()
-        peers.append(Peer(name, lambda: peer_servers.Nacos(home), nacos_requests, compiles=True))
+        name, home = f"Nacos {servers.NACOS_VERSION}", given.nacos.resolve()
+        peers.append(Peer(name, lambda: servers.Nacos(home), nacos_requests, compiles=True))
     watch, began = machine.Watch(), time.monotonic()
     figures = uvloop.run(compare_peers(peers, given.parts, QUICK if given.quick else Scale()))
     others = watch.others()

@@ -1,6 +1,6 @@
 """Render the table in ``docs/reference/benchmarks.md`` that compares Rollbook with other registries.
 
-All values come from a single run of :mod:`benchmarks.peers.measurements`. Its result file identifies rows and columns by
+All values come from a single run of :mod:`benchmarks.peers`. Its result file identifies rows and columns by
 short names, which :data:`LABELS` maps to the labels shown on the page.
 """
 

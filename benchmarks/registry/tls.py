@@ -13,6 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from tests.support.network.certificates import Authority
+
 from benchmarks.clients.http_load import CONNECTIONS, HttpLoad, request
 from benchmarks.harness import machine, sample_instances
 from benchmarks.harness.comparison import Side, compare
@@ -20,7 +22,6 @@ from benchmarks.harness.process import Registry
 from benchmarks.harness.report import Result, Row, Spread
 from benchmarks.registry.session_beats import PATIENCE, Publisher, Publishers
 from benchmarks.registry.sessions import SETTLE, BenchmarkSession, open_all
-from tlskit import Authority
 
 if TYPE_CHECKING:
     import ssl

@@ -1,8 +1,8 @@
 """Push across replicas: the time from a registration at one of three until another's subscribers have it.
 
-It is measured like :mod:`benchmarks.registry.push_latency`. All three replicas share one core. The limit is two bare
-servers: the first gets a frame of the same size and broadcasts as many bytes to the second, which forwards
-them to as many WebSockets.
+It is measured like :mod:`benchmarks.registry.push_latency`. All three replicas share one core. The limit is
+two bare servers: the first gets a frame of the same size and broadcasts as many bytes to the second, which
+forwards them to as many WebSockets.
 """
 
 from __future__ import annotations

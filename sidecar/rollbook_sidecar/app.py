@@ -27,8 +27,7 @@ from rollbook_sidecar.api.lookups import LookupApi
 from rollbook_sidecar.discovery.cache import ServiceCache
 from rollbook_sidecar.discovery.cache_file import CacheFile
 from rollbook_sidecar.discovery.picker import InstancePicker, ZoneDetector
-from rollbook_sidecar.lifecycle import health_checks as health
-from rollbook_sidecar.lifecycle import own_address, registration
+from rollbook_sidecar.lifecycle import health_checks, own_address, registration
 from rollbook_sidecar.lifecycle.drain import Drain
 from rollbook_sidecar.lifecycle.registration import Registrar
 from rollbook_sidecar.metrics import SidecarMetrics
@@ -304,7 +303,7 @@ class Sidecar:
 
     async def _monitor_application(self, entries: Sequence[Entry]) -> None:
         settings = self.settings
-        monitors: list[health.HealthMonitor] = []
+        monitors: list[health_checks.HealthMonitor] = []
 
         def mark_restarting() -> None:
             for monitor in monitors:
@@ -312,13 +311,13 @@ class Sidecar:
 
         self.drain.on_drain_start = mark_restarting
         async with asyncio.TaskGroup() as tasks:
-            for target in health.list_check_targets(settings, entries):
+            for target in health_checks.list_check_targets(settings, entries):
                 health_state = HealthState(
                     failures=settings.check_failures,
                     successes=settings.check_successes,
                     interval=settings.check_interval,
                 )
-                monitor = health.HealthMonitor(
+                monitor = health_checks.HealthMonitor(
                     target, health_state, self.registrar.update_health, timeout=settings.check_timeout
                 )
                 monitors.append(monitor)

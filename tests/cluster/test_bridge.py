@@ -10,12 +10,12 @@ import urllib.error
 import urllib.request
 
 import pytest
+from tests.support.network.certificates import Authority
 
 from scenes.config_center import InstalledRegistry
 from scenes.release import RELEASE_NAMESPACE, installed, upgrade
 from scenes.stage import POD_SECURITY, SECURITY, Stage, following, wait_until
 from scenes.volumes import volumes
-from tlskit import Authority
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 

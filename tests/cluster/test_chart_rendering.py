@@ -18,12 +18,12 @@ import kubernetes_validate
 import msgspec
 import pytest
 import yaml
+from tests.support.network.certificates import Authority
 
 from rollbook_bridge.cli import main as bridge_command
 from rollbook_bridge.settings import BridgeSettings
 from rollbook_registry.tools.etcd.cli import main as etcd
 from scenes import third_party_kinds
-from tlskit import Authority
 
 CHART = Path(__file__).parents[2] / "charts" / "rollbook"
 

@@ -18,9 +18,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from benchmarks.cluster import endpoint_slices
 from benchmarks.harness.comparison import Options
+from tests.support.programs.processes import RegistryProcess
 
 from clusters import UnsupportedError
-from processkit import RegistryProcess
 from rollbook import Client, Entry
 from scenes.config_center import InstalledRegistry
 from scenes.control_plane import OperatorProcess

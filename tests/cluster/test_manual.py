@@ -8,9 +8,9 @@ import re
 import sys
 
 import pytest
+from tests.support.programs.doc_examples import ROOT, blocks, commands
 
 from clusters.tools import run, tool_env
-from pageskit import ROOT, blocks, commands
 from rollbook_operator.core.resource_kinds import API_GROUP, ResourceKind
 from scenes import etcd
 from scenes.stage import wait_until

@@ -7,9 +7,9 @@ import time
 import pytest
 import pytest_asyncio
 import yaml
+from tests.support.network.ports import free_port
+from tests.support.programs.processes import RegistryProcess
 
-from ports import free_port
-from processkit import RegistryProcess
 from rollbook.client import Client
 from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_registry.discovery.snapshots.core import snapshot_format

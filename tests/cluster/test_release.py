@@ -14,8 +14,9 @@ import time
 
 import aiohttp
 import pytest
+from tests.support.network.certificates import Authority
+from tests.support.programs.processes import RegistryProcess
 
-from processkit import RegistryProcess
 from rollbook.client import Client
 from rollbook.errors import Problem
 from rollbook_common.kubernetes.kubernetes_api import JSON_PATCH, STRATEGIC_MERGE_PATCH, KubeApi, KubeError
@@ -27,7 +28,6 @@ from scenes.control_plane import Pods, Watcher
 from scenes.release import CHART, WITH_LEGACY_NAMES, WITHOUT_RESOURCES, left_behind
 from scenes.release_processes import PartProcess, Release
 from scenes.rights_recorder import Recorder, Right
-from tlskit import Authority
 
 pytestmark = pytest.mark.thorough
 

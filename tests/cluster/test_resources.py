@@ -10,8 +10,8 @@ import secrets
 import pytest
 import pytest_asyncio
 import yaml
+from tests.support.programs.doc_examples import blocks
 
-from pageskit import blocks
 from rollbook_common.kubernetes.kubernetes_api import MERGE_PATCH, KubeError
 from rollbook_operator.core.resource_kinds import API_PATH, ResourceKind
 from scenes.control_plane import ControlPlane, Pods, until

@@ -15,8 +15,8 @@ from typing import NoReturn
 
 import pytest
 import pytest_asyncio
+from tests.support.storage import etcd_cluster
 
-import etcdkit
 from clusters.api import ClusterError
 from rollbook import Client
 from sdks import BUILDS, GRPC_BUILDS, KINDS, BuildError, FaultyProxy, MissingError, Registry, Replicas, Sdk
@@ -62,7 +62,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
                 problems[name] = error
         if any("etcd" in getattr(item, "fixturenames", ()) for item in session.items):
             try:
-                etcdkit.program()
+                etcd_cluster.program()
             except ClusterError as error:
                 problems["etcd"] = error
 
@@ -188,7 +188,7 @@ async def replicas(tmp_path, request):
 @pytest_asyncio.fixture(loop_scope="session")
 async def etcd(tmp_path, request):
     _check(request.config, "etcd")
-    async with etcdkit.Etcd(tmp_path / "etcd") as etcd:
+    async with etcd_cluster.Etcd(tmp_path / "etcd") as etcd:
         yield etcd
 
 

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 import pytest_asyncio
+from tests.support.nacos.bridged_registries import BridgeProcess
 
-from bridgekit import BridgeProcess
 from sdks import Registry
 from sdks.frameworks import APPLICATION_LEVEL, INTERFACE, Applications, wait_for_providers
 from sdks.registry_process import until

@@ -16,8 +16,8 @@ import aiohttp
 import grpc
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
+from tests.support.nacos.grpc_client import connected
 
-from grpckit import connected
 from sdks import GRPC, HTTP, KINDS, SdkError, until
 from sdks.registry_process import OFFSET
 

@@ -6,10 +6,10 @@ import asyncio
 import json
 
 import pytest
+from tests.support.configs.zip_files import make_zip, upload_zip
+from tests.support.nacos.http_client import Nacos
 
-from nacoskit import Nacos
 from sdks.client_process import entry
-from zipkit import make_zip, upload_zip
 
 METHODS = ",".join(f"findCustomerOrdersByRegionAndStatus{n}" for n in range(280))
 

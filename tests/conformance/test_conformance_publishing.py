@@ -8,8 +8,8 @@ import asyncio
 import contextlib
 
 import pytest
+from tests.support.network.ports import free_port
 
-from ports import free_port
 from rollbook import Entry
 from sdks import GRPC, HTTP, KINDS, entry
 

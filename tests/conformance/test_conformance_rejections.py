@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 
 import pytest
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.registry.servers import starter
 
-from apiserverkit import ApiServer, Key
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from sdks import Sdk, SdkError, entry
 from sdks.registry_process import OFFSET, free_pair
-from serverkit import starter
 
 
 @pytest.mark.parametrize("sdk", ["python", pytest.param("java", marks=pytest.mark.thorough)])

@@ -7,8 +7,8 @@ import contextlib
 import socket
 
 import pytest
+from tests.support.programs.debian_packages import unpacked
 
-from debkit import unpacked
 from sdks import entry
 from sdks.registry_process import OFFSET, free_pair, until
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.network.certificates import Authority
 
 from sdks import entry
-from tlskit import Authority
 
 
 def tls_settings(kind, authority):

@@ -9,9 +9,9 @@ import sys
 
 import pytest
 import pytest_asyncio
+from tests.support.network.ports import free_port
+from tests.support.programs.processes import LoggedProcess
 
-from ports import free_port
-from processkit import LoggedProcess
 from rollbook import Client, Entry
 from rollbook_common.grpc.xds_bootstrap import make_xds_bootstrap
 from sdks import GRPC_BUILDS, until

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import pytest
-
-import consolekit
-from registryfixtures import *  # noqa: F403
+from tests.support.console import chromium
+from tests.support.registry.fixtures import *  # noqa: F403
 
 
 @pytest.fixture
 async def browser():
-    if consolekit.find_chromium() is None:
+    if chromium.find_chromium() is None:
         pytest.skip("there is no Chromium; tests/console/install-chromium.sh installs it")
-    async with consolekit.browser() as running:
+    async with chromium.browser() as running:
         yield running
 
 

@@ -1,6 +1,6 @@
 """Saves pictures of every page of the console, and names what is hard to read or to touch on them.
 
-PYTHONPATH=tests/support .venv/bin/python tests/console/screenshots.py DIRECTORY [PART-OF-A-NAME ...]
+PYTHONPATH=. .venv/bin/python tests/console/screenshots.py DIRECTORY [PART-OF-A-NAME ...]
 """
 
 from __future__ import annotations
@@ -17,15 +17,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 import structlog
+from tests.support.console import chromium
+from tests.support.console import page_checks, shop_data
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.registry.logins import SECRET
+from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import starter
 
-import consolekit
-import pagechecks
-import shopsamples
-from apiserverkit import ApiServer, Key
-from loginkit import SECRET
-from replicakit import replicas
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from serverkit import starter
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -133,7 +132,7 @@ SHOP = (
     Shot("service-down-dismiss", f"{SERVICES}/invoices-pdf/dismiss"),
     Shot("service-dips", f"{SERVICES}/thumbnails"),
     Shot("service-odd-names", f"{SERVICES}/%3Cb%3Epromo%26amp%3B%3Cb%3E"),
-    Shot("service-long-name", f"/console/services/public/DUBBO_GROUP/{shopsamples.LONG_NAME}"),
+    Shot("service-long-name", f"/console/services/public/DUBBO_GROUP/{shop_data.LONG_NAME}"),
     Shot("service-hosts", f"{SERVICES}/search"),
     Shot("service-records", f"{SERVICES}/postgres"),
     Shot("service-unknown", f"{SERVICES}/Orderz"),
@@ -229,13 +228,13 @@ async def run_registries(directory: Path):
     async with api_server.server, starter(directory) as start, replicas(directory, 3) as cluster:
         api = ApiServerClient(api_server.url, ssl_context=None, token="own")
         accounts = {"auth": "kubernetes", "nacos_auth": True, "administrator_accounts": ("ops/admin",)}
-        shop = await start(api, data_dir=directory / "shop", **accounts, **shopsamples.SETTINGS)
+        shop = await start(api, data_dir=directory / "shop", **accounts, **shop_data.SETTINGS)
         token = key.token(account="ops/admin", uid="")
-        shopsamples.fill_with_services(shop)
-        await shopsamples.fill_with_records(shop, token)
-        await shopsamples.fill_with_configs(shop, token)
-        shopsamples.fill_with_outage(shop)
-        await shopsamples.follow_as_clients(shop, token)
+        shop_data.fill_with_services(shop)
+        await shop_data.fill_with_records(shop, token)
+        await shop_data.fill_with_configs(shop, token)
+        shop_data.fill_with_outage(shop)
+        await shop_data.follow_as_clients(shop, token)
         replica, peer = await cluster.ready(0, 1)  # the third replica stays down
         client = await peer.client()
         await client.subscribe("orders")
@@ -277,7 +276,7 @@ async def take_pictures(browser, registry, shots, directory: Path) -> dict[str, 
                 await page.emulate_media(color_scheme=scheme)
                 picture = f"{scheme}-{size}/{shot.name}.png"
                 await page.screenshot(path=directory / picture, full_page=True)
-                for fault in await pagechecks.find_faults(page):
+                for fault in await page_checks.find_faults(page):
                     faults[fault].append(picture)
         await contexts[shot.viewer].clear_cookies(name="rollbook-namespace")
         await page.close()
@@ -311,7 +310,7 @@ async def main(directory: Path, wanted: list[str]) -> bool:
     """Return whether the pages have no faults."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     with tempfile.TemporaryDirectory() as data:
-        async with run_registries(Path(data)) as registries, consolekit.browser() as browser:
+        async with run_registries(Path(data)) as registries, chromium.browser() as browser:
             faults = {}
             for registry, shots in registries:
                 chosen = [shot for shot in shots if not wanted or any(part in shot.name for part in wanted)]

@@ -6,14 +6,14 @@ import functools
 import random
 
 from playwright.async_api import expect
+from tests.support.registry.logins import CHEAP, start_with_users
+from tests.support.registry.servers import until
 
-from loginkit import CHEAP, start_with_users
 from rollbook.model import Entry
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, make_user_identity
 from rollbook_registry.auth.core.role_records import Grant, RoleRecord
 from rollbook_registry.auth.password_check import PasswordHasher
 from rollbook_registry.naming.leases import http_lease_id
-from serverkit import until
 
 PASSWORD = "correct horse"
 

@@ -7,13 +7,12 @@ import time
 
 import pytest
 from playwright.async_api import expect
+from tests.support.console import page_checks, shop_data
+from tests.support.console.chromium import fill_with_samples, register
+from tests.support.registry.catalog import an_entry
+from tests.support.registry.servers import starter
 
-import pagechecks
-import shopsamples
-from consolekit import fill_with_samples, register
-from registrykit import an_entry
 from rollbook_registry.naming.leases import http_lease_id
-from serverkit import starter
 
 ORDERS = "/console/services/public/DEFAULT_GROUP/orders"
 
@@ -186,14 +185,14 @@ async def test_markup_in_texts_is_only_text(registry, page):
 
 async def test_pages_are_easy_to_read_and_to_touch(start, page):
     """``screenshots.py`` checks all pages, and takes minutes."""
-    registry = await start(**shopsamples.SETTINGS)
-    shopsamples.fill_with_services(registry)
+    registry = await start(**shop_data.SETTINGS)
+    shop_data.fill_with_services(registry)
     for path in ("/", "/console/services", ORDERS, "/console/register", "/console/configs"):
         await page.goto(registry.url + path)
         for width, scheme in ((390, "light"), (390, "dark"), (1280, "dark"), (1280, "light")):
             await page.set_viewport_size({"width": width, "height": 800})
             await page.emulate_media(color_scheme=scheme)
-            assert (path, width, scheme, await pagechecks.find_faults(page)) == (path, width, scheme, [])
+            assert (path, width, scheme, await page_checks.find_faults(page)) == (path, width, scheme, [])
 
 
 async def test_five_thousand_services_are_fast(registry, page):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from deliverykit import running_application, running_sidecar, wait_for_states
+from tests.support.sidecar.config_delivery import running_application, running_sidecar, wait_for_states
 
 
 async def test_an_open_page_shows_a_failed_reload_and_the_recovery(registry, page, tmp_path):

@@ -7,9 +7,8 @@ from datetime import datetime, timedelta
 
 import pytest
 from playwright.async_api import expect
-
-from consolekit import register
-from shopsamples import lose_service
+from tests.support.console.chromium import register
+from tests.support.console.shop_data import lose_service
 
 PATIENCE = 30_000
 

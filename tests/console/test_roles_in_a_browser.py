@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from playwright.async_api import expect
+from tests.support.registry.logins import SECRET, start_with_users
 
-from loginkit import SECRET, start_with_users
 from rollbook_registry.auth.core.role_records import ServiceGrant
 
 

@@ -14,11 +14,10 @@ import aiohttp
 import hypothesis
 import pytest
 from aiohttp.test_utils import TestServer
-
-import loopback
-import prometheuskit
-from debkit import NoPackage
-from ports import free_port
+from tests.support.network import loopback
+from tests.support.network.ports import free_port
+from tests.support.programs import prometheus_server
+from tests.support.programs.debian_packages import NoPackage
 
 hypothesis.settings.register_profile("rollbook", deadline=None, derandomize=bool(os.environ.get("CI")))
 hypothesis.settings.load_profile("rollbook")
@@ -80,7 +79,7 @@ async def api_server():
 @pytest.fixture(scope="session")
 def prometheus():
     try:
-        return prometheuskit.program()
+        return prometheus_server.program()
     except NoPackage as reason:
         if os.environ.get("CI", "").lower() in {"true", "1"}:
             pytest.fail(f"under CI a test must not be skipped: {reason}", pytrace=False)

@@ -10,9 +10,8 @@ from pathlib import Path
 
 import pytest
 import yaml
-
-import prometheuskit
-from replicakit import replicas
+from tests.support.programs import prometheus_server
+from tests.support.registry.replicas import replicas
 
 RULES = Path(__file__).parents[2] / "charts/rollbook/files/alerts.yaml"
 GROUPS = yaml.safe_load(RULES.read_text())["groups"]
@@ -287,7 +286,7 @@ async def test_real_registries_export_every_metric_and_alerts_fire_when_replicas
             "scrape_interval": "200ms",
             "static_configs": [{"targets": targets}],
         }
-        async with prometheuskit.running(prometheus, tmp_path, scrape) as found:
+        async with prometheus_server.running(prometheus, tmp_path, scrape) as found:
 
             async def firing():
                 """Evaluate all expressions. Returns those that hold, with their labels."""

@@ -13,11 +13,12 @@ from pathlib import Path
 
 import aiohttp
 from kubernetes.aio.client import Configuration
+from tests.support.network.ports import free_port
+from tests.support.programs import prometheus_server
+from tests.support.registry.catalog import an_entry
+from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import until
 
-import prometheuskit
-from ports import free_port
-from registrykit import an_entry
-from replicakit import replicas
 from rollbook import Client
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_operator.app import OperatorApp
@@ -26,7 +27,6 @@ from rollbook_operator.webhook.app import WebhookApp
 from rollbook_operator.webhook.settings import WebhookSettings
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
-from serverkit import until
 
 BOARD = json.loads((Path(__file__).parents[2] / "charts/rollbook/files/dashboard.json").read_text())
 PANELS = [panel for panel in BOARD["panels"] if panel["type"] != "row"]
@@ -180,7 +180,7 @@ async def queries_without_data(prometheus, directory, jobs, using):
         }
         for job, targets in jobs.items()
     ]
-    async with prometheuskit.running(prometheus, directory, *scrapes) as found:
+    async with prometheus_server.running(prometheus, directory, *scrapes) as found:
 
         async def ask(expression):
             query = urllib.parse.urlencode({"query": expression})

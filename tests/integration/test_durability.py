@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from durabilitykit import killed_and_back
+from tests.support.storage.crash_recovery import killed_and_back
 
 ROUNDS = 20
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import prometheuskit
-from registrykit import an_entry
+from tests.support.programs import prometheus_server
+from tests.support.registry.catalog import an_entry
+
 from rollbook import Client
 
 
@@ -42,7 +43,7 @@ async def test_prometheus_discovers_instances_with_their_labels_and_follows_chan
     async with (
         Client(registry.address) as client,
         client.register(orders, stock),
-        prometheuskit.running(prometheus, tmp_path, scraping(registry)) as found,
+        prometheus_server.running(prometheus, tmp_path, scraping(registry)) as found,
     ):
         targets = await found.until(lambda t: set(t) == {"10.0.0.1:8080", "[fd00::7]:9090"})
         # Prometheus drops empty labels, here the owner's.

@@ -13,8 +13,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-
-from processkit import RegistryProcess
+from tests.support.programs.processes import RegistryProcess
 
 MOUNT_SCRIPT = """
 set -e

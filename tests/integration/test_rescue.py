@@ -9,8 +9,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from tests.support.programs.debian_packages import unpacked
 
-from debkit import unpacked
 from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreOutcome
 from rollbook_registry.storage.sqlite.store import SqliteStore
 

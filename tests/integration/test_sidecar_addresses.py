@@ -12,9 +12,9 @@ import os
 import sys
 
 import pytest
+from tests.support.network.ports import free_port
 
 from fleet import Network, missing
-from ports import free_port
 
 INTERFACES = """
 link add office type veth peer name office-switch

@@ -8,10 +8,9 @@ import socket
 import aiohttp
 import pytest
 from aiohttp.test_utils import TestServer
-
-import loopback
-from kubekit import FakeKube
-from partskit import Application, World
+from tests.support.kubernetes.fake_api_server import FakeKube
+from tests.support.kubernetes.rollbook_processes import Application, World
+from tests.support.network import loopback
 
 
 @pytest.fixture

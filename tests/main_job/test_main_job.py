@@ -12,9 +12,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from tests.support.kubernetes.rollbook_processes import TIMES, pod_at, sidecar_variables, until
+from tests.support.programs.processes import RegistryProcess
 
-from partskit import TIMES, pod_at, sidecar_variables, until
-from processkit import RegistryProcess
 from sdks import Registry, Replicas, Sdk, entry
 
 ROOT = Path(__file__).parents[2]

@@ -6,8 +6,8 @@ import contextlib
 import os
 
 import pytest
+from tests.support.storage.etcd_cluster import Etcd, program
 
-from etcdkit import Etcd, program
 from fleet import Network, faketime, missing
 from fleet.official import available
 

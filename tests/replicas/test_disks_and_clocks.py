@@ -8,8 +8,8 @@ import os
 import subprocess
 
 import pytest
+from tests.support.programs.debian_packages import NoPackage
 
-from debkit import NoPackage
 from fleet import Fleet, faketime, until
 from rollbook import Client, events
 from rollbook.model import Entry

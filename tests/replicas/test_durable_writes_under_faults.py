@@ -18,11 +18,11 @@ import time
 import aiohttp
 import pytest
 import pytest_asyncio
+from tests.support.storage.etcd_cluster import Etcd, program
+from tests.support.storage.linearizability import IMPOSSIBLE, Operation
 
 from durable_writes import KINDS, Writers
-from etcdkit import Etcd, program
 from fleet import PATIENCE, Fleet, until
-from linearizability import IMPOSSIBLE, Operation
 from rollbook import Client, events
 from rollbook.model import Entry
 from rollbook_registry.storage.etcd.core import json_codec

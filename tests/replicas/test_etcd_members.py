@@ -8,8 +8,8 @@ import ssl
 
 import aiohttp
 import pytest
+from tests.support.storage.chart_etcd import Members, write_with_retries
 
-from etcdmemberkit import Members, write_with_retries
 from rollbook_registry.storage.core.interface import KeyChange
 
 

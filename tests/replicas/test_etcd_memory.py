@@ -7,8 +7,8 @@ import contextlib
 import os
 
 import pytest
+from tests.support.storage.chart_etcd import Members, write_with_retries
 
-from etcdmemberkit import Members, write_with_retries
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.etcd.monitored_store import MonitoredEtcdStore
 

@@ -13,12 +13,13 @@ import os
 import aiohttp
 import pytest
 from click.testing import CliRunner
+from tests.support.network.ports import free_port
+from tests.support.programs.processes import RegistryProcess
+from tests.support.registry.servers import until
+from tests.support.storage import etcd_cluster
+from tests.support.storage.chart_etcd import Members
+from tests.support.storage.etcd_cluster import install_etcdctl
 
-import etcdkit
-from etcdkit import install_etcdctl
-from etcdmemberkit import Members
-from ports import free_port
-from processkit import RegistryProcess
 from rollbook.errors import Problem
 from rollbook_cli.commands import main
 from rollbook_registry.storage.core.interface import KeyChange
@@ -29,7 +30,6 @@ from rollbook_registry.storage.etcd.monitored_store import MonitoredEtcdStore
 from rollbook_registry.storage.etcd.store import EtcdStore
 from rollbook_registry.storage.move_state import digest_value
 from rollbook_registry.tools.records.digests import IndexedStore
-from serverkit import until
 
 MIB = 1024 * 1024
 QUOTA = 20 * MIB
@@ -262,10 +262,10 @@ async def test_disarming_leaves_a_corruption_alarm_active(start_etcd):
 
 
 async def test_the_quota_of_an_older_etcd_is_read_from_its_metrics(start_etcd, monkeypatch):
-    older = etcdkit.program().with_name("etcd")
+    older = etcd_cluster.program().with_name("etcd")
     if not older.exists():
         pytest.skip("the test cluster's own etcd is not installed")
-    monkeypatch.setattr(etcdkit, "program", lambda: older)
+    monkeypatch.setattr(etcd_cluster, "program", lambda: older)
     etcd = await start_etcd(flags=[QUOTA_FLAG])
     store = MonitoredEtcdStore(EtcdAccess(endpoints=etcd.urls), maintains=False, prefix="/r/", directory=None)
     await store.open_store(lambda _: None)

@@ -9,15 +9,15 @@ import shutil
 import ssl
 
 import pytest
+from tests.support.network.ports import free_port
+from tests.support.registry.servers import until
+from tests.support.storage.etcd_cluster import certificates
+from tests.support.storage.record_sink import RecordSink
 
-from etcdkit import certificates
-from ports import free_port
-from recordsink import RecordSink
 from rollbook.errors import Problem
 from rollbook_registry.storage.core.interface import MAX_CHANGES, KeyChange, StoreOpenError, StoreState
 from rollbook_registry.storage.etcd.core.access import EtcdAccess
 from rollbook_registry.storage.etcd.store import EtcdStore
-from serverkit import until
 
 PREFIX = "/rollbook/"
 

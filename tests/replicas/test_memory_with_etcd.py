@@ -6,8 +6,7 @@ import asyncio
 import shutil
 
 import pytest
-
-from memorykit import MAX_MEMORY_RATIO, MeasuredRegistry, Shape, measure_files
+from tests.support.registry.peak_memory import MAX_MEMORY_RATIO, MeasuredRegistry, Shape, measure_files
 
 pytestmark = pytest.mark.parametrize(
     "shape",

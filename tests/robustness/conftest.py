@@ -8,10 +8,9 @@ import socket
 
 import hypothesis
 import pytest
-
-import loopback
-from processkit import RegistryProcess
-from registryfixtures import (
+from tests.support.network import loopback
+from tests.support.programs.processes import RegistryProcess
+from tests.support.registry.fixtures import (
     connect,
     pytest_asyncio_loop_factories,
     pytest_generate_tests,

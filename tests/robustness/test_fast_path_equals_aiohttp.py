@@ -14,11 +14,11 @@ import pytest
 import uvloop
 from hypothesis import HealthCheck, event, example, given, settings
 from hypothesis import strategies as st
+from tests.support.registry.catalog import an_entry
+from tests.support.registry.servers import starter
 
-from registrykit import an_entry
 from rollbook_registry.naming.leases import LeaseKind
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
-from serverkit import starter
 
 pytestmark = pytest.mark.timeout(300)
 

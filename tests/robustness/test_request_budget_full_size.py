@@ -9,9 +9,8 @@ from __future__ import annotations
 import sys
 
 import pytest
-
-from budgetcases import CASES
-from budgetkit import filled_registry, measure_with_peak_rss
+from tests.support.registry.expensive_requests import CASES
+from tests.support.registry.request_costs import filled_registry, measure_with_peak_rss
 
 LOOPS = ("uvloop",)
 

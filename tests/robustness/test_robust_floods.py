@@ -11,9 +11,9 @@ import struct
 import time
 
 import pytest
+from tests.support.network.raw_clients import GET, HEALTH
+from tests.support.registry.catalog import a_ref, an_entry
 
-from rawkit import GET, HEALTH
-from registrykit import a_ref, an_entry
 from rollbook.client import Client
 from rollbook.model.limits import MAX_FRAME_BYTES
 

@@ -10,12 +10,12 @@ import pytest
 import structlog
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from tests.support.registry.catalog import a_ref, an_entry
+from tests.support.registry.servers import until
 
-from registrykit import a_ref, an_entry
 from rollbook import protocol
 from rollbook.model.digest import compute_list_digest
 from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION
-from serverkit import until
 
 pytestmark = pytest.mark.timeout(300)
 

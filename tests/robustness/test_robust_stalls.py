@@ -13,9 +13,9 @@ from pathlib import Path
 import aiohttp
 import msgspec
 import pytest
+from tests.support.programs.processes import LoggedProcess
+from tests.support.registry.catalog import an_entry
 
-from processkit import LoggedProcess
-from registrykit import an_entry
 from rollbook.client import Client
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings

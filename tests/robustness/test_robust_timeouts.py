@@ -7,13 +7,13 @@ import contextlib
 import time
 
 import pytest
+from tests.support.network.raw_clients import GET, counted, fill
+from tests.support.registry.catalog import ORDERS, an_entry
+from tests.support.registry.servers import until
 
-from rawkit import GET, counted, fill
-from registrykit import ORDERS, an_entry
 from rollbook import protocol
 from rollbook_registry.api.sessions.connections import SESSION_ENCODINGS
 from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION, EncodedList
-from serverkit import until
 
 pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows what a signal raises
 TLS_TOO = True

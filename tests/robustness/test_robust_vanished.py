@@ -7,12 +7,12 @@ import socket
 
 import aiohttp
 import pytest
+from tests.support.network.raw_clients import HEALTH
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry
+from tests.support.registry.servers import Speaker
 
-from rawkit import HEALTH
-from registrykit import ORDERS, a_ref, an_entry
 from rollbook import protocol
 from rollbook.client import Client
-from serverkit import Speaker
 
 pytestmark = pytest.mark.timeout(120)
 

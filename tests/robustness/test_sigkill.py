@@ -5,9 +5,15 @@ from __future__ import annotations
 import random
 
 import pytest
+from tests.support.programs.killed_writers import (
+    check_batches,
+    check_life,
+    lives,
+    save_and_remove,
+    write_batches,
+)
+from tests.support.sidecar.cache_files import check_copy, save_again_and_again
 
-from cachefilekit import check_copy, save_again_and_again
-from killkit import check_batches, check_life, lives, save_and_remove, write_batches
 from rollbook_registry.storage.sqlite.store import SqliteStore
 
 

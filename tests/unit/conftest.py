@@ -10,8 +10,7 @@ import socket
 import hypothesis
 import pytest
 import structlog
-
-import loopback
+from tests.support.network import loopback
 
 hypothesis.settings.register_profile(
     "rollbook", max_examples=50, deadline=None, derandomize=bool(os.environ.get("CI"))

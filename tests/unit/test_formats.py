@@ -1,6 +1,6 @@
 """Formats of what is stored and of what replicas send: every version reads what the others have written.
 
-``tests/fixtures/format-1`` has what the first released version wrote of the samples in ``formatkit``.
+``tests/fixtures/format-1`` has what the first released version wrote of the samples in ``format_samples``.
 """
 
 from __future__ import annotations
@@ -10,9 +10,8 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-
-import formatkit
-from formatkit import (
+from tests.support.storage import format_samples
+from tests.support.storage.format_samples import (
     CONFIG,
     CONFIG_CHANGES,
     FIXTURES,
@@ -24,6 +23,7 @@ from formatkit import (
     RECORD_CHANGES,
     REMOVED,
 )
+
 from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef
 from rollbook.model.records import Check
@@ -34,8 +34,7 @@ from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_
 from rollbook_registry.discovery.snapshots.core.snapshot_format import UnusableFileError
 from rollbook_registry.discovery.snapshots.snapshots import SnapshotDirectory
 from rollbook_registry.naming.record_kinds import PersistentInstanceChange
-from rollbook_registry.replication.core import comparison, messages
-from rollbook_registry.replication.core import peer_handshake as handshake
+from rollbook_registry.replication.core import comparison, messages, peer_handshake
 from rollbook_registry.storage.core import codec
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.store import SqliteStore
@@ -52,10 +51,10 @@ def golden(name: str) -> bytes:
 
 
 # An export is ASCII, which the released version reads and does not write: see test_records_command.py.
-@pytest.mark.parametrize("name", sorted(formatkit.files().keys() - {"records.jsonl"}))
+@pytest.mark.parametrize("name", sorted(format_samples.files().keys() - {"records.jsonl"}))
 def test_the_released_version_can_read_what_is_written(name):
     # It has written the very same bytes.
-    assert formatkit.files()[name] == golden(name)
+    assert format_samples.files()[name] == golden(name)
 
 
 def test_what_the_released_version_has_written_is_read_whole():
@@ -65,7 +64,7 @@ def test_what_the_released_version_has_written_is_read_whole():
     assert [messages.decode_peer_message(data) for data in sent] == MESSAGES
     assert cache_file.decode_cache_file(golden("lists")) == LISTS
     exported = export.parse_export(golden("records.jsonl")).records
-    assert codec.decode_records([KeyChange(key, exported[key]) for key, _ in formatkit.changes()]) == (
+    assert codec.decode_records([KeyChange(key, exported[key]) for key, _ in format_samples.changes()]) == (
         RECORD_CHANGES,
         [],
     )
@@ -88,7 +87,7 @@ async def test_its_store_opens_unchanged(tmp_path):
     store = SqliteStore(tmp_path / path)
     await store.open_store(found.extend)
     await store.close()
-    assert sorted(found) == sorted(formatkit.changes())
+    assert sorted(found) == sorted(format_samples.changes())
 
 
 def test_its_data_directory_is_loaded_without_a_complaint(tmp_path):
@@ -215,7 +214,7 @@ FORMATS = {
         RECORD_CHANGES,
         lambda spell: [
             KeyChange(change.key, msgspec.json.encode(spell(record)))
-            for change, (_, record) in zip(formatkit.changes(), RECORD_CHANGES, strict=True)
+            for change, (_, record) in zip(format_samples.changes(), RECORD_CHANGES, strict=True)
         ],
         lambda changes: codec.decode_records(changes)[0],
     ),
@@ -223,7 +222,7 @@ FORMATS = {
         CONFIG_CHANGES,
         lambda spell: [
             KeyChange(change.key, msgspec.json.encode(spell(record)))
-            for change, (_, record) in zip(formatkit.config_changes(), CONFIG_CHANGES, strict=True)
+            for change, (_, record) in zip(format_samples.config_changes(), CONFIG_CHANGES, strict=True)
         ],
         lambda changes: codec.decode_records(changes)[0],
     ),
@@ -269,14 +268,14 @@ def test_a_field_less_has_its_default(name, type_, field):
 @pytest.mark.parametrize(
     "said",
     [
-        handshake.HandshakeChallenge(nonce=b"n"),
-        handshake.HandshakeGreeting(ordinal=1, boot="b", nonce=b"n", proof=b"p", certificate=b"c"),
-        handshake.HandshakeAnswer(ordinal=1, boot="b", proof=b"p", refused="r", detail="d"),
+        peer_handshake.HandshakeChallenge(nonce=b"n"),
+        peer_handshake.HandshakeGreeting(ordinal=1, boot="b", nonce=b"n", proof=b"p", certificate=b"c"),
+        peer_handshake.HandshakeAnswer(ordinal=1, boot="b", proof=b"p", refused="r", detail="d"),
     ],
     ids=lambda said: type(said).__name__,
 )
 def test_so_it_is_in_the_handshake_of_peers(said):
-    assert handshake.decode_handshake_message(msgspec.msgpack.encode(as_later(said)), type(said)) == said
+    assert peer_handshake.decode_handshake_message(msgspec.msgpack.encode(as_later(said)), type(said)) == said
 
 
 def test_an_item_more_in_a_tuple_is_passed_over_too():
@@ -317,7 +316,7 @@ def test_a_format_that_an_older_version_would_misunderstand_is_refused_by_its_nu
 
 
 def test_so_is_a_record():
-    key, value = formatkit.changes()[0]
+    key, value = format_samples.changes()[0]
     found = codec.decode_record(KeyChange(key, b'{"format":2,' + value[1:]))
     assert found.reason is codec.UnreadableReason.FUTURE
     assert codec.decode_record(KeyChange(key, b'{"format":1,' + value[1:])) == RECORD_CHANGES[0]
@@ -328,7 +327,7 @@ def test_so_is_a_record():
 
 def later_record(index):
     """Return a record as a later version writes it."""
-    change = formatkit.changes()[index]
+    change = format_samples.changes()[index]
     return KeyChange(change.key, msgspec.json.encode(as_later(RECORD_CHANGES[index][1])))
 
 
@@ -364,12 +363,12 @@ def test_in_a_map_of_records_each_is_replaced_by_itself():
 
 
 def test_without_unknown_fields_a_changed_record_is_written_as_ever():
-    for record_change, (_, value) in zip(RECORD_CHANGES, formatkit.changes(), strict=True):
+    for record_change, (_, value) in zip(RECORD_CHANGES, format_samples.changes(), strict=True):
         assert codec.encode_record(record_change, previous=value).value == value
 
 
 def test_two_records_are_the_same_only_with_the_same_unknown_fields():
-    key, value = formatkit.changes()[3]
+    key, value = format_samples.changes()[3]
     explicit = b'{"title":"Shop",  "description":"what it is","max_instances":50,"max_services":5}'
     assert codec.is_same_record(key, value, explicit)
     assert not codec.is_same_record(key, value, later_record(3).value)
@@ -387,7 +386,7 @@ def test_replicas_that_do_not_know_a_field_find_the_same_digest():
         for type_, names in comparison.DIGESTED_FIELDS.items()
     }
     encode = comparison.make_digest_encoder(digested)
-    record = formatkit.RECORDS[0]
+    record = format_samples.RECORDS[0]
     older = msgspec.structs.replace(
         record, silent=False, entry=msgspec.structs.replace(record.entry, kubernetes="")
     )

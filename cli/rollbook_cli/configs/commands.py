@@ -37,7 +37,7 @@ from rollbook_cli.completion import CONFIG_NAME
 from rollbook_cli.configs.diff import format_diff, format_text_diff
 from rollbook_cli.configs.editor import EditedFile
 from rollbook_cli.output.formats import format_table, format_time, output_option, print_result, select_fields
-from rollbook_common.api import config_delivery as delivery
+from rollbook_common.api import config_delivery
 from rollbook_common.files.text_files import UTF_8, convert_to_utf8, detect_content_encoding
 from rollbook_common.program.wording import format_count
 
@@ -525,7 +525,9 @@ async def list_config_clients(api: ApiClient, data_id: str, output: str) -> None
     # Older registries report only whether a client has received the content.
     delivered = found.current if found.delivered is None else found.delivered
     for client in found.clients:
-        client.state = client.state or (delivery.DELIVERED if client.current else delivery.OUTDATED)
+        client.state = client.state or (
+            config_delivery.DELIVERED if client.current else config_delivery.OUTDATED
+        )
     has_reasons = any(c.reason for c in found.clients)
     rows = [("CLIENT", "ADDRESS", "PROTOCOL", "CONTENT", "SINCE (UTC)", "REASON" if has_reasons else "")]
     rows += [
@@ -533,7 +535,7 @@ async def list_config_clients(api: ApiClient, data_id: str, output: str) -> None
             c.name,
             c.ip,
             c.protocol,
-            delivery.describe_state(c.state, c.md5),
+            config_delivery.describe_state(c.state, c.md5),
             format_time(c.since) if c.md5 else "",
             c.reason,
         )

@@ -473,12 +473,12 @@ def _note_flag(key: str) -> Callable[[click.Context, click.Parameter, bool], Non
 def _report_settings(
     context: click.Context, settings: object, definitions: list[SettingDefinition], *, prints: bool
 ) -> None:
-    from rollbook_common.settings import report as settings_report  # noqa: PLC0415  # not needed by a running server
+    from rollbook_common.settings import report  # noqa: PLC0415  # not needed by a running server
 
-    settings_report.check_files(settings, definitions)
+    report.check_files(settings, definitions)
     if prints:
         sources = {item.field: _find_value_source(context, item) for item in definitions}
-        click.echo(settings_report.format_settings(settings, definitions, sources.__getitem__))
+        click.echo(report.format_settings(settings, definitions, sources.__getitem__))
     else:
         click.echo("the settings are valid")
 
@@ -511,10 +511,10 @@ class SettingsCommand(click.Command):
         if not self.groups:
             super().format_options(ctx, formatter)
             return
-        from rollbook_common.settings import help as settings_help  # noqa: PLC0415  # not needed by a running server
+        from rollbook_common.settings import help_text  # noqa: PLC0415  # not needed by a running server
 
         show_all = ctx.meta.get(_HELP_ALL_KEY, False)
-        settings_help.write_options(
+        help_text.write_options(
             ctx, formatter, setting_flags=self.setting_flags, groups=self.groups, show_all=show_all
         )
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from rollbook.errors import Problem
-from rollbook_common.api import config_delivery as delivery
+from rollbook_common.api import config_delivery
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_operator.cluster.event_recorder import ObjectReference
 from rollbook_operator.core.desired_state import PodState
@@ -48,11 +48,14 @@ MAX_EVENTS_PER_POLL: Final = 50
 """Further Events wait for the next poll, so that one bad configuration cannot flood the API server."""
 
 _WARNINGS: Final = {
-    delivery.WRITE_FAILED: ("ConfigNotWritten", "cannot update the file for {}"),
-    delivery.WRITE_PENDING: ("ConfigNotWritten", "the file for {} has not been written yet"),
-    delivery.RELOAD_FAILED: ("ConfigReloadFailed", "cannot reload the application after a change to {}"),
-    delivery.RELOAD_PENDING: ("ConfigReloadPending", "the application has not reloaded {} yet"),
-    delivery.FILE_KEPT: ("ConfigFileKept", "the file for {} was not removed"),
+    config_delivery.WRITE_FAILED: ("ConfigNotWritten", "cannot update the file for {}"),
+    config_delivery.WRITE_PENDING: ("ConfigNotWritten", "the file for {} has not been written yet"),
+    config_delivery.RELOAD_FAILED: (
+        "ConfigReloadFailed",
+        "cannot reload the application after a change to {}",
+    ),
+    config_delivery.RELOAD_PENDING: ("ConfigReloadPending", "the application has not reloaded {} yet"),
+    config_delivery.FILE_KEPT: ("ConfigFileKept", "the file for {} was not removed"),
 }
 _DISCONNECTED: Final = (
     "ConfigSidecarDisconnected",

@@ -25,7 +25,7 @@ from rollbook.model import (
 )
 from rollbook.model.configs import ACCEPTED_CONFIG_TAG, check_config_tag
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
-from rollbook_common.configs import mount_options as config_files
+from rollbook_common.configs import mount_options
 from rollbook_common.grpc.xds_bootstrap import GRPC_PORT_KEY
 from rollbook_common.kubernetes import pods
 from rollbook_common.program.wording import format_count
@@ -284,7 +284,7 @@ def _parse_subscriptions(text: str) -> tuple[str, ...]:
 
 
 def _parse_configs(text: str) -> tuple[str, ...]:
-    if not config_files.parse_config_files(text, CONFIGS, DEFAULT_NAMESPACE):
+    if not mount_options.parse_config_files(text, CONFIGS, DEFAULT_NAMESPACE):
         raise ValueError(text)
     return tuple(filter(None, (part.strip() for part in text.split(","))))
 
@@ -297,7 +297,7 @@ def _parse_container_names(text: str) -> tuple[str, ...]:
 
 
 def _parse_reload(text: str) -> str:
-    config_files.parse_reload_target(text, CONFIGS_RELOAD)
+    mount_options.parse_reload_target(text, CONFIGS_RELOAD)
     return text
 
 
@@ -353,16 +353,16 @@ _FORMATS: Final = {
         "a list of quantities such as requests.cpu=20m,limits.memory=256Mi",
     ),
     XDS: _Format("xds", _parse_bool, '"true" or "false"'),
-    CONFIGS: _Format("configs", _parse_configs, config_files.ACCEPTED_CONFIG_FILES),
+    CONFIGS: _Format("configs", _parse_configs, mount_options.ACCEPTED_CONFIG_FILES),
     CONFIGS_PATH: _Format(
         "configs_path",
-        config_files.check_mount_path,
+        mount_options.check_mount_path,
         "an absolute path without ':' or '..', such as /config",
     ),
     CONFIGS_CONTAINERS: _Format(
         "configs_containers", _parse_container_names, "a list of container names such as app,worker"
     ),
-    CONFIGS_RELOAD: _Format("configs_reload", _parse_reload, config_files.ACCEPTED_RELOAD),
+    CONFIGS_RELOAD: _Format("configs_reload", _parse_reload, mount_options.ACCEPTED_RELOAD),
     CONFIGS_TAG: _Format("configs_tag", check_config_tag, ACCEPTED_CONFIG_TAG),
 }
 

@@ -455,10 +455,10 @@ class RegistryServer:
     def _set_up_replication(self, saved: LoadedState) -> None:
         """Prepare replication, which decides whether to use the snapshot or a peer's data."""
         # Import lazily to save a standalone registry about 1 MiB.
-        from rollbook_registry.app import replication_setup as setup  # noqa: PLC0415
+        from rollbook_registry.app import replication_setup  # noqa: PLC0415
 
-        replication = self.replication = setup.make_replication(self.registry, self.time, saved)
-        self._peers = setup.connect_replicas(
+        replication = self.replication = replication_setup.make_replication(self.registry, self.time, saved)
+        self._peers = replication_setup.connect_replicas(
             self.registry, replication, self.connection_monitor, uses_tls=self.certificates is not None
         )
         replication.answer_client_queries(

@@ -1,6 +1,7 @@
 """The socket and timer for UDP pushes to Nacos 1.x clients.
 
-This module only performs I/O. :mod:`~rollbook_registry.discovery.subscriptions.udp_push` decides what to send and when.
+This module only performs I/O. :mod:`~rollbook_registry.discovery.subscriptions.udp_push` decides what to send
+and when.
 """
 
 from __future__ import annotations

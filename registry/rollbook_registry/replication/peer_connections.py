@@ -24,7 +24,7 @@ from aiohttp import WSMsgType, web
 from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
 from rollbook_common.program.log_throttle import LogThrottle
-from rollbook_registry.replication.core import peer_handshake as handshake
+from rollbook_registry.replication.core import peer_handshake
 from rollbook_registry.replication.core.messages import RefusalReason
 from rollbook_registry.replication.core.peer_handshake import (
     HandshakeAnswer,
@@ -239,7 +239,7 @@ class PeerConnections:
         self._pending_handshakes: dict[asyncio.Timeout, str] = {}
         self._log_throttle = LogThrottle(clock)
         self._closing = False
-        handshake.read_peer_secrets(secret_file)  # fail at startup if the file is invalid
+        peer_handshake.read_peer_secrets(secret_file)  # fail at startup if the file is invalid
 
     def send_to_peer(self, ordinal: int, data: bytes) -> None:
         connection = self._connections.get(ordinal)
@@ -371,20 +371,20 @@ class PeerConnections:
         self, ws: aiohttp.ClientWebSocketResponse, ordinal: int
     ) -> PeerConnection:
         """Run the dialing side of the handshake, and verify that the peer has the expected ordinal."""
-        shared_secrets = handshake.read_accepted_peer_secrets(self._secret_file)
-        challenge = handshake.decode_handshake_message(await ws.receive_bytes(), HandshakeChallenge)
-        nonce = secrets.token_bytes(handshake.NONCE_BYTES)
+        shared_secrets = peer_handshake.read_accepted_peer_secrets(self._secret_file)
+        challenge = peer_handshake.decode_handshake_message(await ws.receive_bytes(), HandshakeChallenge)
+        nonce = secrets.token_bytes(peer_handshake.NONCE_BYTES)
         fingerprint = peer_certificate_fingerprint(ws)
-        proof = handshake.compute_proof(
+        proof = peer_handshake.compute_proof(
             shared_secrets[0], "dial", challenge.nonce, nonce, self.ordinal, self.boot, fingerprint
         )
         greeting = HandshakeGreeting(
             ordinal=self.ordinal, boot=self.boot, nonce=nonce, proof=proof, certificate=fingerprint
         )
-        await ws.send_bytes(handshake.encode_handshake_message(greeting))
-        answer = handshake.decode_handshake_message(await ws.receive_bytes(), HandshakeAnswer)
+        await ws.send_bytes(peer_handshake.encode_handshake_message(greeting))
+        answer = peer_handshake.decode_handshake_message(await ws.receive_bytes(), HandshakeAnswer)
         signed = ("answer" + answer.refused, challenge.nonce, nonce, answer.ordinal, answer.boot)
-        if not handshake.verify_proof(shared_secrets, answer.proof, *signed):
+        if not peer_handshake.verify_proof(shared_secrets, answer.proof, *signed):
             raise Problem("unauthenticated", "the peer uses a different secret (--peer-secret-file)")
         if answer.refused:
             with contextlib.suppress(ValueError):  # a newer peer may send an unknown reason
@@ -404,7 +404,7 @@ class PeerConnections:
         if self._closing:
             raise Problem("not_ready", "the registry is shutting down")
         # Until the client has authenticated, allow only enough data for a greeting.
-        self._limit_request_bytes(request, handshake.MAX_HANDSHAKE_BYTES)
+        self._limit_request_bytes(request, peer_handshake.MAX_HANDSHAKE_BYTES)
         ws = web.WebSocketResponse(max_msg_size=MAX_MESSAGE_BYTES, compress=False, timeout=1.0)
         await ws.prepare(request)
         fingerprint = (
@@ -450,14 +450,14 @@ class PeerConnections:
             message = HandshakeAnswer(
                 ordinal=self.ordinal, boot=self.boot, proof=proof, refused=refused, detail=detail
             )
-            await ws.send_bytes(handshake.encode_handshake_message(message))
+            await ws.send_bytes(peer_handshake.encode_handshake_message(message))
 
-        shared_secrets = handshake.read_accepted_peer_secrets(self._secret_file)
-        challenge = secrets.token_bytes(handshake.NONCE_BYTES)
-        await ws.send_bytes(handshake.encode_handshake_message(HandshakeChallenge(nonce=challenge)))
-        greeting = handshake.decode_handshake_message(await ws.receive_bytes(), HandshakeGreeting)
+        shared_secrets = peer_handshake.read_accepted_peer_secrets(self._secret_file)
+        challenge = secrets.token_bytes(peer_handshake.NONCE_BYTES)
+        await ws.send_bytes(peer_handshake.encode_handshake_message(HandshakeChallenge(nonce=challenge)))
+        greeting = peer_handshake.decode_handshake_message(await ws.receive_bytes(), HandshakeGreeting)
         signed = (challenge, greeting.nonce, greeting.ordinal, greeting.boot, greeting.certificate)
-        if not handshake.verify_proof(shared_secrets, greeting.proof, "dial", *signed):
+        if not peer_handshake.verify_proof(shared_secrets, greeting.proof, "dial", *signed):
             detail = "the replicas use different secrets (--peer-secret-file)"
             await answer(detail=detail)
             raise Problem("unauthenticated", detail)
@@ -467,9 +467,9 @@ class PeerConnections:
             self._limit_request_bytes(request, None)
         # Sign with the secret that the peer used, because it may know only that one during a rotation.
         secret = next(
-            s for s in shared_secrets if handshake.verify_proof((s,), greeting.proof, "dial", *signed)
+            s for s in shared_secrets if peer_handshake.verify_proof((s,), greeting.proof, "dial", *signed)
         )
-        proof = handshake.compute_proof(
+        proof = peer_handshake.compute_proof(
             secret, "answer" + code, challenge, greeting.nonce, self.ordinal, self.boot
         )
         await answer(proof=proof, refused=code, detail=detail)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rollbook.protocol import ConfigDelivery
-from rollbook_common.api import config_delivery as delivery
+from rollbook_common.api import config_delivery
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -80,7 +80,7 @@ class StatusReporter:
                     tag=tag,
                     md5=cached.version.md5 if cached.version is not None else "",
                     state=state,
-                    reason=delivery.clean_reason(reason),
+                    reason=config_delivery.clean_reason(reason),
                 )
             )
         self._report(status)
@@ -89,16 +89,19 @@ class StatusReporter:
         self, path: str, cached: CachedConfig, *, is_written: bool, has_failed: bool
     ) -> tuple[str, str]:
         if has_failed:
-            return delivery.WRITE_FAILED, self._files.write_error
+            return config_delivery.WRITE_FAILED, self._files.write_error
         # A store outage affects all pods alike and has an alert of its own.
         if cached.problem is not None and cached.problem.code != "store_unavailable":
-            return delivery.WRITE_FAILED, f"the registry rejected the watch: {cached.problem.detail}"
+            return config_delivery.WRITE_FAILED, f"the registry rejected the watch: {cached.problem.detail}"
         if self._reloader is not None and path in self._awaiting_reload:
             error = self._reloader.last_error
-            return (delivery.RELOAD_FAILED if error else delivery.RELOAD_PENDING), error
+            return (config_delivery.RELOAD_FAILED if error else config_delivery.RELOAD_PENDING), error
         if not self._files.complete.is_set():
-            return delivery.WRITE_PENDING, self._files.waiting_for
+            return config_delivery.WRITE_PENDING, self._files.waiting_for
         if path in self._files.kept and cached.version is not None and not cached.version.exists:
-            return delivery.FILE_KEPT, "the configuration was deleted, so the file keeps its last content"
+            return (
+                config_delivery.FILE_KEPT,
+                "the configuration was deleted, so the file keeps its last content",
+            )
         reason = cached.problem.detail if cached.problem is not None else ""
-        return (delivery.DELIVERED, "") if is_written else (delivery.WRITE_PENDING, reason)
+        return (config_delivery.DELIVERED, "") if is_written else (config_delivery.WRITE_PENDING, reason)

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any, Self
 from urllib.parse import urlsplit
 
 import yaml
-
-from ports import free_port
+from tests.support.network.ports import free_port
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -16,8 +16,8 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Self
 
 import aiohttp
+from tests.support.programs.processes import LoggedProcess, RegistryProcess
 
-from processkit import LoggedProcess, RegistryProcess
 from rollbook.client import Client
 from rollbook_common.kubernetes.kubernetes_api import (
     APPLY_PATCH,

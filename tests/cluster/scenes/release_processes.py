@@ -8,8 +8,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 import yaml
-
-from processkit import LoggedProcess
+from tests.support.programs.processes import LoggedProcess
 
 if TYPE_CHECKING:
     from collections.abc import Callable

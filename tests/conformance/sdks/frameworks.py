@@ -13,9 +13,9 @@ from typing import Any
 
 import aiohttp
 import pytest
+from tests.support.network.ports import free_port
 
 from clusters.tools import run
-from ports import free_port
 from sdks.client_process import Sdk, SdkError, entry
 from sdks.registry_process import until
 

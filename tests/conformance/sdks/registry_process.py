@@ -10,15 +10,14 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
 import aiohttp
-
-from ports import free_port
-from processkit import RegistryProcess
+from tests.support.network.ports import free_port
+from tests.support.programs.processes import RegistryProcess
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from pathlib import Path
 
-    from tlskit import Authority
+    from tests.support.network.certificates import Authority
 
 OFFSET = 1000
 """The difference between Nacos' gRPC port and the HTTP port."""

@@ -9,7 +9,8 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from linearizability import IMPOSSIBLE
+from tests.support.storage.linearizability import IMPOSSIBLE
+
 from rollbook.model.configs import compute_md5
 from rollbook_registry.configs.core.records import ConfigTextChange
 from rollbook_registry.naming.record_kinds import (

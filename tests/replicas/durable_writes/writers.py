@@ -10,9 +10,9 @@ import time
 from typing import TYPE_CHECKING, Any
 
 import aiohttp
+from tests.support.storage.linearizability import IMPOSSIBLE, Contradiction, Operation, contradiction
 
 from durable_writes.records import KINDS
-from linearizability import IMPOSSIBLE, Contradiction, Operation, contradiction
 
 if TYPE_CHECKING:
     from collections.abc import Callable

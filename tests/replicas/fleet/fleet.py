@@ -16,8 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import aiohttp
-
-from debkit import NoPackage, unpacked
+from tests.support.programs.debian_packages import NoPackage, unpacked
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -6,10 +6,10 @@ import socket
 import sys
 
 import pytest
+from tests.support.kubernetes.rollbook_processes import until
+from tests.support.nacos.bridged_registries import COMMAND, Sides, run_to_completion
+from tests.support.nacos.fake_server import FakeNacos
 
-from bridgekit import COMMAND, Sides, run_to_completion
-from fakenacos import FakeNacos
-from partskit import until
 from rollbook import Entry
 
 
@@ -129,7 +129,7 @@ async def test_a_remote_that_is_the_same_registry_is_rejected(local_only, monkey
         "same_registry.TIMEOUT = aiohttp.ClientTimeout(total=60)\n"
         "cli.main()"
     )
-    monkeypatch.setattr("bridgekit.COMMAND", (sys.executable, "-c", script))
+    monkeypatch.setattr("tests.support.nacos.bridged_registries.COMMAND", (sys.executable, "-c", script))
     remote = f"--remote=localhost:{local_only.local.http_port}"
     bridge = await local_only.bridge(remote, "--configs=public=import", ready=False)
     assert "the same one as --registry" in (await bridge.says("cannot_start"))["detail"]

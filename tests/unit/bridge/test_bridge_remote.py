@@ -9,11 +9,12 @@ import time
 from types import SimpleNamespace
 
 import pytest
+from tests.support.nacos.fake_server import FakeNacos
+from tests.support.network.ports import free_port
+from tests.support.registry.fixtures import start, tls  # noqa: F401
+from tests.support.registry.logins import SECRET, start_with_users
+from tests.support.registry.servers import until
 
-from fakenacos import FakeNacos
-from loginkit import SECRET, start_with_users
-from ports import free_port
-from registryfixtures import start, tls  # noqa: F401
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import ServiceKey
@@ -21,7 +22,6 @@ from rollbook_bridge.remote import channel, connection, http_api
 from rollbook_bridge.remote.server import RemoteServer
 from rollbook_bridge.settings import BridgeSettings
 from rollbook_common.nacos.messages import GrpcInstance
-from serverkit import until
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
 STOCK = ServiceKey("public", "SHOP", "stock")

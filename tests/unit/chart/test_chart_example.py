@@ -16,8 +16,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-
-from ports import free_port
+from tests.support.network.ports import free_port
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "orders"
 OBJECTS = {

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 import structlog.testing
 from click.testing import CliRunner
+from tests.support.network.ports import free_port
+from tests.support.registry.fixtures import registry, start, tls
 
-from ports import free_port
-from registryfixtures import registry, start, tls
 from rollbook.net.registry_address import guess_http_urls
 from rollbook_cli import server_choice
 from rollbook_cli.commands import main

@@ -12,16 +12,16 @@ import pytest
 import structlog.testing
 import yaml
 from click.testing import CliRunner
+from tests.support.network.ports import free_port
+from tests.support.programs.terminal import TerminalProcess
+from tests.support.registry.catalog import an_entry
 
-from ports import free_port
-from registrykit import an_entry
 from rollbook.net.registry_address import guess_http_urls
 from rollbook_cli import api_client, server_choice
 from rollbook_cli.commands import main
 from rollbook_cli.services import listing
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
-from terminalkit import TerminalProcess
 
 
 @pytest.fixture(autouse=True)

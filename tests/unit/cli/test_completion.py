@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from tests.support.network.ports import free_port
+from tests.support.registry.catalog import an_entry
 
-from ports import free_port
-from registrykit import an_entry
 from rollbook_cli.commands import main
 
 SCRIPT = """

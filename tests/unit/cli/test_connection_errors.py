@@ -9,13 +9,13 @@ import struct
 
 import aiohttp
 import pytest
+from tests.support.network.certificates import Authority
+from tests.support.network.ports import free_port
 
-from ports import free_port
 from rollbook import __version__
 from rollbook.net import dns
 from rollbook_cli import version
 from rollbook_cli.services import running_instance
-from tlskit import Authority
 
 
 async def fail(cli, at, *options):

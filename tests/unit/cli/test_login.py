@@ -13,14 +13,14 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
+from tests.support.network.certificates import Authority
+from tests.support.programs.terminal import TerminalProcess
+from tests.support.registry.logins import CHEAP
 
-from loginkit import CHEAP
 from rollbook_cli import context_file
 from rollbook_cli.context_file import SavedContext, edit_contexts, get_contexts_path, read_contexts
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_check import PasswordHasher
-from terminalkit import TerminalProcess
-from tlskit import Authority
 
 PASSWORD = "correct hörse&=+"
 

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from registryfixtures import registry, start, tls
+from tests.support.registry.fixtures import registry, start, tls
 
 __all__ = ["registry", "start", "tls"]

@@ -2,7 +2,8 @@
 
 import re
 
-from pageskit import ROOT
+from tests.support.programs.doc_examples import ROOT
+
 from rollbook_operator.configs.core import config_maps
 from rollbook_operator.core.pod_annotations import KNOWN_ANNOTATIONS, METADATA_PREFIX
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
-
-from pageskit import PAGES, ROOT
+from tests.support.programs.doc_examples import PAGES, ROOT
 
 DIRECTORIES = (
     ".ci", "benchmarks", "charts", "cli", "common", "demo", "examples", "operator", "registry", "sdk",

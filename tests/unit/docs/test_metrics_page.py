@@ -188,7 +188,7 @@ def test_every_metric_name_in_the_source_is_documented():
 
 
 async def test_exported_metrics_match_their_declarations(tmp_path):
-    from processkit import RegistryProcess  # noqa: PLC0415  # not on the path when this file is a script
+    from tests.support.programs.processes import RegistryProcess  # noqa: PLC0415  # not on the path when this file is a script
 
     async with RegistryProcess(tmp_path) as registry:
         _, registry_output = await registry.get("/metrics")

@@ -15,8 +15,7 @@ import jsonschema
 import msgspec
 import pytest
 import yaml
-
-from pageskit import (
+from tests.support.programs.doc_examples import (
     DEVELOPER_PAGES,
     PAGES,
     ROOT,
@@ -26,6 +25,7 @@ from pageskit import (
     installs_example,
     names_other_hosts,
 )
+
 from rollbook.errors import ProblemDetails
 from rollbook.model import ServiceList
 from rollbook_bridge.cli import main as bridge

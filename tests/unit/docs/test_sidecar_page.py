@@ -12,8 +12,8 @@ from pathlib import Path
 import click
 import pytest
 from click.testing import CliRunner
+from tests.support.programs.doc_examples import ROOT
 
-from pageskit import ROOT
 from rollbook_cli.commands import main as rollbook
 from rollbook_registry.app.cli import main as registry
 from rollbook_sidecar.cli import main

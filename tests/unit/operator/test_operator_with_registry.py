@@ -6,14 +6,14 @@ import asyncio
 import contextlib
 
 import pytest
+from tests.support.registry.catalog import ORDERS, an_entry
+from tests.support.registry.servers import starter
 
-from registrykit import ORDERS, an_entry
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
 from rollbook_operator.app import OperatorApp
 from rollbook_operator.settings import OperatorSettings
 from rollbook_registry.configs.core.write_request import Author
-from serverkit import starter
 
 
 @contextlib.asynccontextmanager

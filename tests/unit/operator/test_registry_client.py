@@ -5,8 +5,10 @@ from __future__ import annotations
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.network.certificates import Authority
+from tests.support.registry.servers import starter
 
-from apiserverkit import ApiServer, Key
 from rollbook.errors import Problem
 from rollbook.model import Entry
 from rollbook.model.balancing_settings import Balancing
@@ -22,8 +24,6 @@ from rollbook_operator.configs.core.config_maps import PublishedConfig
 from rollbook_operator.registry_client import RegistryClient
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.naming.leases import LeaseKind
-from serverkit import starter
-from tlskit import Authority
 
 
 @pytest.fixture

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from registryfixtures import (
+from tests.support.registry.fixtures import (
     connect,
     pytest_asyncio_loop_factories,
     pytest_generate_tests,

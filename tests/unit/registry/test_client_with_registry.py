@@ -6,14 +6,14 @@ import asyncio
 import contextlib
 
 import pytest
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
+from tests.support.registry.servers import Registry, until
 
-from registrykit import ORDERS, a_ref, an_entry, key_of
 from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.patterns import Pattern
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
-from serverkit import Registry, until
 
 TLS_TOO = True
 LOOPS = ("uvloop",)

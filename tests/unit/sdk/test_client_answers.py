@@ -8,12 +8,12 @@ import gc
 import random
 
 import pytest
+from tests.support.network.ports import free_port
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
+from tests.support.registry.servers import until
 
-from ports import free_port
-from registrykit import ORDERS, a_ref, an_entry, key_of
 from rollbook import Client, Entry, Problem, events, timeouts
 from rollbook.patterns import Pattern
-from serverkit import until
 
 TIMEOUT = 20.0
 

@@ -17,16 +17,16 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
+from tests.support.network.ports import free_port
+from tests.support.registry.catalog import a_ref, an_entry
+from tests.support.registry.servers import until
 
-from ports import free_port
-from registrykit import a_ref, an_entry
 from rollbook import Client, events, protocol, timeouts
 from rollbook._session import connection
 from rollbook._session.connection import draw_backoff
 from rollbook.net import dns, websocket
 from rollbook.timeouts import MAX_BACKOFF, MIN_BACKOFF
 from rollbook_registry.api.sessions import connections
-from serverkit import until
 
 TIMEOUT = 30.0
 

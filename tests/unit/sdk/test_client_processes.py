@@ -11,12 +11,12 @@ import sys
 import textwrap
 
 import pytest
+from tests.support.network.ports import free_port
+from tests.support.programs.processes import RegistryProcess
+from tests.support.registry.catalog import a_ref, an_entry
+from tests.support.registry.servers import until
 
-from ports import free_port
-from processkit import RegistryProcess
-from registrykit import a_ref, an_entry
 from rollbook import Client, protocol, timeouts
-from serverkit import until
 
 TIMEOUT = 60.0
 SERVICES = 1000

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from tests.support.configs.config_center import ALICE, KEY
+from tests.support.registry.servers import until
 
-from configkit import ALICE, KEY
 from rollbook import Client, Problem, events
 from rollbook.model.configs import make_config_key
 from rollbook_registry.configs.core.records import GrayRule
-from serverkit import until
 
 pytestmark = pytest.mark.timeout(60)
 

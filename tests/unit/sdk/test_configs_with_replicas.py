@@ -7,12 +7,12 @@ import contextlib
 import random
 
 import pytest
+from tests.support.configs.config_center import ALICE, KEY
+from tests.support.registry.replicas import replicas
+from tests.support.storage.fake_etcd import serve_scripted_etcd
 
-from configkit import ALICE, KEY
-from replicakit import replicas
 from rollbook import Client, events
 from rollbook.errors import Problem
-from scriptedetcd import serve_scripted_etcd
 
 pytestmark = pytest.mark.timeout(120)
 

@@ -10,8 +10,8 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.registry.catalog import an_entry
 
-from registrykit import an_entry
 from rollbook import protocol
 from rollbook.errors import Problem
 

@@ -7,8 +7,8 @@ import re
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.registry.catalog import an_entry
 
-from registrykit import an_entry
 from rollbook import filters, selector
 from rollbook.errors import Problem
 from rollbook.model import Instance, limits

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.registry.catalog import ORDERS
 
-from registrykit import ORDERS
 from rollbook import protocol
 from rollbook.model import Instance
 from rollbook.model.digest import compute_instance_digest, compute_list_digest, format_digest

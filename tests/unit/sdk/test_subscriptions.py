@@ -11,8 +11,9 @@ from types import SimpleNamespace
 import aiohttp
 import msgspec
 import pytest
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
+from tests.support.registry.servers import until
 
-from registrykit import ORDERS, a_ref, an_entry, key_of
 from rollbook import Balancing, Client, Problem, events
 from rollbook._session.change_tracker import ChangeCoalescer, SubscriptionState
 from rollbook.balance import Feedback, Outliers, Rules, Surroundings
@@ -25,7 +26,6 @@ from rollbook.patterns import Pattern
 from rollbook.protocol import Delta, Followed, Snapshot, Vanished
 from rollbook.service_view import InstanceChanges, ServiceView
 from rollbook.subscription import Subscription
-from serverkit import until
 
 
 def at(port, **fields):

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 import aiohttp
 import pytest
 from aiohttp import web
+from tests.support.network import ports
+from tests.support.registry.fixtures import pytest_asyncio_loop_factories
 
-import ports
-from registryfixtures import pytest_asyncio_loop_factories
 from rollbook import protocol
 from rollbook.model import Instance
 from rollbook.model.balancing_settings import DEFAULT_BALANCING

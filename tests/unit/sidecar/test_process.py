@@ -13,8 +13,7 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-
-from tlskit import Authority
+from tests.support.network.certificates import Authority
 
 BIN = Path(sys.executable).parent
 ROOT = Path(__file__).parents[3]

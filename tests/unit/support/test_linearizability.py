@@ -6,8 +6,7 @@ import itertools
 
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-
-from linearizability import IMPOSSIBLE, UNANSWERED, Operation, contradiction
+from tests.support.storage.linearizability import IMPOSSIBLE, UNANSWERED, Operation, contradiction
 
 
 def write(value, called, returned=UNANSWERED, site="a"):

@@ -8,21 +8,22 @@ import sys
 from pathlib import Path
 
 CHOOSE = """
-import sys, ports
+import sys
+from tests.support.network import ports
 print(*(ports.free_port(1000) for _ in range(300)), flush=True)
 sys.stdin.read()
 """
 
 
 def test_no_port_is_given_to_two_processes():
-    support = Path(__file__).parents[2] / "support"
+    root = Path(__file__).parents[3]
     several = [
         subprocess.Popen(
             [sys.executable, "-c", CHOOSE],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            env={**os.environ, "PYTHONPATH": str(support)},
+            env={**os.environ, "PYTHONPATH": str(root)},
         )
         for _ in range(3)
     ]

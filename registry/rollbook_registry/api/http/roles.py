@@ -28,7 +28,7 @@ from rollbook_registry.api.http.dry_run import allow_dry_run
 from rollbook_registry.api.http.json_stream import encode_in_parts, make_large_response
 from rollbook_registry.api.http.requests import authenticate_request, make_json_response, read_json_body
 from rollbook_registry.api.http.routes import RequestBody, ResponseSpec, Route, RouteParameter
-from rollbook_registry.auth.core import role_records as roles
+from rollbook_registry.auth.core import role_records
 from rollbook_registry.auth.core.identity import ClientIdentity, Role, make_user_identity
 from rollbook_registry.auth.core.role_records import (
     BUILT_IN_ROLES,
@@ -55,11 +55,11 @@ def _limit_name(pattern: str, max_length: int) -> msgspec.Meta:
 
 
 _User = Annotated[str, _limit_name(USERNAME_PATTERN, MAX_USERNAME_LENGTH)]
-_Account = Annotated[str, _limit_name(roles.SERVICE_ACCOUNT_PATTERN, _MAX_ACCOUNT_LENGTH)]
-_KubernetesNamespace = Annotated[str, _limit_name(roles.KUBERNETES_NAMESPACE_PATTERN, 63)]
-_Namespace = Annotated[str, _limit_name(roles.NAMESPACE_PATTERN, MAX_NAMESPACE_LENGTH)]
-_Group = Annotated[str, _limit_name(roles.GROUP_PATTERN, MAX_NAMESPACE_LENGTH)]
-_DataId = Annotated[str, _limit_name(roles.DATA_ID_PATTERN, MAX_DATA_ID_LENGTH)]
+_Account = Annotated[str, _limit_name(role_records.SERVICE_ACCOUNT_PATTERN, _MAX_ACCOUNT_LENGTH)]
+_KubernetesNamespace = Annotated[str, _limit_name(role_records.KUBERNETES_NAMESPACE_PATTERN, 63)]
+_Namespace = Annotated[str, _limit_name(role_records.NAMESPACE_PATTERN, MAX_NAMESPACE_LENGTH)]
+_Group = Annotated[str, _limit_name(role_records.GROUP_PATTERN, MAX_NAMESPACE_LENGTH)]
+_DataId = Annotated[str, _limit_name(role_records.DATA_ID_PATTERN, MAX_DATA_ID_LENGTH)]
 _Service = Annotated[str, _limit_name(SERVICE_REGEX, MAX_NAME_LENGTH)]
 
 _NOT_ENFORCED: Final = (
@@ -144,13 +144,15 @@ class PermissionsShown(msgspec.Struct, kw_only=True):
 
 
 def _read_client(text: str) -> str:
-    return roles.check_service_account(text, "client") if "/" in text else check_username(text, "client")
+    return (
+        role_records.check_service_account(text, "client") if "/" in text else check_username(text, "client")
+    )
 
 
 ROLE: Final = RouteParameter(
     name="role",
     description="The name of the role.",
-    schema=schemas.make_string_schema(roles.ROLE_PATTERN, roles.MAX_ROLE_LENGTH),
+    schema=schemas.make_string_schema(role_records.ROLE_PATTERN, role_records.MAX_ROLE_LENGTH),
     parse_value=check_role_name,
     default="",
     location="path",
@@ -163,7 +165,7 @@ CLIENT: Final = RouteParameter(
     schema={
         "anyOf": [
             schemas.make_string_schema(USERNAME_PATTERN, MAX_USERNAME_LENGTH),
-            schemas.make_string_schema(roles.SERVICE_ACCOUNT_PATTERN, _MAX_ACCOUNT_LENGTH),
+            schemas.make_string_schema(role_records.SERVICE_ACCOUNT_PATTERN, _MAX_ACCOUNT_LENGTH),
         ]
     },
     parse_value=_read_client,
@@ -301,7 +303,7 @@ class RolesApi:
             _check_if_match(request, current or BUILT_IN_ROLES.get(name))
             if request.headers.get("If-None-Match") == "*" and (current or name in BUILT_IN_ROLES):
                 raise Problem("precondition_failed", f"role {name} already exists", field="role")
-            if not wanted.grants and not wanted.service_grants and roles.is_built_in(name, current):
+            if not wanted.grants and not wanted.service_grants and role_records.is_built_in(name, current):
                 return msgspec.structs.replace(wanted, grants=BUILT_IN_ROLES[name].grants)
             known = current or RoleRecord()
             return msgspec.structs.replace(
@@ -380,7 +382,7 @@ def _keep_resources(wanted: tuple[AnyGrant, ...], known: tuple[AnyGrant, ...]) -
     """Keep the Nacos spelling of unchanged grants, which the native API does not show."""
     spelled: defaultdict[AnyGrant, list[AnyGrant]] = defaultdict(list)
     for grant in known:
-        spelled[roles.strip_resource(grant)].append(grant)
+        spelled[role_records.strip_resource(grant)].append(grant)
     return tuple(spelled[grant].pop(0) if spelled[grant] else grant for grant in wanted)
 
 
@@ -388,7 +390,7 @@ def _show_role(name: str, role: RoleRecord) -> RoleShown:
     fields = msgspec.to_builtins(role)
     for grant in (*fields.get("grants", ()), *fields.get("service_grants", ())):
         grant.pop("resource", None)
-    if roles.is_built_in(name, role):
+    if role_records.is_built_in(name, role):
         fields["built_in"] = True
     return msgspec.convert({**fields, "role": name}, RoleShown)
 

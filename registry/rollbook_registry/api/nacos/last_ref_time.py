@@ -3,9 +3,9 @@
 Clients discard a list whose timestamp is older than the last one they saw, and some also discard a list with
 an equal timestamp. The value must therefore increase with every change to a service, even across restarts.
 
-The timestamp is the :class:`~rollbook_registry.replication.core.hybrid_clock.HybridClock` time in milliseconds, or
-the previous timestamp plus one if that is greater. Because the clock can be set back before a restart, an
-upper bound is written to disk before a timestamp is used (see
+The timestamp is the :class:`~rollbook_registry.replication.core.hybrid_clock.HybridClock` time in
+milliseconds, or the previous timestamp plus one if that is greater. Because the clock can be set back before
+a restart, an upper bound is written to disk before a timestamp is used (see
 :mod:`rollbook_registry.discovery.snapshots.reserved_time`).
 """
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from rollbook_registry.app.settings import RegistrySettings
-    from rollbook_registry.auth.core import role_records as roles
+    from rollbook_registry.auth.core import role_records
     from rollbook_registry.storage.core.record_kind import RecordChange
 
 __all__ = ["READ", "WRITE", "ConfigAccess"]
@@ -85,7 +85,7 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
             accepted="a configuration that the client's roles cover (ask an administrator for access)",
         )
 
-    def _select_grants(self, role: roles.RoleRecord) -> Iterable[Grant]:
+    def _select_grants(self, role: role_records.RoleRecord) -> Iterable[Grant]:
         return role.grants
 
     def _find_default_grants(self, identity: ClientIdentity) -> Iterable[EffectiveGrant]:

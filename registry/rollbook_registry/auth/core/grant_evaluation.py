@@ -13,7 +13,7 @@ import msgspec
 
 from rollbook.patterns import WILDCARD, compile_wildcards, matches_wildcards
 from rollbook_common.kubernetes.namespace_rules import SAME_NAMESPACE
-from rollbook_registry.auth.core import role_records as roles
+from rollbook_registry.auth.core import role_records
 from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.auth.core.role_records import READ, WRITE, Grant, RoleChange
 from rollbook_registry.auth.core.user_records import UserChange
@@ -33,7 +33,7 @@ MAX_CACHED_IDENTITIES: Final = 10_000
 MAX_CACHED_GROUPS: Final = 1_000
 """Per-identity cache limit, because group names are client-controlled."""
 
-EVERYTHING: Final = Grant(access=roles.WRITE, namespace=WILDCARD)
+EVERYTHING: Final = Grant(access=role_records.WRITE, namespace=WILDCARD)
 
 
 class EffectiveGrant(NamedTuple):
@@ -144,7 +144,7 @@ class _Rights:
 class _RoleIndex:
     """Indexes roles by subject, so that finding an identity's roles does not scan every role."""
 
-    def __init__(self, roles_by_name: Mapping[str, roles.RoleRecord]) -> None:
+    def __init__(self, roles_by_name: Mapping[str, role_records.RoleRecord]) -> None:
         self._anonymous: list[str] = []
         self._users: defaultdict[str, list[str]] = defaultdict(list)
         self._service_accounts: defaultdict[str, list[str]] = defaultdict(list)
@@ -185,7 +185,7 @@ class RoleBasedAccess(Generic[Key]):
         # With --auth none and --nacos-auth true, the native API is open but configurations stay protected.
         self.is_open = not settings.needs_identity and not settings.needs_login
         self._check_records_known = check_records_known
-        self._roles: dict[str, roles.RoleRecord] = {}
+        self._roles: dict[str, role_records.RoleRecord] = {}
         self._index: _RoleIndex | None = None
         self._is_administrator: dict[str, bool] = {}
         # Keyed by role and name, since an identity's expiry can differ between requests. Pods with the same
@@ -272,7 +272,7 @@ class RoleBasedAccess(Generic[Key]):
     def _find_default_grants(self, identity: ClientIdentity) -> Iterable[EffectiveGrant]:
         raise NotImplementedError
 
-    def _select_grants(self, role: roles.RoleRecord) -> Iterable[Grant]:
+    def _select_grants(self, role: role_records.RoleRecord) -> Iterable[Grant]:
         raise NotImplementedError
 
     def _refuse(self, identity: ClientIdentity, access: str, what: str) -> NoReturn:

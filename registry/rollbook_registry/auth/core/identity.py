@@ -11,7 +11,7 @@ from rollbook_registry.naming.authorship import ADMINISTRATOR_CREATOR, ANONYMOUS
 
 
 class Role(Enum):
-    """The type of a client. `rollbook_registry.auth.core.permissions` defines what each type is allowed to do."""
+    """The type of a client. :mod:`.permissions` defines what each type is allowed to do."""
 
     ANONYMOUS = "anonymous"  # no credentials; read-only
     NACOS_ANONYMOUS = "open"  # a Nacos client, when --nacos-auth is false

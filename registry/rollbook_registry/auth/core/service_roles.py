@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from rollbook_registry.app.settings import RegistrySettings
-    from rollbook_registry.auth.core import role_records as roles
+    from rollbook_registry.auth.core import role_records
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.storage.core.record_kind import RecordChange
 
@@ -102,7 +102,7 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
             accepted="a service that the client's roles cover (ask an administrator for access)",
         )
 
-    def _select_grants(self, role: roles.RoleRecord) -> Iterable[Grant]:
+    def _select_grants(self, role: role_records.RoleRecord) -> Iterable[Grant]:
         return [
             *(grant for grant in role.grants if grant.services),
             *(

@@ -10,7 +10,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model.config_responses import DeliveryProblem, PodDeliveries
-from rollbook_common.api import config_delivery as delivery
+from rollbook_common.api import config_delivery
 from rollbook_registry.configs.core.subscriptions import ListenerState
 
 if TYPE_CHECKING:
@@ -63,12 +63,12 @@ class Deliveries:
         if not files:
             return
         (key, _), (_, state, reason) = min(
-            files.items(), key=lambda item: delivery.REPORTED_STATES.index(item[1].state)
+            files.items(), key=lambda item: config_delivery.REPORTED_STATES.index(item[1].state)
         )
         if before is not None and before.worst.state == state:
             late_at = before.late_at
         else:
-            is_pending = state in {delivery.WRITE_PENDING, delivery.RELOAD_PENDING}
+            is_pending = state in {config_delivery.WRITE_PENDING, config_delivery.RELOAD_PENDING}
             late_at = self._clock() + (LATE_AFTER if is_pending else 0.0)
         worst = DeliveryProblem(pod=pod, config=str(key), state=state, reason=reason)
         self._sessions[session] = _SessionStatus(files, worst, late_at, get_listener)
@@ -83,7 +83,7 @@ class Deliveries:
     def find_rejected_clients(self, key: ConfigKey) -> Iterator[tuple[ConfigListener, ListenerState]]:
         """Yield the sidecars that mount a configuration but have no subscription, because it was rejected."""
         for files, worst, _, get_listener in self._sessions.values():
-            if worst.state != delivery.WRITE_FAILED or get_listener is None:
+            if worst.state != config_delivery.WRITE_FAILED or get_listener is None:
                 continue
             for (mounted, tag), status in files.items():
                 if mounted == key and key not in (listener := get_listener(tag)).configs:
@@ -95,7 +95,7 @@ class Deliveries:
         return Counter(
             worst.state
             for _, worst, late_at, _ in self._sessions.values()
-            if worst.state != delivery.DELIVERED and now >= late_at
+            if worst.state != config_delivery.DELIVERED and now >= late_at
         )
 
     def describe_pods(self) -> PodDeliveries:
@@ -103,7 +103,7 @@ class Deliveries:
         # One session per pod, so that a pod cannot crowd out the others by opening many sessions.
         latest = {status.worst.pod: status for status in self._sessions.values() if status.worst.pod}
         for pod, (_, worst, late_at, _) in latest.items():
-            if worst.state == delivery.DELIVERED:
+            if worst.state == config_delivery.DELIVERED:
                 report.delivered.append(pod)
             elif now >= late_at and len(report.problems) < MAX_LISTED_PROBLEMS:
                 report.problems.append(worst)

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import aiohttp
 import pytest
+from tests.support.kubernetes.rollbook_processes import until
+from tests.support.nacos.bridged_registries import COMMAND, Sides, run_to_completion
+from tests.support.nacos.fake_server import FakeNacos
 
-from bridgekit import COMMAND, Sides, run_to_completion
-from fakenacos import FakeNacos
-from partskit import until
 from rollbook.model.configs import ConfigKey
 
 SOURCE = "remote registry west"

@@ -7,10 +7,10 @@ import shutil
 import time
 
 import pytest
+from tests.support.kubernetes.rollbook_processes import until
+from tests.support.nacos.bridged_registries import COMMAND, Sides, run_to_completion
+from tests.support.nacos.fake_server import FakeNacos
 
-from bridgekit import COMMAND, Sides, run_to_completion
-from fakenacos import FakeNacos
-from partskit import until
 from rollbook import Entry, ServiceKey, events
 from rollbook_bridge.services.sync import MAX_ACK_DELAY
 from rollbook_common.nacos.messages import GrpcInstance

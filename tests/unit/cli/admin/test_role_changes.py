@@ -10,13 +10,13 @@ import msgspec
 import pytest
 import structlog.testing
 from click.testing import CliRunner
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.programs.terminal import TerminalProcess
+from tests.support.registry.logins import SECRET, start_with_users
 
-from apiserverkit import ApiServer, Key
-from loginkit import SECRET, start_with_users
 from rollbook_cli.commands import main
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.role_records import Grant, RoleRecord, ServiceGrant
-from terminalkit import TerminalProcess
 
 
 class Roles:

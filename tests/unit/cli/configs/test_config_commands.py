@@ -13,8 +13,9 @@ import pytest
 import structlog.testing
 from click import unstyle
 from click.testing import CliRunner
+from tests.support.configs.config_center import ALICE, KEY
+from tests.support.registry.servers import until
 
-from configkit import ALICE, KEY
 from rollbook import protocol
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_cli.commands import main
@@ -23,7 +24,6 @@ from rollbook_registry.configs.core.records import GrayRule
 from rollbook_registry.configs.core.write_request import Author
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
-from serverkit import until
 
 
 @pytest.fixture(autouse=True)

@@ -11,15 +11,15 @@ import unicodedata
 import pytest
 import structlog.testing
 from click.testing import CliRunner
+from tests.support.configs.config_center import ALICE
+from tests.support.configs.zip_files import make_entry, make_zip
 
-from configkit import ALICE
 from rollbook.model.configs import make_config_key
 from rollbook_cli.commands import main
 from rollbook_cli.configs.directories import DirectoryWriter
 from rollbook_common.configs.archive import ArchivedConfig
 from rollbook_registry.configs.core.records import GrayRule
 from rollbook_registry.configs.core.write_request import ConfigDetails, get_details
-from zipkit import make_entry, make_zip
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ import sys
 
 import aiohttp
 from click.testing import CliRunner
+from tests.support.network.ports import free_port, is_free
 
-from ports import free_port, is_free
 from rollbook_cli.commands import main
 from rollbook_cli.dev import command as dev
 

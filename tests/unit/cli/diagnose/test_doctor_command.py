@@ -14,8 +14,9 @@ import structlog.testing
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
+from tests.support.network.certificates import Authority
+from tests.support.network.ports import free_port
 
-from ports import free_port
 from rollbook import __version__
 from rollbook_bridge.settings import BridgeSettings
 from rollbook_bridge.status import BridgeStatus
@@ -23,7 +24,6 @@ from rollbook_cli.commands import main
 from rollbook_cli.diagnose.doctor import _check_clock, compare_versions
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
-from tlskit import Authority
 
 
 @pytest.fixture(autouse=True)

@@ -6,13 +6,13 @@ import asyncio
 import sys
 
 from click.testing import CliRunner
+from tests.support.network.ports import free_port
+from tests.support.programs.terminal import TerminalProcess
+from tests.support.registry.catalog import an_entry
 
-from ports import free_port
-from registrykit import an_entry
 from rollbook.model import ServiceCount
 from rollbook_cli.commands import main
 from rollbook_cli.diagnose.top_view import TopState, Totals, parse_totals
-from terminalkit import TerminalProcess
 
 
 def top(registry, *arguments):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 
 import pytest
+from tests.support.configs.manifests import Cli, config, manifest
 
-from manifestkit import Cli, config, manifest
 from rollbook.model.records import RESOURCE_METADATA_KEY
 
 MANIFESTS = [

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.configs.manifests import Cli, config, login, manifest
+from tests.support.registry.logins import start_with_users
 
-from loginkit import start_with_users
-from manifestkit import Cli, config, login, manifest
 from rollbook.model.configs import make_config_key
 from rollbook_cli.api_client import ApiClient
 from rollbook_cli.manifests.schema import Configuration, make_resource_name

@@ -11,9 +11,9 @@ import re
 import click
 import pytest
 import yaml
+from tests.support.configs.manifests import Cli, config, manifest
+from tests.support.registry.logins import start_with_users
 
-from loginkit import start_with_users
-from manifestkit import Cli, config, manifest
 from rollbook_cli.manifests.files import read_manifests
 
 HEAD = "apiVersion: rollbook.io/v1alpha1\nkind: "

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 
 import pytest
+from tests.support.configs.manifests import Cli, config, login, manifest
+from tests.support.registry.logins import start_with_users
 
-from loginkit import start_with_users
-from manifestkit import Cli, config, login, manifest
 from rollbook_cli.manifests import apply, inventory
 
 A, B, KEEP = config("a"), config("b"), config("keep")

@@ -9,8 +9,8 @@ import sys
 
 import pytest
 import yaml
+from tests.support.registry.catalog import an_entry
 
-from registrykit import an_entry
 from rollbook_cli.services.get import Listing, _print_changes
 from rollbook_registry.api.http.outages import OutagesApi
 

@@ -9,8 +9,8 @@ import random
 import pytest
 import structlog.testing
 from click.testing import CliRunner
+from tests.support.registry.logins import CHEAP
 
-from loginkit import CHEAP
 from rollbook_cli.commands import main
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_check import PasswordHasher

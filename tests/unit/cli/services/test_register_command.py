@@ -7,14 +7,14 @@ import signal
 import sys
 
 import pytest
+from tests.support.network.certificates import Authority
+from tests.support.network.ports import free_port
+from tests.support.registry.catalog import an_entry
+from tests.support.registry.servers import until
 
-from ports import free_port
-from registrykit import an_entry
 from rollbook.model.records import Check
 from rollbook_cli.dev.processes import ProcessGuard
 from rollbook_cli.services import running_instance
-from serverkit import until
-from tlskit import Authority
 
 APPLICATION = """
 import json, signal, sys, threading, urllib.request

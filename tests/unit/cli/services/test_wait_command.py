@@ -6,9 +6,9 @@ import asyncio
 import sys
 
 import pytest
+from tests.support.network.ports import free_port
+from tests.support.registry.catalog import an_entry
 
-from ports import free_port
-from registrykit import an_entry
 from rollbook.model import ServiceList
 from rollbook_cli.api_client import UnreachableError
 from rollbook_cli.services.wait import Goal, _wait_for_service

@@ -7,7 +7,7 @@ import contextlib
 import json
 import sys
 
-from registrykit import an_entry
+from tests.support.registry.catalog import an_entry
 
 # Each run prints its whole standard input as one line.
 PRINT = "import json, sys; print(json.dumps(sys.stdin.read()), flush=True)"

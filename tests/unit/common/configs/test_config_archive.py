@@ -12,6 +12,7 @@ import hypothesis
 import pytest
 import yaml
 from hypothesis import strategies as st
+from tests.support.configs.zip_files import make_zip
 
 from rollbook.errors import Problem
 from rollbook.model.configs import CONFIG_TYPES, MAX_CONFIG_BYTES
@@ -21,7 +22,6 @@ from rollbook_common.configs.archive import (
     ConfigArchive,
     write_config_archive,
 )
-from zipkit import make_zip
 
 NAMES = st.text("abcXYZ019_.:-é订", min_size=1, max_size=12).filter(lambda name: name not in {".", ".."})
 CONFIGS = st.builds(

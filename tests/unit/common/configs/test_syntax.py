@@ -12,8 +12,8 @@ import pytest
 import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.configs.content_samples import EVERYDAY, EXPENSIVE, SPRING, fill
 
-from contentsamples import EVERYDAY, EXPENSIVE, SPRING, fill
 from rollbook.errors import Problem
 from rollbook.model.configs import guess_config_type
 from rollbook.parsers.values import parse_config_value

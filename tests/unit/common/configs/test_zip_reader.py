@@ -9,11 +9,11 @@ import zipfile
 import zlib
 
 import pytest
+from tests.support.configs.zip_files import make_entry, make_zip
 
 from rollbook.errors import Problem
 from rollbook_common.configs.archive import ArchiveLimits, ConfigArchive
 from rollbook_common.configs.zip_reader import ZipReader
-from zipkit import make_entry, make_zip
 
 
 def read_all(data):

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
+from tests.support.network.certificates import Authority
 
 from rollbook_common.kubernetes.kubeconfig import read_kubeconfig
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
-from tlskit import Authority
 
 
 def a_config(server="http://127.0.0.1:1", cluster=None, user=None, name="it"):

@@ -9,10 +9,10 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from kubernetes.aio.client import Configuration
 from kubernetes.aio.config import incluster_config
+from tests.support.network.certificates import Authority
 
 from rollbook_common.kubernetes import kubernetes_api, service_account
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
-from tlskit import Authority
 
 
 async def test_service_account_is_used_and_its_token_read_again(tmp_path, monkeypatch):

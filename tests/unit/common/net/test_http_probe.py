@@ -19,7 +19,7 @@ from rollbook_common.net.http_probe import MAX_INTERIM_RESPONSES
 from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeTarget
 from rollbook_registry.discovery.checks.probes import Prober
 from rollbook_sidecar.configs.reload import ReloadError, send_reload_request
-from rollbook_sidecar.lifecycle import health_checks as health
+from rollbook_sidecar.lifecycle import health_checks
 from rollbook_sidecar.settings import SidecarSettings
 
 HOST = "127.0.0.1"
@@ -35,7 +35,7 @@ HINTS = b"HTTP/1.1 103 Early Hints\r\nLink: </style.css>; rel=preload\r\n\r\n"
 
 async def sidecar_check(port):
     settings = SidecarSettings(registry=("r",), service="orders", ports=str(port), health_check="http:/up")
-    [target] = health.list_check_targets(settings, [Entry(service="orders", ip=HOST, port=port)])
+    [target] = health_checks.list_check_targets(settings, [Entry(service="orders", ip=HOST, port=port)])
     return await target.check()
 
 

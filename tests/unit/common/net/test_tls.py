@@ -6,10 +6,10 @@ import os
 import ssl
 
 import pytest
+from tests.support.network.certificates import Authority
 
 from rollbook.errors import Problem
 from rollbook_common.net.tls import FileReloader, make_tls_context_factory
-from tlskit import Authority
 
 
 def write(path, text, at):

@@ -9,8 +9,8 @@ import gc
 import tracemalloc
 
 import pytest
+from tests.support.kubernetes.fake_api_server import until
 
-from kubekit import until
 from rollbook import events
 from rollbook.errors import Problem
 from rollbook.model.configs import (

@@ -10,19 +10,26 @@ import sys
 
 import pytest
 from aiohttp.test_utils import TestServer
+from tests.support.kubernetes.fake_api_server import until
+from tests.support.kubernetes.fake_endpoint_slices import (
+    MANAGED_BY,
+    SERVICES,
+    SLICES,
+    SliceKube,
+    list_endpoints,
+    make_service,
+)
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.network.ports import free_port
+from tests.support.registry.catalog import an_entry
+from tests.support.registry.servers import starter
 
-from apiserverkit import ApiServer, Key
-from kubekit import until
-from ports import free_port
-from registrykit import an_entry
 from rollbook.errors import Problem
 from rollbook_operator import retry
 from rollbook_operator.app import OperatorApp
 from rollbook_operator.endpoint_slices import controller
 from rollbook_operator.settings import OperatorSettings
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from serverkit import starter
-from slicekit import MANAGED_BY, SERVICES, SLICES, SliceKube, list_endpoints, make_service
 
 SHOP_SLICES = "/apis/discovery.k8s.io/v1/namespaces/shop/endpointslices"
 SLOW_EXPIRY = {"unhealthy_after": 600.0, "remove_after": 1200.0}

@@ -6,6 +6,7 @@ import itertools
 import random
 
 import pytest
+from tests.support.kubernetes.fake_endpoint_slices import list_endpoints, make_service
 
 from rollbook.model import Instance
 from rollbook_common.kubernetes.namespace_rules import NamespaceRules
@@ -13,7 +14,6 @@ from rollbook_operator.core.resource_kinds import resource_name
 from rollbook_operator.endpoint_slices.core.endpoints import EndpointBuilder
 from rollbook_operator.endpoint_slices.core.planner import plan_writes
 from rollbook_operator.endpoint_slices.core.services import ENDPOINTS_FROM, parse_service
-from slicekit import list_endpoints, make_service
 
 SUFFIXES = itertools.count()
 SPECIAL_IPV4 = ("127.0.0.1", "0.0.0.0", "169.254.7.7", "224.0.0.7", "240.0.0.7")

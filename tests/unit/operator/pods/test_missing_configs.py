@@ -3,9 +3,9 @@
 import dataclasses
 
 import pytest
+from tests.support.kubernetes.fake_api_server import make_pod
+from tests.support.kubernetes.injected_pods import SETTINGS, apply
 
-from injectionkit import SETTINGS, apply
-from kubekit import make_pod
 from rollbook_operator.webhook.core.injection import inject_sidecar
 
 APP = {"name": "app"}

@@ -6,8 +6,8 @@ import subprocess
 import sys
 
 import pytest
+from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, fresh, sidecar_of
 
-from injectionkit import SETTINGS, apply, env_of, fresh, sidecar_of
 from rollbook_operator.webhook.core.injection import inject_sidecar
 from rollbook_operator.webhook.server import make_review_response, review_pod
 

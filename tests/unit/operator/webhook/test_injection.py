@@ -4,8 +4,8 @@ import dataclasses
 import json
 
 import pytest
+from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, fresh, sidecar_of
 
-from injectionkit import SETTINGS, apply, env_of, fresh, sidecar_of
 from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_operator.core.desired_state import sidecar_ports
 from rollbook_operator.webhook.core.injection import inject_sidecar

@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 
 import pytest
+from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, fresh
 
-from injectionkit import SETTINGS, apply, env_of, fresh
 from rollbook_operator.core.pod_annotations import CONFIGS, NO_CONFIGS
 from rollbook_operator.webhook.core.injection import inject_sidecar
 

@@ -10,8 +10,9 @@ import ssl
 import aiohttp
 import pytest
 from kubernetes.aio.client import Configuration
+from tests.support.kubernetes.fake_token_api import Key
+from tests.support.network.certificates import Authority
 
-from apiserverkit import Key
 from rollbook.errors import Problem
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_operator.webhook import app as webhook_app
@@ -21,7 +22,6 @@ from rollbook_operator.webhook.certificates import CertificateBundle
 from rollbook_operator.webhook.core.sidecar_resources import ResourcePolicies
 from rollbook_operator.webhook.namespace_policies import NamespacePolicies
 from rollbook_operator.webhook.settings import WebhookSettings
-from tlskit import Authority
 
 SECRET = "/api/v1/namespaces/rollbook/secrets/rollbook-webhook-tls"
 CONFIGURATION = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/rollbook-webhook"

@@ -4,8 +4,8 @@ import dataclasses
 import json
 
 import pytest
+from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, fresh, sidecar_of
 
-from injectionkit import SETTINGS, apply, env_of, fresh, sidecar_of
 from rollbook_operator.core.desired_state import compute_desired_state
 from rollbook_operator.webhook.core.injection import inject_sidecar
 

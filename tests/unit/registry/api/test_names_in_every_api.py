@@ -12,10 +12,10 @@ import aiohttp
 import pytest
 import structlog.testing
 from click.testing import CliRunner
+from tests.support.nacos.http_client import Nacos
+from tests.support.registry.catalog import an_entry
 from yarl import URL
 
-from nacoskit import Nacos
-from registrykit import an_entry
 from rollbook.model import identifiers
 from rollbook_cli.commands import main
 from rollbook_sidecar import settings_formats

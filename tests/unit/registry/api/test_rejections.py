@@ -13,19 +13,19 @@ import pytest
 import structlog.testing
 import yaml
 from click.testing import CliRunner
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.nacos.grpc_client import Raw, connected
+from tests.support.network.certificates import Authority
+from tests.support.network.raw_clients import counted
+from tests.support.registry.catalog import an_entry
+from tests.support.registry.replicas import replicas
 
-from apiserverkit import ApiServer, Key
-from grpckit import Raw, connected
-from rawkit import counted
-from registrykit import an_entry
-from replicakit import replicas
 from rollbook import protocol
 from rollbook.errors import Problem, bad_value
 from rollbook_cli.commands import main
 from rollbook_registry.api.rejections import FORGET_AFTER, SETTINGS, RejectionLog
 from rollbook_registry.app.flags import RegistryFlags
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from tlskit import Authority
 
 READ_CONFIG = "/nacos/v1/cs/configs?dataId=a&group=g"
 PUBLISH_CONFIG = f"{READ_CONFIG}&content=x"

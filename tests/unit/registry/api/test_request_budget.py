@@ -5,9 +5,9 @@ from __future__ import annotations
 import typing
 
 import pytest
+from tests.support.registry.expensive_requests import ALSO_COVERED, CASES, MEASURED_ELSEWHERE
+from tests.support.registry.request_costs import filled_registry, measure_with_tracing
 
-from budgetcases import ALSO_COVERED, CASES, MEASURED_ELSEWHERE
-from budgetkit import filled_registry, measure_with_tracing
 from rollbook import protocol
 
 QUICK_CASES = [case for case in CASES if case.quick]

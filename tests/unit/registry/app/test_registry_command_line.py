@@ -11,15 +11,15 @@ import structlog.testing
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.network.ports import free_port
+from tests.support.registry.catalog import an_entry
+from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import until
 
-from apiserverkit import ApiServer, Key
-from ports import free_port
-from registrykit import an_entry
-from replicakit import replicas
 from rollbook import protocol
 from rollbook_cli.commands import main
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from serverkit import until
 
 INSTANCES = "/services/orders/instances"
 KEY = "10.0.0.1:8080:DEFAULT"

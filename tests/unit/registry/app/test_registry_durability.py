@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import pytest
-
-from durabilitykit import killed_and_back
+from tests.support.storage.crash_recovery import killed_and_back
 
 
 @pytest.mark.thorough

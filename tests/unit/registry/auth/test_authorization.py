@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.registry.catalog import an_entry
 
-from registrykit import an_entry
 from rollbook.errors import Problem
 from rollbook.model.identifiers import ServiceKey
 from rollbook_common.kubernetes.namespace_rules import NamespaceRules

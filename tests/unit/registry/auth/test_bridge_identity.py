@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry
 
-from apiserverkit import ApiServer, Key
-from registrykit import ORDERS, a_ref, an_entry
 from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook_registry.app.settings import RegistrySettings

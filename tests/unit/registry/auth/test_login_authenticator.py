@@ -11,10 +11,10 @@ from pathlib import Path
 import aiohttp
 import pytest
 import structlog
+from tests.support.nacos.http_client import Nacos
+from tests.support.registry.catalog import an_entry
+from tests.support.registry.logins import start_with_users
 
-from loginkit import start_with_users
-from nacoskit import Nacos
-from registrykit import an_entry
 from rollbook.model.identifiers import make_service_key
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.naming.events import ServiceChanged

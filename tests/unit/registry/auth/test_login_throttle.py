@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 
 import pytest
+from tests.support.registry.catalog import tried
 
-from registrykit import tried
 from rollbook.errors import Problem
 from rollbook_registry.auth.core.login_throttle import ADDRESS_LIMIT_FACTOR, FAILURE_WINDOW, LoginThrottle
 

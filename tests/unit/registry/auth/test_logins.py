@@ -14,8 +14,9 @@ import threading
 import jwt
 import pytest
 from structlog.testing import capture_logs
+from tests.support.registry.logins import CHEAP, HERE, SECRET, Rig
+from tests.support.registry.servers import starter
 
-from loginkit import CHEAP, HERE, SECRET, Rig
 from rollbook.errors import Problem
 from rollbook_registry.auth import logins
 from rollbook_registry.auth.core import passwords
@@ -30,7 +31,6 @@ from rollbook_registry.auth.core.identity import (
 from rollbook_registry.auth.core.login_throttle import FAILURE_WINDOW
 from rollbook_registry.auth.core.user_records import SigningKey, SigningKeyChange
 from rollbook_registry.storage.core.interface import KeyChange
-from serverkit import starter
 
 ROOT = make_user_identity("root", admin=True)
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import aiohttp
 import pytest
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry
+from tests.support.registry.servers import until
 
-from apiserverkit import ApiServer, Key
-from registrykit import ORDERS, a_ref, an_entry
 from rollbook import protocol
 from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from serverkit import until
 
 INSTANCES = "/services/orders/instances"
 MINE = "10.0.0.1:8080:DEFAULT:u"

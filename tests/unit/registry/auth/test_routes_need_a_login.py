@@ -5,9 +5,8 @@ from __future__ import annotations
 import re
 
 import pytest
-
-from grpckit import an_instance, connected
-from loginkit import start_with_users
+from tests.support.nacos.grpc_client import an_instance, connected
+from tests.support.registry.logins import start_with_users
 
 PUBLIC_NATIVE = {"GET /healthz", "GET /readyz", "GET /metrics", "GET /cluster"}
 

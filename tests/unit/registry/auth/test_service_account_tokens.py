@@ -11,8 +11,8 @@ import time
 
 import jwt
 import pytest
+from tests.support.kubernetes.fake_token_api import ApiServer, Key, vouched
 
-from apiserverkit import ApiServer, Key, vouched
 from rollbook.errors import Problem
 from rollbook_common.files.durable_files import ReplaceableFile
 from rollbook_registry.auth import service_account_tokens

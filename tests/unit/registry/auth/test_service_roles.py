@@ -13,11 +13,13 @@ from urllib.parse import urlencode
 
 import msgspec
 import pytest
+from tests.support.configs.manifests import Cli
+from tests.support.console.html_client import visitor
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.nacos.grpc_client import an_instance, connected, ports
+from tests.support.registry.logins import SECRET, start_with_users
+from tests.support.registry.servers import until
 
-from apiserverkit import ApiServer, Key
-from grpckit import an_instance, connected, ports
-from loginkit import SECRET, start_with_users
-from manifestkit import Cli
 from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model import Entry
@@ -32,8 +34,6 @@ from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.naming.record_kinds import Override
 from rollbook_registry.storage.core.codec import decode_record, encode_record
 from rollbook_registry.storage.core.interface import KeyChange
-from serverkit import until
-from visitorkit import visitor
 
 ORDERS = ServiceKey("dev", "DEFAULT_GROUP", "orders")
 PAYMENTS = ServiceKey("prod", "DEFAULT_GROUP", "payments")

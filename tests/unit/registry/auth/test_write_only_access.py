@@ -7,8 +7,7 @@ import hashlib
 import json
 
 import pytest
-
-from loginkit import SECRET, start_with_users
+from tests.support.registry.logins import SECRET, start_with_users
 
 CONTENTS = {name: f"password={name}".encode() for name in ("first", "second", "gray")}
 HASHES = [hashlib.md5(content, usedforsecurity=False).hexdigest() for content in CONTENTS.values()]

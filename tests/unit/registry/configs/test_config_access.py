@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.configs.config_center import ALICE, KEY, open_config_center
+from tests.support.registry.servers import until
 
-from configkit import ALICE, KEY, open_config_center
 from rollbook.errors import Problem
 from rollbook.model.configs import make_config_key
 from rollbook_registry.app.settings import RegistrySettings
-from rollbook_registry.auth.core import role_records as roles
+from rollbook_registry.auth.core import role_records
 from rollbook_registry.auth.core.config_access import READ, WRITE, ConfigAccess
 from rollbook_registry.auth.core.identity import (
     ANONYMOUS_CLIENT,
@@ -21,7 +22,6 @@ from rollbook_registry.auth.core.identity import (
 from rollbook_registry.auth.core.role_records import Grant, RoleChange
 from rollbook_registry.auth.core.user_records import ScryptHash, User, UserChange
 from rollbook_registry.configs.core.subscriptions import ConfigListener
-from serverkit import until
 
 POD = ClientIdentity(Role.POD, "shop/orders (orders-1)", "uid-1")
 ACCOUNT = ClientIdentity(Role.ACCOUNT, "shop/deployer")
@@ -103,8 +103,8 @@ def test_what_each_client_may_do_without_roles(settings, expected):
 @pytest.mark.parametrize(("access", "expected"), [("read", "r"), ("write", "rw"), ("write-only", "w")])
 def test_a_role_grants_its_subjects_what_it_says(subjects, names, access, expected):
     # A role named pods replaces the defaults of pods, so that only this role's grants are seen.
-    role = roles.RoleRecord(**subjects, grants=(Grant(access=access, namespace="stock"),))
-    rules = make_access({"pods": roles.RoleRecord(), "some": role})
+    role = role_records.RoleRecord(**subjects, grants=(Grant(access=access, namespace="stock"),))
+    rules = make_access({"pods": role_records.RoleRecord(), "some": role})
     found = {name for name, one in IDENTITIES.items() if list_rights(rules, one) == f"- - {expected}"}
     assert found == names
 
@@ -124,13 +124,17 @@ def test_a_role_grants_its_subjects_what_it_says(subjects, names, access, expect
     ],
 )
 def test_a_grant_has_patterns_for_all_names(grant, matching):
-    access = make_access({"a": roles.RoleRecord(users=("alice",), grants=(Grant(access="read", **grant),))})
+    access = make_access(
+        {"a": role_records.RoleRecord(users=("alice",), grants=(Grant(access="read", **grant),))}
+    )
     names = {"app.yaml", "orders.yaml", "orders-db.yaml"}
     assert {name for name in names if access.can_read(USER, make_config_key(name))} == matching
 
 
 def test_a_dot_is_the_namespace_with_the_name_of_the_pods_own():
-    role = roles.RoleRecord(kubernetes_namespaces=("*",), grants=(Grant(access="write", namespace="."),))
+    role = role_records.RoleRecord(
+        kubernetes_namespaces=("*",), grants=(Grant(access="write", namespace="."),)
+    )
     access = make_access({"pods": role})
     assert list_rights(access, POD) == "- rw -"
     assert list_rights(access, POD._replace(name="stock/stock (stock-1)")) == "- - rw"
@@ -179,7 +183,7 @@ class Recorder(ConfigListener):
 
 
 async def test_a_listener_that_loses_its_right_gets_no_change_until_it_has_it_again(tmp_path):
-    readers = RoleChange("readers", roles.RoleRecord(users=("alice",), grants=(Grant(access="read"),)))
+    readers = RoleChange("readers", role_records.RoleRecord(users=("alice",), grants=(Grant(access="read"),)))
     async with open_config_center(tmp_path, auth="users") as center:
         await center._record_service.write_records(readers)
         reader, administrator = Recorder(identity=USER), Recorder(identity=ADMINISTRATOR)

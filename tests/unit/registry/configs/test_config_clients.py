@@ -6,16 +6,16 @@ import asyncio
 
 import pytest
 import structlog
+from tests.support.network.raw_clients import counted
+from tests.support.registry.catalog import an_entry
+from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import until
 
-from rawkit import counted
-from registrykit import an_entry
-from replicakit import replicas
 from rollbook import protocol
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_registry.configs.core.answered_polls import RETURN_TIME
 from rollbook_registry.configs.core.catalog import ConfigCatalog
 from rollbook_registry.configs.core.subscriptions import ConfigListener, ConfigSubscriptions
-from serverkit import until
 
 APP = "/configs/app.yaml"
 KEY = make_config_key("app.yaml")

@@ -8,13 +8,13 @@ import aiohttp
 import pytest
 import structlog.testing
 from click.testing import CliRunner
+from tests.support.configs.config_center import ALICE, KEY
+from tests.support.console.html_client import visitor
 
-from configkit import ALICE, KEY
 from rollbook_cli.commands import main
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
 from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.configs.core.write_request import ConfigDetails, get_details
-from visitorkit import visitor
 
 TEXT = "a: 1\r\n# ü".encode()
 DETAILS = ConfigDetails(

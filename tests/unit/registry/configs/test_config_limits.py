@@ -7,9 +7,9 @@ import random
 
 import msgspec
 import pytest
+from tests.support.configs.config_center import ALICE, KEY, open_config_center
+from tests.support.registry.peak_memory import make_content
 
-from configkit import ALICE, KEY, open_config_center
-from memorykit import make_content
 from rollbook.errors import Problem
 from rollbook_registry.configs.core.records import BETA, ConfigText, GrayRule, pack_content
 from rollbook_registry.configs.core.sizes import RECORD_BYTES

@@ -5,8 +5,7 @@ from __future__ import annotations
 import sys
 
 import pytest
-
-from memorykit import MAX_MEMORY_RATIO, MeasuredRegistry, Shape, measure_files
+from tests.support.registry.peak_memory import MAX_MEMORY_RATIO, MeasuredRegistry, Shape, measure_files
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads the peak memory from /proc")
 

@@ -6,9 +6,9 @@ import base64
 
 import aiohttp
 import pytest
+from tests.support.configs.config_center import ALICE, RecordingListener
+from tests.support.registry.logins import start_with_users
 
-from configkit import ALICE, RecordingListener
-from loginkit import start_with_users
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_registry.api.nacos.http.configs.calls import make_config_calls
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id, get_history_id

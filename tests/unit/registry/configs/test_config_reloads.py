@@ -6,16 +6,16 @@ import asyncio
 import time
 
 import pytest
+from tests.support.configs.config_center import ALICE, KEY, RecordingListener, open_replica
+from tests.support.registry.servers import until
+from tests.support.storage.fake_etcd import serve_scripted_etcd
 
-from configkit import ALICE, KEY, RecordingListener, open_replica
 from rollbook.errors import Problem
 from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.configs.core.search import ConfigFilter
 from rollbook_registry.configs.core.write_request import ConfigWrite
 from rollbook_registry.storage.etcd import loader
-from scriptedetcd import serve_scripted_etcd
-from serverkit import until
 
 RANGE = "/v3/kv/range"
 KEYS = [KEY._replace(data_id=f"{number:02}.txt") for number in range(30)]

@@ -7,8 +7,9 @@ import contextlib
 import random
 
 import pytest
+from tests.support.configs.config_center import ALICE, KEY, RecordingListener, open_replica
+from tests.support.storage.fake_etcd import serve_scripted_etcd
 
-from configkit import ALICE, KEY, RecordingListener, open_replica
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
 from rollbook_registry.auth.core.config_access import WRITE
@@ -16,7 +17,6 @@ from rollbook_registry.auth.core.identity import make_user_identity
 from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey
 from rollbook_registry.configs.core.write_request import require_md5
-from scriptedetcd import serve_scripted_etcd
 
 TXN = "/v3/kv/txn"
 

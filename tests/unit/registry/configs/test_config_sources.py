@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from apiserverkit import ApiServer, Key
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+
 from rollbook_registry.auth.api_server_client import ApiServerClient
 
 

@@ -11,18 +11,18 @@ from urllib.parse import quote
 
 import aiohttp
 import pytest
+from tests.support.configs.config_center import ALICE
+from tests.support.configs.zip_files import make_zip, upload_zip
+from tests.support.console.html_client import visitor
+from tests.support.registry.logins import SECRET, start_with_users
 from yarl import URL
 
-from configkit import ALICE
-from loginkit import SECRET, start_with_users
 from rollbook.model.configs import make_config_key
 from rollbook_registry.api.nacos.http.configs import archives
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
 from rollbook_registry.configs.core.records import GrayRule
 from rollbook_registry.configs.core.write_request import ConfigDetails
 from rollbook_registry.console.configs import imports
-from visitorkit import visitor
-from zipkit import make_zip, upload_zip
 
 IMPORT_PAGE = "/console/import-configs"
 EXPORTS = (

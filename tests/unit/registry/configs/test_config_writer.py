@@ -10,8 +10,8 @@ import random
 import msgspec
 import pytest
 from rich.pretty import pretty_repr
+from tests.support.configs.config_center import ALICE, KEY, RecordingListener, open_config_center
 
-from configkit import ALICE, KEY, RecordingListener, open_config_center
 from rollbook.errors import Problem
 from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5
 from rollbook_registry.api.http.configs.requests import make_config_reply

@@ -8,10 +8,11 @@ import json
 import pytest
 import structlog.testing
 from click.testing import CliRunner
+from tests.support.configs.config_center import KEY
+from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import until
+from tests.support.sidecar.config_delivery import running_application, running_sidecar, wait_for_states
 
-from configkit import KEY
-from deliverykit import running_application, running_sidecar, wait_for_states
-from replicakit import replicas
 from rollbook import protocol
 from rollbook._session.core.state import SessionState
 from rollbook.configs import ConfigRef
@@ -26,7 +27,6 @@ from rollbook_registry.configs.core import deliveries
 from rollbook_registry.configs.core.deliveries import LATE_AFTER, Deliveries, FileStatus
 from rollbook_registry.configs.core.write_request import Author
 from rollbook_sidecar.configs.directory import ConfigDirectory
-from serverkit import until
 
 
 @pytest.fixture

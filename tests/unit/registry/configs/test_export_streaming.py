@@ -13,8 +13,8 @@ import zipfile
 
 import aiohttp
 import pytest
+from tests.support.configs.config_center import ALICE
 
-from configkit import ALICE
 from rollbook.model.configs import make_config_key
 from rollbook_registry.api.nacos.http.configs import exports
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from tests.support.configs.config_center import ALICE, KEY, open_config_center
 
-from configkit import ALICE, KEY, open_config_center
 from rollbook.errors import Problem
 from rollbook_registry.configs import history_reader
 from rollbook_registry.configs.content_work import MAX_PENDING_REQUESTS, MAX_RUNNING_REQUESTS, RequestQueue

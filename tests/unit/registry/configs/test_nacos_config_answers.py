@@ -17,12 +17,12 @@ from urllib.parse import quote
 
 import aiohttp
 import yarl
+from tests.support.registry.servers import until
 
 from rollbook.model.configs import make_config_key
 from rollbook_common.configs.archive import ArchivedConfig, write_config_archive
 from rollbook_registry.api.nacos.http.configs import listeners as config_listeners
 from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
-from serverkit import until
 
 ANSWERS = Path(__file__).parents[3] / "fixtures" / "nacos-config-answers.txt"
 

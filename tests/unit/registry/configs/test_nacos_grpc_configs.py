@@ -7,9 +7,10 @@ import json
 import random
 
 import pytest
+from tests.support.nacos.grpc_client import Raw
+from tests.support.registry.logins import CHEAP
+from tests.support.registry.servers import until
 
-from grpckit import Raw
-from loginkit import CHEAP
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_common.nacos.payload import Payload, encode_payload
 from rollbook_registry.api.nacos.grpc import config_listener
@@ -19,7 +20,6 @@ from rollbook_registry.auth.password_check import PasswordHasher
 from rollbook_registry.configs.core.catalog import ANY_CLIENT
 from rollbook_registry.configs.core.write_request import Author, ConfigDetails
 from rollbook_registry.storage.core.interface import KeyChange
-from serverkit import until
 
 OK = {"resultCode": 200, "errorCode": 0, "success": True}
 KEY = make_config_key("demo.yaml", group="G")

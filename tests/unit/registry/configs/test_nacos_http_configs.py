@@ -10,9 +10,10 @@ from urllib.parse import quote
 
 import aiohttp
 import pytest
+from tests.support.configs.config_center import ALICE, open_config_center
+from tests.support.nacos.http_client import JAVA, Nacos
+from tests.support.registry.servers import until
 
-from configkit import ALICE, open_config_center
-from nacoskit import JAVA, Nacos
 from rollbook.errors import Problem
 from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5, make_config_key
 from rollbook_registry.api.nacos.http.configs import archives
@@ -22,7 +23,6 @@ from rollbook_registry.api.nacos.http.configs.listeners import parse_listened_co
 from rollbook_registry.api.nacos.http.errors import NacosError
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core.config_access import ConfigAccess
-from serverkit import until
 
 APP = {"dataId": "app.yaml", "group": "G"}
 KEY = make_config_key("app.yaml", group="G")
@@ -339,7 +339,8 @@ def polling(registry, monkeypatch):
 
     # Answers are no JSON, whatever their type says.
     monkeypatch.setattr(
-        "nacoskit.json.loads", lambda text: text.strip() if "%02" in text else json.JSONDecoder().decode(text)
+        "tests.support.nacos.http_client.json.loads",
+        lambda text: text.strip() if "%02" in text else json.JSONDecoder().decode(text),
     )
     return start_poll
 

@@ -9,18 +9,18 @@ from urllib.parse import quote, unquote
 
 import aiohttp
 import pytest
+from tests.support.configs.config_center import ALICE, open_config_center
+from tests.support.console.html_client import visitor
+from tests.support.nacos.grpc_client import Raw
+from tests.support.registry.logins import SECRET, start_with_users
+from tests.support.registry.servers import until
 from yarl import URL
 
-from configkit import ALICE, open_config_center
-from grpckit import Raw
-from loginkit import SECRET, start_with_users
 from rollbook.errors import Problem
 from rollbook.model.configs import make_config_key
 from rollbook_common.configs.mount_options import parse_config_files
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
-from serverkit import until
-from visitorkit import visitor
 
 GROUP, DATA_ID = "订单组", "订单服务-é.yaml"
 KEY = make_config_key(DATA_ID, group=GROUP)

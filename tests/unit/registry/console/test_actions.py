@@ -9,11 +9,11 @@ import sys
 
 import msgspec
 import pytest
+from tests.support.console.chromium import register
+from tests.support.console.html_client import visitor
 
-from consolekit import register
 from rollbook.model.identifiers import make_service_key
 from rollbook.model.records import ServiceSettings
-from visitorkit import visitor
 
 ORDERS = make_service_key("orders")
 SERVICE = "/console/services/public/DEFAULT_GROUP/orders"

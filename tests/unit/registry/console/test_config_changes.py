@@ -5,11 +5,11 @@ from __future__ import annotations
 import aiohttp
 import msgspec
 import pytest
+from tests.support.console.html_client import visitor
 
 from rollbook.model.configs import make_config_key
 from rollbook_registry.configs.core.records import Annotation, ConfigRecord
 from rollbook_registry.console.configs.masking import MASK
-from visitorkit import visitor
 
 APP = "/console/configs/public/DEFAULT_GROUP/app.yaml"
 

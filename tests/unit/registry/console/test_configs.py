@@ -8,8 +8,10 @@ import re
 
 import aiohttp
 import pytest
+from tests.support.console.html_client import visitor
+from tests.support.registry.logins import start_with_users
+from tests.support.registry.servers import until
 
-from loginkit import start_with_users
 from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5, make_config_key
@@ -17,8 +19,6 @@ from rollbook_common.configs.archive import ArchivedConfig, ConfigArchive, write
 from rollbook_registry.configs.core.write_request import Author
 from rollbook_registry.console.configs.editor import Draft
 from rollbook_registry.console.views.config_text import make_form_text, read_form_text
-from serverkit import until
-from visitorkit import visitor
 
 PASSWORD = "correct horse"
 APP = "/console/configs/public/DEFAULT_GROUP/app.yaml"

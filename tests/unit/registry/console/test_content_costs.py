@@ -19,10 +19,9 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 import pytest
-
-from contentsamples import EXPENSIVE, fill
-from processkit import RegistryProcess
-from visitorkit import visitor
+from tests.support.configs.content_samples import EXPENSIVE, fill
+from tests.support.console.html_client import visitor
+from tests.support.programs.processes import RegistryProcess
 
 pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),

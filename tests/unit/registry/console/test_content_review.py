@@ -13,17 +13,17 @@ import aiohttp
 import pytest
 import structlog.testing
 from click.testing import CliRunner
+from tests.support.configs.config_center import ALICE, KEY
+from tests.support.configs.content_samples import EVERYDAY
+from tests.support.console.html_client import visitor
+from tests.support.registry.logins import start_with_users
 
-from configkit import ALICE, KEY
-from contentsamples import EVERYDAY
-from loginkit import start_with_users
 from rollbook.model.configs import MAX_CONFIG_BYTES, make_config_key
 from rollbook_cli.commands import main
 from rollbook_registry.configs.core.write_request import ConfigWrite
 from rollbook_registry.console.configs import pages
 from rollbook_registry.console.forms import MAX_CONTENT_FORM_BYTES, MAX_DETAIL_BYTES
 from rollbook_registry.console.views.config_text import MAX_DIFF_CHARACTERS, compare_texts
-from visitorkit import visitor
 
 CONFIGS = "/console/configs/public/DEFAULT_GROUP"
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}

@@ -7,8 +7,7 @@ import contextlib
 import time
 
 import pytest
-
-from consolekit import register
+from tests.support.console.chromium import register
 
 ORDERS = "/console/live?namespace=public&group=DEFAULT_GROUP&service=orders"
 

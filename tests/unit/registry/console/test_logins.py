@@ -8,18 +8,18 @@ import random
 import re
 
 import pytest
+from tests.support.console.html_client import visitor
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.registry.logins import CHEAP
+from tests.support.registry.servers import until
+from tests.support.storage.fake_etcd import serve_scripted_etcd
 
-from apiserverkit import ApiServer, Key
-from loginkit import CHEAP
 from rollbook.errors import Problem
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.core.logout_records import LOGOUTS
 from rollbook_registry.auth.password_check import PasswordHasher
 from rollbook_registry.console.sessions import get_local_path
-from scriptedetcd import serve_scripted_etcd
-from serverkit import until
-from visitorkit import visitor
 
 PASSWORD = "correct horse"
 SERVICE = "/console/services/public/DEFAULT_GROUP/orders"

@@ -6,12 +6,13 @@ import html
 import re
 
 import pytest
+from tests.support.configs.config_center import ALICE, KEY
+from tests.support.console.chromium import fill_with_pods
+from tests.support.console.html_client import visitor
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.registry.logins import SECRET, start_with_users
 from yarl import URL
 
-from apiserverkit import ApiServer, Key
-from configkit import ALICE, KEY
-from consolekit import fill_with_pods
-from loginkit import SECRET, start_with_users
 from rollbook.model import Entry
 from rollbook.model.identifiers import ServiceKey
 from rollbook.model.records import Check, PersistentInstance, ServiceSettings
@@ -21,7 +22,6 @@ from rollbook_registry.auth.core.role_records import Grant, RoleRecord
 from rollbook_registry.configs.core.records import GrayRule
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.naming.record_kinds import Namespace, Override
-from visitorkit import visitor
 
 TARGET = re.compile(r'\b(?:href|formaction)="(/console[^"#]*)')
 POST_FORM = re.compile(r'<form(?=[^>]*method="post")(?![^>]*(?:action|enctype)=)')

@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 
 import pytest
+from tests.support.console.chromium import HTML, fill_with_pods, register
+from tests.support.console.shop_data import lose_service
+from tests.support.registry.logins import SECRET, start_with_users
+from tests.support.registry.servers import until
 
-from consolekit import HTML, fill_with_pods, register
-from loginkit import SECRET, start_with_users
 from rollbook import __version__
-from serverkit import until
-from shopsamples import lose_service
 
 PAYMENTS = "/console/services/public/DEFAULT_GROUP/payments"
 DOWN = '<span class="state bad">down</span>'

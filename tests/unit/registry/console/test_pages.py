@@ -6,17 +6,17 @@ import re
 import shlex
 
 import pytest
+from tests.support.console.chromium import HTML, fill_with_pods, fill_with_samples, register
+from tests.support.registry.catalog import an_entry
+from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import until
 
-from consolekit import HTML, fill_with_pods, fill_with_samples, register
-from registrykit import an_entry
-from replicakit import replicas
 from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model.configs import make_config_key
 from rollbook.model.identifiers import ServiceKey
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.console.views.code_examples import make_config_examples, make_service_examples
-from serverkit import until
 
 
 async def fetch(registry, path, **headers):

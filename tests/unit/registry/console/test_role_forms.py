@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.console.html_client import visitor
+from tests.support.registry.logins import SECRET, start_with_users
 
-from loginkit import SECRET, start_with_users
 from rollbook_registry.auth.core.identity import make_user_identity
 from rollbook_registry.auth.core.role_records import (
     BUILT_IN_ROLES,
@@ -13,7 +14,6 @@ from rollbook_registry.auth.core.role_records import (
     RoleRecord,
     ServiceGrant,
 )
-from visitorkit import visitor
 
 ROOT = make_user_identity("root", admin=True)
 TEAM = "/console/roles/team"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from budgetkit import filled_registry
+from tests.support.registry.request_costs import filled_registry
 
 
 async def test_every_role_is_on_exactly_one_page(start):

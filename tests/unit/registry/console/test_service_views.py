@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.console.chromium import fill_with_pods, register
+from tests.support.registry.catalog import ORDERS, key_of
 
-from consolekit import fill_with_pods, register
-from registrykit import ORDERS, key_of
 from rollbook.model import EntryRef, Instance
 from rollbook.model.balancing_settings import Balancing
 from rollbook.protocol import GonePod

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from tests.support.nacos.grpc_client import connected
 
-from grpckit import connected
 from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model import Entry

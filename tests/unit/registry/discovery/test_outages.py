@@ -10,12 +10,13 @@ import time
 import pytest
 import structlog.testing
 from click.testing import CliRunner
+from tests.support.nacos.grpc_client import connected
+from tests.support.network.ports import free_port
+from tests.support.registry.catalog import an_entry, key_of
+from tests.support.registry.logins import SECRET, start_with_users
+from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import until
 
-from grpckit import connected
-from loginkit import SECRET, start_with_users
-from ports import free_port
-from registrykit import an_entry, key_of
-from replicakit import replicas
 from rollbook import protocol
 from rollbook.model.records import PersistentInstance, ServiceSettings
 from rollbook_cli.commands import main
@@ -25,7 +26,6 @@ from rollbook_registry.naming import outages
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.naming.outages import OutageRecord, OutageState
 from rollbook_registry.runtime.steps import finish_steps
-from serverkit import until
 
 ORDERS = key_of("orders")
 FAST = {"expiry_tick": 0.02}

@@ -9,8 +9,8 @@ import logging
 import pytest
 import structlog
 from structlog.testing import capture_logs
+from tests.support.registry.catalog import ORDERS, an_entry
 
-from registrykit import ORDERS, an_entry
 from rollbook.errors import Problem
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.registry import Registry

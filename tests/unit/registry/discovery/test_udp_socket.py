@@ -9,15 +9,15 @@ import random
 
 import pytest
 from structlog.testing import capture_logs
+from tests.support.registry.catalog import ORDERS, an_entry, key_of
+from tests.support.registry.servers import until
 
-from registrykit import ORDERS, an_entry, key_of
 from rollbook.errors import Problem
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.subscriptions.udp_push import UdpPushLimits
 from rollbook_registry.discovery.udp_socket import UdpPushSocket
 from rollbook_registry.naming.events import ServiceChanged
 from rollbook_registry.naming.leases import http_lease_id
-from serverkit import until
 
 COMPRESSED_FROM = 1024
 

@@ -1,7 +1,7 @@
 """Random commands: the catalog stays consistent, and equal to a model and to its followers.
 
-The model (``tests/support/oracle.py``) computes the expected lists from the commands. A second catalog
-applies the first one's writes, and the first one is sometimes restored from its records.
+The model (``tests/support/registry/catalog_oracle.py``) computes the expected lists from the commands. A
+second catalog applies the first one's writes, and the first one is sometimes restored from its records.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ import xxhash
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from tests.support.registry import catalog_oracle
+from tests.support.registry.catalog import SimulatedCatalog, an_entry, key_of, tried
+from tests.support.registry.catalog_oracle import CHECKER, OPERATOR, SESSION, Oracle
 
-import oracle as oracles
-from oracle import CHECKER, OPERATOR, SESSION, Oracle
-from registrykit import SimulatedCatalog, an_entry, key_of, tried
 from rollbook.model.records import PersistentInstance, ServiceSettings
 from rollbook.protocol import GonePod
 from rollbook_registry.naming.events import PodsEnded
@@ -415,7 +415,7 @@ class CatalogMachine(RuleBasedStateMachine):
     @invariant()
     def lists_match_the_oracle(self):
         seen = {
-            (service, key): {f: getattr(i, f) for f in oracles.FIELDS}
+            (service, key): {f: getattr(i, f) for f in catalog_oracle.FIELDS}
             for service, listed in self.state.listed_instances().items()
             for key, i in listed.items()
         }

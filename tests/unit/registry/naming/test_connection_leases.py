@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.registry.catalog import ORDERS, TICK, SimulatedCatalog, a_ref, an_entry, key_of, tried
 
-from registrykit import ORDERS, TICK, SimulatedCatalog, a_ref, an_entry, key_of, tried
 from rollbook_registry.naming.leases import (
     CONNECTION_LEASE_PREFIX,
     LeaseKind,

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.registry.catalog import SimulatedCatalog, a_write, an_entry
 
-from registrykit import SimulatedCatalog, a_write, an_entry
 from rollbook.errors import Problem
 from rollbook.protocol import GonePod
 from rollbook_registry.naming.diagnostics import DriftKind, count_drifting_pods, find_drifting_pods

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from registrykit import a_ref, key_of
+from tests.support.registry.catalog import a_ref, key_of
+
 from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.diagnostics import MAX_EVENTS_PER_SERVICE, EventHistory
 from rollbook_registry.naming.events import EntryEvent, EventReason

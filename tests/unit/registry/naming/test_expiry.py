@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 
 import pytest
+from tests.support.registry.catalog import TICK, SimulatedCatalog, a_ref, an_entry
 
-from registrykit import TICK, SimulatedCatalog, a_ref, an_entry
 from rollbook.errors import Problem
 from rollbook_registry.naming.expiry import ENTRIES_PER_STEP, SelfPreservationLimits
 from rollbook_registry.naming.leases import http_lease_id

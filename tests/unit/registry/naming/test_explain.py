@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.registry.catalog import SimulatedCatalog, a_ref, a_write, an_entry
 
-from registrykit import SimulatedCatalog, a_ref, a_write, an_entry
 from rollbook.model.records import NACOS_OVERRIDE_REASON, PersistentInstance
 from rollbook.protocol import GonePod
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY

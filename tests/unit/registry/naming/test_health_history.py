@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.registry.catalog import ORDERS, an_entry, key_of
 
-from registrykit import ORDERS, an_entry, key_of
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.naming import health_history

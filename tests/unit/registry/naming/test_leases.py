@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.registry.catalog import ORDERS, TICK, SimulatedCatalog, a_ref, an_entry, key_of
 
-from registrykit import ORDERS, TICK, SimulatedCatalog, a_ref, an_entry, key_of
 from rollbook.errors import Problem
 from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook_registry.naming.catalog import Catalog

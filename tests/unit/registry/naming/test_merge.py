@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry
 
-from registrykit import SimulatedCatalog, a_ref, an_entry
 from rollbook.model.identifiers import parse_instance_key
 from rollbook_registry.naming.leases import LeaseEntry, LeaseKind
 from rollbook_registry.naming.merge import ListedInstance, apply_merge_rules, merge_entries

@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 
 import pytest
+from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry
 
-from registrykit import SimulatedCatalog, a_ref, an_entry
 from rollbook.errors import Problem
 from rollbook.model.identifiers import make_service_key
 from rollbook.model.records import ClusterSettings, PersistentInstance, ServiceSettings

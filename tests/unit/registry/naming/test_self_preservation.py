@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 
 import pytest
+from tests.support.registry.catalog import TICK, SimulatedCatalog, a_ref, a_write, an_entry
 
-from registrykit import TICK, SimulatedCatalog, a_ref, a_write, an_entry
 from rollbook.protocol import GonePod
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.expiry import SelfPreservation, SelfPreservationLimits

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry, tried
 
-from registrykit import SimulatedCatalog, a_ref, an_entry, tried
 from rollbook.protocol import GonePod
 from rollbook_registry.naming.events import PodsEnded
 

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.registry.catalog import ORDERS, TICK, Disk, SimulatedCatalog, a_ref, a_write, an_entry
 
-from registrykit import ORDERS, TICK, Disk, SimulatedCatalog, a_ref, a_write, an_entry
 from rollbook.errors import Problem
 from rollbook.model.records import PersistentInstance
 from rollbook.protocol import GonePod

@@ -10,19 +10,19 @@ import time
 import aiohttp
 import pytest
 import structlog
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry
+from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import until
 
-from registrykit import ORDERS, a_ref, an_entry
-from replicakit import replicas
 from rollbook import protocol
 from rollbook.client import Client
 from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.program import log_throttle
 from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_registry.naming.leases import PodRecord
-from rollbook_registry.replication.core import peer_handshake as handshake
+from rollbook_registry.replication.core import peer_handshake
 from rollbook_registry.replication.core.outbox import ClusterEvent
 from rollbook_registry.replication.peer_connections import HANDSHAKE_TIMEOUT, MAX_PENDING_HANDSHAKES
-from serverkit import until
 
 BODY = {"ip": "10.0.0.1", "port": 8080}
 INSTANCES = "/services/orders/instances"
@@ -369,7 +369,7 @@ async def test_unauthenticated_clients_cannot_send_large_messages(three):
         transport = ws.get_extra_info("socket")
         assert transport is not None
         with contextlib.suppress(ConnectionError, aiohttp.ClientError):
-            await ws.send_bytes(b"x" * handshake.MAX_HANDSHAKE_BYTES)
+            await ws.send_bytes(b"x" * peer_handshake.MAX_HANDSHAKE_BYTES)
         message = await ws.receive(timeout=10)
         assert message.type in {aiohttp.WSMsgType.ERROR, aiohttp.WSMsgType.CLOSED}
     closed = three[0].server.registry.metrics.connections_closed.labels("too_much")

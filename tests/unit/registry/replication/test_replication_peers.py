@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from rollbook.errors import Problem
 from rollbook_registry.app.settings import RegistrySettings
-from rollbook_registry.replication.core import peer_handshake as handshake
+from rollbook_registry.replication.core import peer_handshake
 from rollbook_registry.replication.core.hybrid_clock import HybridClock
 from rollbook_registry.replication.core.peer_addresses import PeerAddress, parse_ordinal, parse_peer_addresses
 
@@ -114,15 +114,15 @@ def test_the_host_name_determines_the_replica(monkeypatch):
 def test_a_secret_file_has_one_secret_per_line(tmp_path):
     path = tmp_path / "secret"
     path.write_bytes(b"  " + SECRET + b"\r\n\n" + SECRET + b"2\n")
-    assert handshake.read_peer_secrets(path) == (SECRET, SECRET + b"2")
+    assert peer_handshake.read_peer_secrets(path) == (SECRET, SECRET + b"2")
 
 
 def test_secrets_are_read_as_by_earlier_versions(tmp_path):
     path = tmp_path / "secret"
     path.write_bytes(codecs.BOM_UTF8 + SECRET + b"\n")
-    assert handshake.read_peer_secrets(path) == (codecs.BOM_UTF8 + SECRET,)
+    assert peer_handshake.read_peer_secrets(path) == (codecs.BOM_UTF8 + SECRET,)
     path.write_bytes(b"\xff" * 20)
-    assert handshake.read_peer_secrets(path) == (b"\xff" * 20,)
+    assert peer_handshake.read_peer_secrets(path) == (b"\xff" * 20,)
 
 
 def test_byte_order_marks_do_not_change_a_secret(tmp_path):
@@ -130,12 +130,14 @@ def test_byte_order_marks_do_not_change_a_secret(tmp_path):
     clean.write_bytes(SECRET)
     marked.write_bytes(codecs.BOM_UTF8 + SECRET + b"\r\n")
     for one, other in (clean, marked), (marked, clean):
-        proof = handshake.compute_proof(handshake.read_peer_secrets(one)[0], "dial", b"", b"", 1, "a")
-        assert handshake.verify_proof(
-            handshake.read_accepted_peer_secrets(other), proof, "dial", b"", b"", 1, "a"
+        proof = peer_handshake.compute_proof(
+            peer_handshake.read_peer_secrets(one)[0], "dial", b"", b"", 1, "a"
+        )
+        assert peer_handshake.verify_proof(
+            peer_handshake.read_accepted_peer_secrets(other), proof, "dial", b"", b"", 1, "a"
         )
     marked.write_text(SECRET.decode() + "\r\n", encoding="utf-16", newline="")
-    assert handshake.read_peer_secrets(marked) == (SECRET,)
+    assert peer_handshake.read_peer_secrets(marked) == (SECRET,)
 
 
 @pytest.mark.parametrize("content", [None, b"", b"\n", b"short", SECRET + b"\nshort"])
@@ -143,7 +145,7 @@ def test_an_unusable_secret_file_is_named(tmp_path, content):
     path = tmp_path / "secret"
     if content is not None:
         path.write_bytes(content)
-    problem = refused(handshake.read_peer_secrets, path)
+    problem = refused(peer_handshake.read_peer_secrets, path)
     assert problem.field == "--peer-secret-file"
     assert "short" not in str(problem).replace("short secret", "")
 
@@ -154,11 +156,11 @@ def test_an_unusable_secret_file_is_named(tmp_path, content):
     word=st.sampled_from(["dial", "answer", "answerordinal_taken"]),
 )
 def test_a_proof_is_valid_for_one_secret_purpose_and_message(parts, other, word):
-    proof = handshake.compute_proof(SECRET, word, *parts)
-    assert handshake.verify_proof((b"x" * 20, SECRET), proof, word, *parts)
-    assert not handshake.verify_proof((b"x" * 20,), proof, word, *parts)
-    assert not handshake.verify_proof((SECRET,), proof, "another", *parts)
-    assert handshake.verify_proof((SECRET,), proof, word, *other) is (parts == other)
+    proof = peer_handshake.compute_proof(SECRET, word, *parts)
+    assert peer_handshake.verify_proof((b"x" * 20, SECRET), proof, word, *parts)
+    assert not peer_handshake.verify_proof((b"x" * 20,), proof, word, *parts)
+    assert not peer_handshake.verify_proof((SECRET,), proof, "another", *parts)
+    assert peer_handshake.verify_proof((SECRET,), proof, word, *other) is (parts == other)
 
 
 # --- time ----------------------------------------------------------------------------------------------

@@ -6,8 +6,8 @@ import random
 
 import msgspec
 import pytest
+from tests.support.registry.catalog import a_ref, an_entry
 
-from registrykit import a_ref, an_entry
 from rollbook.errors import Problem
 from rollbook.protocol import GonePod
 from rollbook_registry.naming.catalog import Catalog

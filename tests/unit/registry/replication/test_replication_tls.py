@@ -7,10 +7,9 @@ import contextlib
 import ssl
 
 import pytest
-
-from replicakit import replicas
-from serverkit import until
-from tlskit import Authority
+from tests.support.network.certificates import Authority
+from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import until
 
 pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows what a signal raises
 LOOPS = ("uvloop",)

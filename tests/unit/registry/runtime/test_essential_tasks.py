@@ -8,16 +8,16 @@ import socket
 import sys
 
 import pytest
+from tests.support.network.ports import free_port
+from tests.support.programs.processes import LoggedProcess
+from tests.support.storage.fake_etcd import serve_scripted_etcd
 
-from ports import free_port
-from processkit import LoggedProcess
 from rollbook_registry.runtime.essential_tasks import (
     TaskFailure,
     TaskSupervisor,
     start_essential_task,
     stop_task,
 )
-from scriptedetcd import serve_scripted_etcd
 
 FLAGS = ("--auth", "none", "--http-port", "0", "--session-port", "0", "--grpc-port", "0")
 

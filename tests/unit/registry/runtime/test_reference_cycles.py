@@ -8,16 +8,16 @@ import gc
 
 import pytest
 from benchmarks.clients.grpc_client import GrpcClient
+from tests.support.nacos.grpc_client import an_instance, wire
+from tests.support.nacos.http_client import JAVA, Nacos
+from tests.support.registry.catalog import an_entry, key_of
+from tests.support.registry.logins import SECRET, Rig
+from tests.support.registry.servers import until
 
-from grpckit import an_instance, wire
-from loginkit import SECRET, Rig
-from nacoskit import JAVA, Nacos
-from registrykit import an_entry, key_of
 from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
-from serverkit import until
 
 CANCEL = bytes((0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 8))  # RST_STREAM of the first stream
 

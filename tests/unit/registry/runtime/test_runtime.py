@@ -15,6 +15,7 @@ import time
 import pytest
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
+from tests.support.registry.servers import until
 
 from rollbook_registry.metrics import RuntimeMetrics
 from rollbook_registry.runtime.garbage_collection import (
@@ -24,7 +25,6 @@ from rollbook_registry.runtime.garbage_collection import (
 )
 from rollbook_registry.runtime.loop_monitor import EventLoopMonitor
 from rollbook_registry.runtime.memory_compaction import MemoryCompaction
-from serverkit import until
 
 
 class Clock:

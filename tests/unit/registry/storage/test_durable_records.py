@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+from tests.support.registry.catalog import ORDERS, SimulatedCatalog, a_ref, a_write, an_entry, key_of
 
-from registrykit import ORDERS, SimulatedCatalog, a_ref, a_write, an_entry, key_of
 from rollbook.model import unknown_fields
 from rollbook.model.balancing_settings import Balancing
 from rollbook.model.records import Check, PersistentInstance, ServiceSettings

@@ -9,19 +9,19 @@ from typing import NamedTuple
 import msgspec
 import pytest
 from aiohttp import web
+from tests.support.network.ports import free_port
+from tests.support.storage.fake_etcd import ScriptedEtcd
 
-from ports import free_port
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.registry import Registry
-from rollbook_registry.naming import record_kinds as kinds
+from rollbook_registry.naming import record_kinds
 from rollbook_registry.storage.core.record_kind import RecordKind
 from rollbook_registry.storage.etcd.core.access import EtcdAccess
 from rollbook_registry.storage.etcd.store import EtcdStore
 from rollbook_registry.storage.record_service import RecordService
 from rollbook_registry.storage.sqlite.store import SqliteStore
 from rollbook_registry.tools.records import export
-from scriptedetcd import ScriptedEtcd
 
 
 class Note(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -61,9 +61,9 @@ NOTES = RecordKind(
 
 @pytest.fixture(autouse=True)
 def registered():
-    kinds.RECORD_KINDS.append(NOTES)
+    record_kinds.RECORD_KINDS.append(NOTES)
     yield
-    kinds.RECORD_KINDS.remove(NOTES)
+    record_kinds.RECORD_KINDS.remove(NOTES)
 
 
 @pytest.fixture

@@ -7,9 +7,11 @@ import contextlib
 
 import pytest
 from aiohttp import web
+from tests.support.network.ports import free_port
+from tests.support.registry.catalog import ORDERS
+from tests.support.registry.servers import until
+from tests.support.storage.fake_etcd import ScriptedEtcd
 
-from ports import free_port
-from registrykit import ORDERS
 from rollbook.errors import Problem
 from rollbook.model.balancing_settings import Balancing
 from rollbook.model.records import ServiceSettings
@@ -20,8 +22,6 @@ from rollbook_registry.storage.core import codec as records
 from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreState
 from rollbook_registry.storage.selection import RefusingStore, make_store
 from rollbook_registry.storage.sqlite.store import SqliteStore
-from scriptedetcd import ScriptedEtcd
-from serverkit import until
 
 INSTANCES = "/services/orders/instances"
 PERSISTENT = {"ip": "10.0.0.1", "port": 8080, "ephemeral": False, "check": {"type": "none"}}

@@ -6,10 +6,10 @@ import json
 
 import pytest
 from aiohttp import web
+from tests.support.network.ports import free_port
+from tests.support.storage.fake_etcd import ScriptedEtcd
 
-from ports import free_port
 from rollbook_registry.storage.core.interface import KeyChange
-from scriptedetcd import ScriptedEtcd
 
 INSTANCE = "/services/orders/instances/10.0.0.1:8080:DEFAULT"
 DEFINED = "instance/public/DEFAULT_GROUP/orders/10.0.0.1:8080:DEFAULT"

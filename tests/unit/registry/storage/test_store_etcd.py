@@ -9,9 +9,11 @@ import functools
 import pytest
 from aiohttp import web
 from structlog.testing import capture_logs
+from tests.support.network.ports import free_port
+from tests.support.registry.servers import until
+from tests.support.storage.fake_etcd import Revised, ScriptedEtcd, events, text
+from tests.support.storage.record_sink import RecordSink
 
-from ports import free_port
-from recordsink import RecordSink
 from rollbook.errors import Problem
 from rollbook_registry.storage import health
 from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreOutcome, StoreState
@@ -22,8 +24,6 @@ from rollbook_registry.storage.etcd.core.access import EtcdAccess
 from rollbook_registry.storage.etcd.read_confirmation import ReadConfirmer
 from rollbook_registry.storage.etcd.store import EtcdStore
 from rollbook_registry.storage.sqlite.store import SqliteStore
-from scriptedetcd import Revised, ScriptedEtcd, events, text
-from serverkit import until
 
 RANGE, TXN, WATCH, LOGIN = "/v3/kv/range", "/v3/kv/txn", "/v3/watch", "/v3/auth/authenticate"
 

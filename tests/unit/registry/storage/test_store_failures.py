@@ -12,15 +12,15 @@ import structlog.testing
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
+from tests.support.network.ports import free_port
+from tests.support.programs.processes import RegistryProcess
+from tests.support.registry.servers import until
+from tests.support.storage.fake_etcd import ScriptedEtcd
 
-from ports import free_port
-from processkit import RegistryProcess
 from rollbook_cli.commands import main
 from rollbook_registry.api.http.diagnostics import DiagnosticsApi
 from rollbook_registry.storage.core.interface import StoreOutcome
 from rollbook_registry.tools.records.cli import main as records_main
-from scriptedetcd import ScriptedEtcd
-from serverkit import until
 
 PERSISTENT = {"ip": "10.0.0.1", "port": 8080, "ephemeral": False, "check": {"type": "none"}}
 INSTANCES = "/services/orders/instances"

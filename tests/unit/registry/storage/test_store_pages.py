@@ -11,7 +11,7 @@ import pytest
 
 from rollbook.errors import Problem
 from rollbook_registry.storage.core.interface import KeyChange
-from rollbook_registry.storage.sqlite import snapshot as sqlite_snapshot
+from rollbook_registry.storage.sqlite import snapshot
 from rollbook_registry.storage.sqlite import store as sqlite
 from rollbook_registry.storage.sqlite.local_socket import SocketStore, serve_store_socket, store_socket_path
 from rollbook_registry.storage.sqlite.store import SqliteStore
@@ -68,7 +68,7 @@ async def test_pages_show_one_snapshot_while_writes_continue(store, monkeypatch)
 
 async def test_a_snapshot_expires_instead_of_growing_or_blocking_writes(store, monkeypatch):
     monkeypatch.setattr(sqlite, "LOAD_CHUNK_SIZE", 1)
-    monkeypatch.setattr(sqlite_snapshot, "MAX_SAVED_BYTES", 5000)
+    monkeypatch.setattr(snapshot, "MAX_SAVED_BYTES", 5000)
     await store.write_batch([KeyChange(key, b"v" * 3000) for key in "abc"])
     pages = store.read_pages()
     await anext(pages)

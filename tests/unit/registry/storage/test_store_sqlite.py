@@ -13,8 +13,15 @@ import time
 from pathlib import Path
 
 import pytest
+from tests.support.programs.killed_writers import (
+    apart,
+    check_batches,
+    lives,
+    write_batches,
+    write_on_a_small_disk,
+)
+from tests.support.registry.servers import until
 
-from killkit import apart, check_batches, lives, write_batches, write_on_a_small_disk
 from rollbook.errors import Problem
 from rollbook_common.files.durable_files import lock_directory
 from rollbook_registry.runtime.memory_compaction import MemoryCompaction
@@ -29,7 +36,6 @@ from rollbook_registry.storage.core.interface import (
 from rollbook_registry.storage.sqlite import database as sqlite_database
 from rollbook_registry.storage.sqlite import store as module
 from rollbook_registry.storage.sqlite.store import SqliteStore
-from serverkit import until
 
 
 class Memory(dict):

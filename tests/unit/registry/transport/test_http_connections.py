@@ -11,15 +11,15 @@ import socket
 
 import pytest
 from aiohttp import web
+from tests.support.network.raw_clients import GET, HEALTH, counted, fill
+from tests.support.registry.catalog import ORDERS, an_entry, key_of
+from tests.support.registry.servers import until
 
-from rawkit import GET, HEALTH, counted, fill
-from registrykit import ORDERS, an_entry, key_of
 from rollbook import protocol
 from rollbook.model.limits import MAX_SERVICES_PER_BARRIER
 from rollbook_common.program.system_resources import raise_descriptor_limit
 from rollbook_registry.transport import connection_monitor
 from rollbook_registry.transport.http_connection import RegistryHttpConnection
-from serverkit import until
 
 pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows what a signal raises
 TLS_TOO = True

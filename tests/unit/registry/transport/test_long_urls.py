@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.network.raw_clients import HEALTH
+from tests.support.registry.servers import until
 
-from rawkit import HEALTH
 from rollbook_registry.transport import long_urls
 from rollbook_registry.transport.long_urls import MAX_URL_BYTES, RequestLineReader, UrlBudget
-from serverkit import until
 
 pytestmark = pytest.mark.timeout(60, method="thread")
 TLS_TOO = True

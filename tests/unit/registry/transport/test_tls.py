@@ -12,14 +12,14 @@ import ssl
 import time
 
 import pytest
+from tests.support.network.certificates import Authority
+from tests.support.network.raw_clients import GET, counted
+from tests.support.registry.servers import until
 
-from rawkit import GET, counted
 from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.transport.tls import ServerCertificateFiles, get_served_fingerprint
-from serverkit import until
-from tlskit import Authority
 
 pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop discards exceptions of signal handlers
 LOOPS = ("asyncio", "uvloop")

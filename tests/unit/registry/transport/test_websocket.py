@@ -9,6 +9,8 @@ import pytest
 import structlog
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.network.websocket_frames import UPGRADE, Connection, Transport, said
+from tests.support.registry.servers import until
 
 from rollbook import protocol
 from rollbook_registry.transport import websocket
@@ -19,8 +21,6 @@ from rollbook_registry.transport.websocket import (
     ServerWebSocket,
     encode_websocket_frame,
 )
-from serverkit import until
-from socketkit import UPGRADE, Connection, Transport, said
 
 CLOSE, PING, PONG, CONTINUATION = 0x8, 0x9, 0xA, 0x0
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
 
-from registrykit import ORDERS, a_ref, an_entry, key_of
 from rollbook import events, protocol
-from rollbook._session.core import state as session
+from rollbook._session.core import state
 from rollbook.clock import StallAwareClock
 from rollbook.errors import Problem
 from rollbook.model import EntryRef, Instance
@@ -20,7 +20,7 @@ class SessionHarness:
     """A session state and a fake registry."""
 
     def __init__(self, **options):
-        self.session = session.SessionState(LeaseId("lease"), **options)
+        self.session = state.SessionState(LeaseId("lease"), **options)
         self.now = 0.0
         self.attentive = StallAwareClock(0.0)
         self.term = 0
@@ -170,7 +170,7 @@ def test_only_invalid_references_of_a_refused_removal_stay(harness):
 
 
 def test_many_entries_are_removed_though_one_frame_is_refused(harness, monkeypatch):
-    monkeypatch.setattr(session, "MAX_ENTRIES_PER_FRAME", 1)
+    monkeypatch.setattr(state, "MAX_ENTRIES_PER_FRAME", 1)
     harness.session.put_entries([an_entry(80), an_entry(81)])
     harness.done(*harness.connect())
     harness.session.remove_entries([a_ref(80), a_ref(81)])
@@ -248,8 +248,8 @@ def test_additions_are_sent_before_removals(harness):
 
 
 def test_many_entries_are_sent_in_several_frames(harness):
-    harness.session.put_entries([an_entry(n + 1) for n in range(session.REGISTER_BATCH_SIZE + 1)])
-    assert [len(f.entries) for f in harness.connect()] == [session.REGISTER_BATCH_SIZE, 1]
+    harness.session.put_entries([an_entry(n + 1) for n in range(state.REGISTER_BATCH_SIZE + 1)])
+    assert [len(f.entries) for f in harness.connect()] == [state.REGISTER_BATCH_SIZE, 1]
 
 
 def test_entry_that_is_removed_and_put_again_stays(harness):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+from tests.support.registry.catalog import a_ref, an_entry
 
-from registrykit import a_ref, an_entry
 from rollbook import model
 from rollbook.errors import Problem
 from rollbook.model import limits

@@ -9,8 +9,8 @@ import sys
 import time
 
 import pytest
+from tests.support.registry.catalog import ORDERS
 
-from registrykit import ORDERS
 from rollbook._session.change_tracker import SubscriptionState
 from rollbook.balance import Surroundings
 from rollbook.client import Client

@@ -7,8 +7,8 @@ import asyncio
 import aiohttp
 import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
+from tests.support.sidecar.proxy_peers import connected, port_of
 
-from proxykit import connected, port_of
 from rollbook import protocol
 from rollbook.model.identifiers import ServiceKey
 

@@ -7,12 +7,12 @@ import contextlib
 
 import aiohttp
 import pytest
+from tests.support.kubernetes.fake_api_server import make_pod
+from tests.support.kubernetes.injected_pods import SETTINGS, apply, fresh
+from tests.support.kubernetes.rollbook_processes import Sidecar, sidecar_variables, until
+from tests.support.network.ports import free_port
+from tests.support.programs.processes import RegistryProcess
 
-from injectionkit import SETTINGS, apply, fresh
-from kubekit import make_pod
-from partskit import Sidecar, sidecar_variables, until
-from ports import free_port
-from processkit import RegistryProcess
 from rollbook.errors import Problem
 from rollbook_operator.webhook.core.injection import inject_sidecar
 from rollbook_sidecar.app import Sidecar as SidecarApp

@@ -10,8 +10,8 @@ import socket
 import struct
 
 import pytest
+from tests.support.network.ports import free_port
 
-from ports import free_port
 from rollbook_common.configs.mount_options import parse_reload_target
 from rollbook_sidecar.configs import reload
 from rollbook_sidecar.configs.core.signal_plan import Process

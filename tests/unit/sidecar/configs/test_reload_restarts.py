@@ -9,10 +9,9 @@ import sys
 
 import aiohttp
 import pytest
-
-from partskit import Sidecar, until
-from ports import free_port
-from processkit import RegistryProcess
+from tests.support.kubernetes.rollbook_processes import Sidecar, until
+from tests.support.network.ports import free_port
+from tests.support.programs.processes import RegistryProcess
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="requires /proc")
 

@@ -9,9 +9,9 @@ import os
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.programs.killed_writers import lives
+from tests.support.sidecar.cache_files import Lists, a_list, check_copy, save_again_and_again
 
-from cachefilekit import Lists, a_list, check_copy, save_again_and_again
-from killkit import lives
 from rollbook_sidecar.discovery import cache_file
 from rollbook_sidecar.discovery.cache_file import CacheFile, CorruptCacheError
 

@@ -6,9 +6,9 @@ import asyncio
 import contextlib
 
 import pytest
+from tests.support.network import ports
+from tests.support.programs.processes import RegistryProcess
 
-import ports
-from processkit import RegistryProcess
 from rollbook import Client
 from rollbook.balance import eligible
 

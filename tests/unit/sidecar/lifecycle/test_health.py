@@ -8,11 +8,10 @@ import time
 import pytest
 import structlog.testing
 from aiohttp import web
+from tests.support.programs.file_descriptors import no_descriptors
 
-from descriptorkit import no_descriptors
 from rollbook_common.net.application_health import HealthState, check_http_health, check_tcp_health
-from rollbook_sidecar.lifecycle import health_checks as health
-from rollbook_sidecar.lifecycle import registration
+from rollbook_sidecar.lifecycle import health_checks, registration
 from rollbook_sidecar.settings import SidecarSettings
 
 
@@ -104,9 +103,9 @@ async def watched(outcomes, *, timeout=1.0):
         if len(pauses) == len(outcomes):
             raise EnoughError
 
-    target = health.HealthCheckTarget(check, ("ref",), "a check")
+    target = health_checks.HealthCheckTarget(check, ("ref",), "a check")
     with pytest.raises(EnoughError):
-        await health.HealthMonitor(
+        await health_checks.HealthMonitor(
             target, HealthState(), lambda refs, alive: changes.append((refs, alive)), timeout=timeout
         ).monitor_health(sleep)
     return changes, pauses
@@ -137,8 +136,8 @@ async def test_restarting_application_is_unhealthy_and_checked_at_once():
         looked.put_nowait(None)
         return next(outcomes, "")
 
-    watch = health.HealthMonitor(
-        health.HealthCheckTarget(check, ("ref",), "a check"),
+    watch = health_checks.HealthMonitor(
+        health_checks.HealthCheckTarget(check, ("ref",), "a check"),
         HealthState(interval=3600.0),
         lambda _, alive: changes.append(alive),
         timeout=1.0,
@@ -173,9 +172,9 @@ async def test_raising_check_fails():
         await asyncio.Event().wait()
 
     changes = []
-    target = health.HealthCheckTarget(check, ("ref",), "a check")
+    target = health_checks.HealthCheckTarget(check, ("ref",), "a check")
     watch = asyncio.create_task(
-        health.HealthMonitor(
+        health_checks.HealthMonitor(
             target, health_state, lambda _, alive: changes.append(alive), timeout=1.0
         ).monitor_health(sleep)
     )
@@ -240,7 +239,8 @@ def targets(**fields):
     settings = SidecarSettings(registry=("r",), service="orders", **fields)
     entries = registration.make_registration_entries(settings, ip=settings.ip, host="h")
     return [
-        (t.description, [ref.port for ref in t.refs]) for t in health.list_check_targets(settings, entries)
+        (t.description, [ref.port for ref in t.refs])
+        for t in health_checks.list_check_targets(settings, entries)
     ]
 
 
@@ -284,8 +284,12 @@ async def test_connection_to_itself_fails(free_port, monkeypatch):
 async def test_missing_descriptors_leave_the_application_healthy(application):
     """A burst of proxied requests may use them all."""
     changes = []
-    target = health.HealthCheckTarget(lambda: check_http_health("127.0.0.1", application, "/ok"), (), "http")
-    monitor = health.HealthMonitor(target, HealthState(), lambda _, alive: changes.append(alive), timeout=5.0)
+    target = health_checks.HealthCheckTarget(
+        lambda: check_http_health("127.0.0.1", application, "/ok"), (), "http"
+    )
+    monitor = health_checks.HealthMonitor(
+        target, HealthState(), lambda _, alive: changes.append(alive), timeout=5.0
+    )
     rounds = 0
 
     async def sleep(_):
@@ -316,8 +320,8 @@ async def test_time_in_which_the_sidecar_was_stopped_does_not_count():
         raise asyncio.CancelledError
 
     changes = []
-    monitor = health.HealthMonitor(
-        health.HealthCheckTarget(check, (), "late"),
+    monitor = health_checks.HealthMonitor(
+        health_checks.HealthCheckTarget(check, (), "late"),
         HealthState(),
         lambda _, up: changes.append(up),
         timeout=0.1,

@@ -11,10 +11,10 @@ import aiohttp
 import grpc.aio
 import pytest
 from aiohttp import web
+from tests.support.programs.file_descriptors import no_descriptors
+from tests.support.sidecar import proxy_peers
+from tests.support.sidecar.proxy_peers import GET, OK, Backend, answer, at, connected, port_of
 
-import proxykit
-from descriptorkit import no_descriptors
-from proxykit import GET, OK, Backend, answer, at, connected, port_of
 from rollbook.errors import Problem
 from rollbook_common.net.address_filter import AddressFilter
 from rollbook_sidecar.proxy import forwarding
@@ -965,4 +965,4 @@ async def test_proxy_can_be_disabled(proxy):
 
 
 def test_proxykit_speaks_http():
-    assert proxykit.answer(b"ok").endswith(b"Content-Length: 2\r\n\r\nok")
+    assert proxy_peers.answer(b"ok").endswith(b"Content-Length: 2\r\n\r\nok")

@@ -6,8 +6,7 @@ import asyncio
 import random
 
 import pytest
-
-from proxykit import GET, OK, Backend, answer, connected, port_of
+from tests.support.sidecar.proxy_peers import GET, OK, Backend, answer, connected, port_of
 
 ODD = r"""
 Content-Length: %d

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from proxykit import GET, OK, at, connected, port_of
+from tests.support.sidecar.proxy_peers import GET, OK, at, connected, port_of
 
 LOOPS = ("uvloop",)
 

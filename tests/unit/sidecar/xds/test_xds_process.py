@@ -7,9 +7,8 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-
-from processkit import LoggedProcess, RegistryProcess
-from xdskit import TIMEOUT, AdsStream, Backend, XdsChannel
+from tests.support.programs.processes import LoggedProcess, RegistryProcess
+from tests.support.sidecar.xds_client import TIMEOUT, AdsStream, Backend, XdsChannel
 
 REPORT_MODULES = """
 import atexit, json, sys

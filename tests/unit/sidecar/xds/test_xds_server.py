@@ -8,6 +8,7 @@ import socket
 import grpc
 import pytest
 from structlog.testing import capture_logs
+from tests.support.sidecar.xds_client import CDS, LDS, TIMEOUT, AdsStream, Backend, XdsChannel
 
 from rollbook import protocol
 from rollbook.errors import Problem
@@ -16,7 +17,6 @@ from rollbook.model.identifiers import ServiceKey
 from rollbook_sidecar.api.http_server import ListenError
 from rollbook_sidecar.settings import SidecarSettings
 from rollbook_sidecar.xds import server, watches
-from xdskit import CDS, LDS, TIMEOUT, AdsStream, Backend, XdsChannel
 
 
 @pytest.fixture

@@ -6,11 +6,11 @@ import asyncio
 import time
 
 import pytest
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry
+from tests.support.registry.servers import until
 
-from registrykit import ORDERS, a_ref, an_entry
 from rollbook import protocol
 from rollbook_registry.naming.merge import MergeRule
-from serverkit import until
 
 SERVICE = "/services/orders"
 INSTANCES = f"{SERVICE}/instances"

@@ -6,8 +6,8 @@ import asyncio
 
 import msgspec
 import pytest
+from tests.support.network.raw_clients import GET, HEALTH, counted, fill
 
-from rawkit import GET, HEALTH, counted, fill
 from rollbook.errors import Problem
 from rollbook_common.net.http_fast_path import HEAD_CACHE_SIZE, MAX_HEAD_BYTES, FastPathHead, FastPathParser
 from rollbook_registry.naming.events import ServiceChanged

@@ -8,14 +8,14 @@ import aiohttp
 import msgspec
 import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry
+from tests.support.registry.servers import until
 
-from registrykit import ORDERS, a_ref, an_entry
 from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_common.net.browser_origin import check_browser_origin
 from rollbook_registry.naming.leases import http_lease_id
-from serverkit import until
 
 OPEN = "application/openmetrics-text"
 

@@ -6,8 +6,8 @@ import asyncio
 import json
 
 import pytest
+from tests.support.nacos.grpc_client import connected
 
-from grpckit import connected
 from rollbook.filters import NO_FILTER
 from rollbook.model import Entry
 from rollbook.model.identifiers import make_service_key

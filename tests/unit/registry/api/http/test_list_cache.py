@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+from tests.support.registry.catalog import ORDERS, an_entry, key_of
 
-from registrykit import ORDERS, an_entry, key_of
 from rollbook import selector
 from rollbook.filters import NO_FILTER, InstanceFilter
 from rollbook.model.identifiers import LeaseId

@@ -5,9 +5,8 @@ from __future__ import annotations
 import re
 
 import pytest
-
-from loginkit import SECRET, start_with_users
-from manifestkit import Cli, config, login, manifest
+from tests.support.configs.manifests import Cli, config, login, manifest
+from tests.support.registry.logins import SECRET, start_with_users
 
 RECORDS = [
     config("a", namespace="configs"),

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.nacos.http_client import Nacos
+from tests.support.registry.catalog import ORDERS, an_entry
 
-from nacoskit import Nacos
-from registrykit import ORDERS, an_entry
 from rollbook.model import Instance
 from rollbook_registry.api.http.prometheus_targets import make_metadata_labels, make_target_group
 

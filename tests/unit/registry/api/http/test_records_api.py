@@ -7,9 +7,10 @@ import contextlib
 import sqlite3
 
 import pytest
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry
+from tests.support.registry.servers import Registry, until
 
-from apiserverkit import ApiServer, Key
-from registrykit import ORDERS, a_ref, an_entry
 from rollbook import protocol
 from rollbook.model import EntryRef
 from rollbook.model.records import EPOCH_HEADER
@@ -18,7 +19,6 @@ from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.naming.leases import LeaseKind
 from rollbook_registry.storage.record_service import RecordService
-from serverkit import Registry, until
 
 SERVICE = "/services/orders"
 INSTANCES = f"{SERVICE}/instances"

@@ -7,10 +7,11 @@ import base64
 from unittest.mock import ANY
 
 import pytest
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.nacos.http_client import Nacos
+from tests.support.registry.logins import start_with_users
+from tests.support.registry.servers import until
 
-from apiserverkit import ApiServer, Key
-from loginkit import start_with_users
-from nacoskit import Nacos
 from rollbook.model.configs import make_config_key
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, make_user_identity
@@ -18,7 +19,6 @@ from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleReco
 from rollbook_registry.configs.core.write_request import Author
 from rollbook_registry.storage.core.codec import encode_record
 from rollbook_registry.tools.records import export
-from serverkit import until
 
 PASSWORD = "correct horse"
 ANN = make_user_identity("ann", admin=False)

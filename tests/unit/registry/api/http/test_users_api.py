@@ -5,8 +5,7 @@ from __future__ import annotations
 import base64
 
 import pytest
-
-from loginkit import start_with_users
+from tests.support.registry.logins import start_with_users
 
 PASSWORD = "correct horse"
 

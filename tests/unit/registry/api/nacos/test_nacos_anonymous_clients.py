@@ -7,11 +7,11 @@ import re
 import msgspec
 import pytest
 import structlog
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.nacos.grpc_client import an_instance, connected
+from tests.support.nacos.http_client import Nacos
+from tests.support.registry.catalog import an_entry
 
-from apiserverkit import ApiServer, Key
-from grpckit import an_instance, connected
-from nacoskit import Nacos
-from registrykit import an_entry
 from rollbook.model.identifiers import make_service_key
 from rollbook.model.records import (
     EPOCH_HEADER,

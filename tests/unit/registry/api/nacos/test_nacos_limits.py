@@ -7,11 +7,13 @@ import json
 from urllib.parse import quote
 
 import pytest
+from tests.support.configs.zip_files import make_zip, upload_zip
+from tests.support.nacos.http_client import JAVA, Nacos
+from tests.support.network.raw_clients import fill
+from tests.support.registry.catalog import an_entry
+from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import until
 
-from nacoskit import JAVA, Nacos
-from rawkit import fill
-from registrykit import an_entry
-from replicakit import replicas
 from rollbook.errors import Problem
 from rollbook.model.identifiers import check_ip
 from rollbook.model.limits import MAX_METADATA_BYTES, MAX_METADATA_PAIRS
@@ -22,8 +24,6 @@ from rollbook_registry.configs import content_work
 from rollbook_registry.configs.content_work import RequestQueue
 from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeTarget
 from rollbook_registry.discovery.checks.probes import Prober
-from serverkit import until
-from zipkit import make_zip, upload_zip
 
 # --- instances ---------------------------------------------------------------------------------------------
 

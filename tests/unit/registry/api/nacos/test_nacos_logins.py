@@ -6,9 +6,9 @@ import random
 
 import aiohttp
 import pytest
+from tests.support.nacos.http_client import TEXT, Nacos
+from tests.support.registry.logins import CHEAP
 
-from loginkit import CHEAP
-from nacoskit import TEXT, Nacos
 from rollbook.model.configs import make_config_key
 from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
 from rollbook_registry.api.http.routes import HttpReply

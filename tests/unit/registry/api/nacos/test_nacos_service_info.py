@@ -8,8 +8,8 @@ import time
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
 
-from registrykit import ORDERS, a_ref, an_entry, key_of
 from rollbook.errors import Problem
 from rollbook.model.identifiers import ServiceKey
 from rollbook.model.records import PersistentInstance, ServiceSettings

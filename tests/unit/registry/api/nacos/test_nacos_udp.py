@@ -7,11 +7,11 @@ import gzip
 import json
 
 import pytest
+from tests.support.nacos.http_client import JAVA, Nacos
+from tests.support.registry.catalog import ORDERS
+from tests.support.registry.servers import until
 
-from nacoskit import JAVA, Nacos
-from registrykit import ORDERS
 from rollbook_registry.api.nacos.udp import MAX_ACK_BYTES, NacosUdpCodec, supports_udp_push
-from serverkit import until
 
 HERE = {"serviceName": "orders", "ip": "10.0.0.1"}
 FORMS = {"text": str, "number": int}

@@ -7,8 +7,8 @@ import shutil
 from types import SimpleNamespace
 
 import pytest
+from tests.support.registry.catalog import ORDERS
 
-from registrykit import ORDERS
 from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
 from rollbook_registry.discovery.snapshots import reserved_time
 from rollbook_registry.discovery.snapshots.reserved_time import (

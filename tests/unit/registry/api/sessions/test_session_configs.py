@@ -7,8 +7,8 @@ import gc
 import time
 
 import pytest
+from tests.support.configs.config_center import ALICE, KEY, open_config_center
 
-from configkit import ALICE, KEY, open_config_center
 from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5, make_config_key

@@ -8,8 +8,8 @@ import time
 from collections import deque
 
 import pytest
+from tests.support.configs.config_center import ALICE, open_config_center
 
-from configkit import ALICE, open_config_center
 from rollbook import events, protocol
 from rollbook._session.core.state import SessionState
 from rollbook.configs import ConfigRef

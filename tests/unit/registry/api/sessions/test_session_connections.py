@@ -6,8 +6,9 @@ import asyncio
 
 import pytest
 import structlog
+from tests.support.network.websocket_frames import Connection, Transport, said
+from tests.support.registry.catalog import an_entry
 
-from registrykit import an_entry
 from rollbook import protocol
 from rollbook_registry.api.sessions import connections
 from rollbook_registry.api.sessions.connections import SessionServer
@@ -15,7 +16,6 @@ from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.transport.websocket import BINARY_OPCODE, ServerWebSocket
-from socketkit import Connection, Transport, said
 
 CODEC = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
 

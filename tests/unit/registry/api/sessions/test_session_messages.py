@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry
 
-from registrykit import ORDERS, a_ref, an_entry
 from rollbook import protocol
 from rollbook_registry.api.sessions.core.messages import RegistrySession
 from rollbook_registry.app.settings import RegistrySettings

@@ -9,8 +9,10 @@ import gc
 import aiohttp
 import msgspec
 import pytest
+from tests.support.network.websocket_frames import UPGRADE
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
+from tests.support.registry.servers import until
 
-from registrykit import ORDERS, a_ref, an_entry, key_of
 from rollbook import protocol
 from rollbook.model.digest import compute_list_digest, format_digest
 from rollbook.model.limits import MAX_ENTRIES_PER_FRAME, MAX_FRAME_BYTES, MAX_HELD_PER_FRAME
@@ -19,8 +21,6 @@ from rollbook_registry.api.sessions import connections
 from rollbook_registry.api.sessions.connections import SessionConnection
 from rollbook_registry.api.sessions.core.messages import RegistrySession
 from rollbook_registry.transport.websocket import WebSocketUpgrade
-from serverkit import until
-from socketkit import UPGRADE
 
 pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows what a signal raises
 TLS_TOO = True

@@ -11,8 +11,9 @@ import time
 import msgspec
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
+from tests.support.network.ports import free_port
+from tests.support.registry.servers import until
 
-from ports import free_port
 from rollbook.model import Entry
 from rollbook.model.records import Check
 from rollbook_common.net.address_filter import AddressFilter
@@ -25,7 +26,6 @@ from rollbook_registry.discovery.checks.core.verdict import (
 )
 from rollbook_registry.discovery.checks.probes import Prober
 from rollbook_registry.metrics import CheckMetrics
-from serverkit import until
 
 PASSED = ProbeResult(ProbeOutcome.PASSED)
 REFUSED = ProbeResult(ProbeOutcome.REFUSED, "refused")

@@ -8,8 +8,9 @@ import random
 import time
 
 import pytest
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry
+from tests.support.registry.servers import until
 
-from registrykit import ORDERS, a_ref, an_entry
 from rollbook.model.records import Check, PersistentInstance
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.checks.checker import ActiveHealthChecker
@@ -19,7 +20,6 @@ from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded
 from rollbook_registry.naming.record_kinds import PersistentInstanceChange
 from rollbook_registry.replication.core.membership import choose_instance_checker
-from serverkit import until
 
 CHECK = Check(type="tcp", interval=0.5, timeout=0.5, failures=2, successes=2)
 

@@ -11,16 +11,16 @@ import time
 from pathlib import Path
 
 import pytest
+from tests.support.network.certificates import Authority
+from tests.support.network.ports import free_port
+from tests.support.programs.file_descriptors import no_descriptors
+from tests.support.registry.servers import until
 
-from descriptorkit import no_descriptors
-from ports import free_port
 from rollbook_common.net.address_filter import AddressFilter
 from rollbook_common.net.http_probe import MAX_INTERIM_RESPONSES
 from rollbook_common.net.lag_tolerant_timeout import EventLoopLagError, lag_tolerant_timeout
 from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeResult, ProbeTarget
 from rollbook_registry.discovery.checks.probes import MAX_LINE, Prober, is_self_connection
-from serverkit import until
-from tlskit import Authority
 
 # An unclosed socket is a failure, even if it is garbage collected.
 pytestmark = [

@@ -4,8 +4,8 @@ import asyncio
 
 import msgspec
 import pytest
+from tests.support.registry.catalog import SimulatedCatalog
 
-from registrykit import SimulatedCatalog
 from rollbook.client import Client
 from rollbook.model import Entry
 from rollbook_registry.app.settings import RegistrySettings

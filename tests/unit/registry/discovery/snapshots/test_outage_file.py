@@ -9,17 +9,17 @@ import time
 
 import pytest
 import structlog.testing
+from tests.support.console.shop_data import lose_service
+from tests.support.programs.processes import RegistryProcess
+from tests.support.registry.catalog import ORDERS, an_entry
+from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import until
 
-from processkit import RegistryProcess
-from registrykit import ORDERS, an_entry
-from replicakit import replicas
 from rollbook import protocol
 from rollbook.model.records import PersistentInstance
 from rollbook_common.files.durable_files import ReplaceableFile
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.naming.outages import RECONNECTION_GRACE
-from serverkit import until
-from shopsamples import lose_service
 
 FAST = {"expiry_tick": 0.02, "check_type": "none"}
 SHORT_LIVED = {"preserved.heart.beat.timeout": "100", "preserved.ip.delete.timeout": "200"}

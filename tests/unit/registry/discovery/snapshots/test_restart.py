@@ -6,8 +6,9 @@ import asyncio
 from unittest.mock import Mock
 
 import pytest
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry
+from tests.support.registry.servers import until
 
-from registrykit import ORDERS, a_ref, an_entry
 from rollbook import timeouts
 from rollbook.errors import Problem
 from rollbook.protocol import GonePod
@@ -15,7 +16,6 @@ from rollbook_registry.discovery.snapshots.core.journal_format import decode_jou
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
-from serverkit import until
 
 BRISK = {"unhealthy_after": 1.0, "remove_after": 1.5, "heartbeat_interval": 0.2, "expiry_tick": 0.05}
 

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.registry.catalog import a_ref, an_entry
 
-from registrykit import a_ref, an_entry
 from rollbook.model import EntryRef
 from rollbook.model.identifiers import LeaseId
 from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_format

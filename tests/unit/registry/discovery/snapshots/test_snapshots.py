@@ -13,11 +13,11 @@ import threading
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.programs.killed_writers import check_life, lives, make_snapshot_manager, save_and_remove
+from tests.support.registry.catalog import a_ref, an_entry
 
-from killkit import check_life, lives, make_snapshot_manager, save_and_remove
-from registrykit import a_ref, an_entry
 from rollbook.model.identifiers import LeaseId
-from rollbook_common.files import durable_files as files
+from rollbook_common.files import durable_files
 from rollbook_registry.discovery.snapshots import snapshots as module
 from rollbook_registry.discovery.snapshots.core.snapshot_format import MAX_SLICE_RECORDS, SnapshotHeader
 from rollbook_registry.discovery.snapshots.snapshots import SnapshotDirectory, SnapshotEvent
@@ -325,7 +325,7 @@ async def test_any_changed_byte_leads_to_a_start_with_all_or_nothing(begin, tmp_
         loaded = SnapshotDirectory(tmp_path).load_files(WALL)
         assert loaded.state.writes == []
         assert [note.event for note in loaded.problems] == [SnapshotEvent.SET_ASIDE]
-    assert len(list(tmp_path.glob("snapshot.damaged-*"))) == files.MAX_DAMAGED_FILES
+    assert len(list(tmp_path.glob("snapshot.damaged-*"))) == durable_files.MAX_DAMAGED_FILES
     assert (tmp_path / f"snapshot.damaged-{len(good)}").exists()
 
 

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.registry.catalog import ORDERS, SimulatedCatalog, an_entry
 
-from registrykit import ORDERS, SimulatedCatalog, an_entry
 from rollbook import protocol
 from rollbook._session.core.state import SessionState
 from rollbook.events import ListChanged

@@ -11,10 +11,10 @@ from collections import deque
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.registry.catalog import Patient, SimulatedCatalog, an_entry, key_of
 
-from registrykit import Patient, SimulatedCatalog, an_entry, key_of
 from rollbook import protocol
-from rollbook._session.core import state as session
+from rollbook._session.core import state
 from rollbook._session.core.state import SessionState
 from rollbook.errors import Problem
 from rollbook.events import Found, ListChanged, Lost, NotListed, PatternAnswered
@@ -383,7 +383,7 @@ def test_a_returning_client_names_its_lists_and_gets_none_again(harness):
 
 
 def test_a_client_with_many_lists_names_them_in_several_frames(harness, monkeypatch):
-    monkeypatch.setattr(session, "MAX_HELD_PER_FRAME", 2)
+    monkeypatch.setattr(state, "MAX_HELD_PER_FRAME", 2)
     for n in range(5):
         harness.enter(key_of(f"a{n}"), 1)
     wire = Wire(harness, A).settle()

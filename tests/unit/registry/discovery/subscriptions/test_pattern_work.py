@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.registry.catalog import an_entry
+from tests.support.registry.servers import until
 
-from registrykit import an_entry
 from rollbook import protocol
 from rollbook.patterns import Pattern
 from rollbook_registry.api.sessions.core import held_requests
 from rollbook_registry.discovery.subscriptions import pattern_work
 from rollbook_registry.naming.leases import http_lease_id
-from serverkit import until
 
 NAMES = [f"a{n:02}" for n in range(40)]
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.registry.catalog import ORDERS, Patient, SimulatedCatalog, an_entry, key_of
 
-from registrykit import ORDERS, Patient, SimulatedCatalog, an_entry, key_of
 from rollbook import protocol
 from rollbook.model.digest import format_digest
 from rollbook.patterns import Pattern

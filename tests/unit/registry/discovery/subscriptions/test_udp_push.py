@@ -7,8 +7,8 @@ import collections
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from tests.support.registry.catalog import key_of, tried
 
-from registrykit import key_of, tried
 from rollbook_registry.discovery.subscriptions.udp_push import (
     MAX_DATAGRAM_BYTES,
     MAX_REMEMBERED_TOKENS,

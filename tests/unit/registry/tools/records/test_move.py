@@ -16,8 +16,10 @@ from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
+from tests.support.network.ports import free_port
+from tests.support.registry.servers import until
+from tests.support.storage.fake_etcd import serve_scripted_etcd
 
-from ports import free_port
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreState
 from rollbook_registry.storage.etcd.store import EtcdStore
@@ -26,8 +28,6 @@ from rollbook_registry.storage.selection import make_store
 from rollbook_registry.storage.sqlite.store import SqliteStore
 from rollbook_registry.tools.records import export, move
 from rollbook_registry.tools.records.cli import main
-from scriptedetcd import serve_scripted_etcd
-from serverkit import until
 
 RECORDS = {"a": b"1", "b": b"1", "c": b"1", "d": b"1"}
 LOGOUT = "logout/" + "0" * 32

@@ -15,8 +15,9 @@ from aiohttp import web
 from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.network.ports import free_port
+from tests.support.storage.fake_etcd import ScriptedEtcd
 
-from ports import free_port
 from rollbook.errors import Problem
 from rollbook_registry.storage.core import codec
 from rollbook_registry.storage.core.interface import KeyChange
@@ -24,7 +25,6 @@ from rollbook_registry.storage.sqlite.local_socket import SocketStore, serve_sto
 from rollbook_registry.storage.sqlite.store import SqliteStore
 from rollbook_registry.tools.records import export
 from rollbook_registry.tools.records.cli import main
-from scriptedetcd import ScriptedEtcd
 
 MIXED = {
     "instance/public/g/s/1.2.3.4:80:C": b'{"entry":{"ip":"1.2.3.4"}}',

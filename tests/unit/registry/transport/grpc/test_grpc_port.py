@@ -10,13 +10,13 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import ResponseReceived
 from h2.settings import SettingCodes
+from tests.support.nacos.grpc_client import TIMEOUT, an_instance, connected, unwire, wire
+from tests.support.network.raw_clients import counted
+from tests.support.registry.servers import until
 
-from grpckit import TIMEOUT, an_instance, connected, unwire, wire
-from rawkit import counted
-from rollbook_registry.transport.core import incomplete_grpc_messages as incomplete_messages
+from rollbook_registry.transport.core import incomplete_grpc_messages
 from rollbook_registry.transport.core.incomplete_grpc_messages import IncompleteMessages
 from rollbook_registry.transport.grpc import backpressure, connection
-from serverkit import until
 
 MIB = 1024 * 1024
 
@@ -80,8 +80,8 @@ def test_incomplete_messages_have_a_time_limit():
 
 
 def test_incomplete_messages_have_a_memory_limit(monkeypatch):
-    monkeypatch.setattr(incomplete_messages, "MAX_BYTES_PER_ADDRESS", 10)
-    monkeypatch.setattr(incomplete_messages, "MAX_BYTES", 15)
+    monkeypatch.setattr(incomplete_grpc_messages, "MAX_BYTES_PER_ADDRESS", 10)
+    monkeypatch.setattr(incomplete_grpc_messages, "MAX_BYTES", 15)
     messages, calls = IncompleteMessages(10.0), [Call() for _ in range(4)]
     room = []
     for call, address, size in zip(calls, "aabb", (10, 1, 5, 1), strict=True):
@@ -96,7 +96,7 @@ def test_incomplete_messages_have_a_memory_limit(monkeypatch):
 
 
 async def test_whole_messages_of_requests_without_an_end_are_limited(start, connect, monkeypatch):
-    monkeypatch.setattr(incomplete_messages, "MAX_BYTES_PER_ADDRESS", 1000)
+    monkeypatch.setattr(incomplete_grpc_messages, "MAX_BYTES_PER_ADDRESS", 1000)
     registry = await start(nacos_grpc=True, grpc_port=0)
     raw = await connect(registry.server.grpc_port)
     client = make_client()

@@ -8,13 +8,13 @@ import grpc
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from tests.support.nacos.grpc_client import Raw, connected, ports, wire
+from tests.support.nacos.http_client import Counted
+from tests.support.registry.catalog import ORDERS
+from tests.support.registry.servers import until
 
-from grpckit import Raw, connected, ports, wire
-from nacoskit import Counted
-from registrykit import ORDERS
 from rollbook.model.identifiers import ServiceKey
 from rollbook_registry.api.nacos.grpc.connection import PushId
-from serverkit import until
 
 OK = {"resultCode": 200, "errorCode": 0, "success": True}
 

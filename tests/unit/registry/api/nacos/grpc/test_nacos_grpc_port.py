@@ -14,8 +14,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from tests.support.nacos.grpc_client import TIMEOUT, Raw, connected
 
-from grpckit import TIMEOUT, Raw, connected
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.transport.grpc import port

@@ -6,11 +6,10 @@ import contextlib
 
 import grpc
 import pytest
-
-from grpckit import Raw, connected, ports
-from rawkit import counted
-from serverkit import until
-from tlskit import Authority
+from tests.support.nacos.grpc_client import Raw, connected, ports
+from tests.support.network.certificates import Authority
+from tests.support.network.raw_clients import counted
+from tests.support.registry.servers import until
 
 pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows what a signal raises
 LOOPS = ("asyncio", "uvloop")

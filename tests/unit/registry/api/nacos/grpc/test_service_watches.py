@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 
 import pytest
+from tests.support.nacos.grpc_client import connected
+from tests.support.registry.logins import SECRET, start_with_users
+from tests.support.registry.servers import until
 
-from grpckit import connected
-from loginkit import SECRET, start_with_users
 from rollbook_common.nacos.payload import Payload, encode_payload
 from rollbook_registry.auth.core.role_records import RoleChange, RoleRecord, ServiceGrant
-from serverkit import until
 
 FINISHED = ("FINISH_FUZZY_WATCH_INIT_NOTIFY", set())
 PREFIX = "public@@DEFAULT_GROUP@@"

@@ -6,8 +6,8 @@ import asyncio
 
 import grpc
 import pytest
+from tests.support.nacos.grpc_client import Raw, an_instance, connected, ports, wire
 
-from grpckit import Raw, an_instance, connected, ports, wire
 from rollbook_registry.transport.grpc.connection import GrpcServerConnection
 
 JAVA, GO = "Nacos-Java-Client:v2.5.1", "Nacos-Go-Client:v2.3.2"

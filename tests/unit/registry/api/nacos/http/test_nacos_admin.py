@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import pytest
-
-from loginkit import SECRET, start_with_users
+from tests.support.registry.logins import SECRET, start_with_users
 
 CONFIG = "dataId=a&groupName=G"
 

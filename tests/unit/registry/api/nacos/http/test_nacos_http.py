@@ -7,10 +7,11 @@ import json
 
 import aiohttp
 import pytest
+from tests.support.nacos.http_client import JAVA, TEXT, Counted, Nacos
+from tests.support.network.raw_clients import HEALTH
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry
+from tests.support.registry.servers import until
 
-from nacoskit import JAVA, TEXT, Counted, Nacos
-from rawkit import HEALTH
-from registrykit import ORDERS, a_ref, an_entry
 from rollbook import protocol
 from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
 from rollbook_registry.api.nacos.http import instance_overrides, namespaces
@@ -18,7 +19,6 @@ from rollbook_registry.api.nacos.http import instances as instance_handlers
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 from rollbook_registry.naming.record_kinds import Override
 from rollbook_registry.runtime.essential_tasks import TaskFailure
-from serverkit import until
 
 HERE = {"serviceName": "orders", "ip": "10.0.0.1", "port": 8080}
 HOST = {

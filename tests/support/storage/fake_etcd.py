@@ -12,8 +12,7 @@ import contextlib
 from typing import NamedTuple
 
 from aiohttp import web
-
-from ports import free_port
+from tests.support.network.ports import free_port
 
 WAIT = 10.0
 

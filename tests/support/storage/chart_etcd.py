@@ -11,9 +11,9 @@ import sys
 from pathlib import Path
 
 import aiohttp
+from tests.support.network.ports import free_port
+from tests.support.storage.etcd_cluster import program
 
-from etcdkit import program
-from ports import free_port
 from rollbook.errors import Problem
 from rollbook_registry.storage.etcd.core.access import EtcdAccess
 from rollbook_registry.storage.etcd.store import EtcdStore

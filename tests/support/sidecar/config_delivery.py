@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 
 from aiohttp import web
+from tests.support.network.ports import free_port
 
-from ports import free_port
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
 

@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 import aiohttp
+from tests.support.registry.logins import CHEAP, SECRET
 from yarl import URL
 
-from loginkit import CHEAP, SECRET
 from rollbook.model import Entry, check_entry
 from rollbook.model.configs import MAX_CONFIG_BYTES, ConfigKey, compute_md5
 from rollbook.model.identifiers import make_service_key

@@ -12,9 +12,8 @@ from pathlib import Path
 
 import aiohttp
 import yaml
-
-from debkit import unpacked
-from ports import free_port
+from tests.support.network.ports import free_port
+from tests.support.programs.debian_packages import unpacked
 
 
 def program() -> Path:

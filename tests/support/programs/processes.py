@@ -13,11 +13,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import aiohttp
-
-import loopback
+from tests.support.network import loopback
 
 if TYPE_CHECKING:
-    from tlskit import Authority
+    from tests.support.network.certificates import Authority
 
 
 class LoggedProcess:

@@ -15,11 +15,11 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-import loopback
-from ports import free_port
-from processkit import LoggedProcess
+from tests.support.network import loopback
+from tests.support.network.ports import free_port
+from tests.support.programs.processes import LoggedProcess
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 def _find_pages(*patterns: str) -> list[str]:

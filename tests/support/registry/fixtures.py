@@ -6,10 +6,9 @@ import asyncio
 
 import pytest
 import uvloop
-
-from rawkit import connector
-from serverkit import starter
-from tlskit import Authority
+from tests.support.network.certificates import Authority
+from tests.support.network.raw_clients import connector
+from tests.support.registry.servers import starter
 
 __all__ = [
     "connect",

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import json
 
-from registrykit import an_entry
+from tests.support.registry.catalog import an_entry
 
 GET = b"GET /services/orders HTTP/1.1\r\nHost: x\r\n\r\n"
 HEALTH = b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n"

@@ -6,8 +6,8 @@ import asyncio
 import random
 
 import msgspec
+from tests.support.registry.logins import CHEAP, SECRET
 
-from loginkit import CHEAP, SECRET
 from rollbook.model import Entry
 from rollbook.protocol import GonePod
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
+from tests.support.kubernetes.rollbook_processes import until
+from tests.support.network import loopback
+from tests.support.network.ports import free_port
+from tests.support.programs.processes import LoggedProcess, RegistryProcess
 
-import loopback
-from partskit import until
-from ports import free_port
-from processkit import LoggedProcess, RegistryProcess
 from rollbook import Client
 
 if TYPE_CHECKING:

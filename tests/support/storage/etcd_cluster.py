@@ -21,10 +21,10 @@ import aiohttp
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from tests.support.network.ports import free_port
 
 from clusters.recipe import CONDA_ENVIRONMENTS
 from clusters.testbed import Testbed
-from ports import free_port
 
 if TYPE_CHECKING:
     from fleet.network import Host

@@ -6,12 +6,12 @@ import asyncio
 import contextlib
 
 import aiohttp
+from tests.support.network.ports import free_port
+from tests.support.registry.catalog import key_of
+from tests.support.registry.servers import Registry, until
 
-from ports import free_port
-from registrykit import key_of
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
-from serverkit import Registry, until
 
 FAST = {
     "peer_ping": 0.1,

@@ -28,7 +28,7 @@ def _network() -> str:
 
 def environment() -> dict[str, str]:
     """Return the variables with which a Python process keeps to it, too; see at_start/sitecustomize.py."""
-    path = [str(HERE / "at_start"), str(HERE), os.environ.get("PYTHONPATH", "")]
+    path = [str(HERE / "at_start"), str(HERE.parents[2]), os.environ.get("PYTHONPATH", "")]
     return {"PYTHONPATH": os.pathsep.join(filter(None, path)), NETWORK: _network()}
 
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 import copy
 
 from aiohttp import web
-
-from kubekit import FakeKube
+from tests.support.kubernetes.fake_api_server import FakeKube
 
 MANAGED_BY = "endpointslice.kubernetes.io/managed-by"
 SERVICES = "/api/v1/services"

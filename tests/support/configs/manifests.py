@@ -7,8 +7,8 @@ import base64
 import json
 
 from click.testing import CliRunner
+from tests.support.registry.logins import SECRET
 
-from loginkit import SECRET
 from rollbook_cli.commands import main
 
 

@@ -4,7 +4,7 @@ import re
 import socket
 import sys
 
-import loopback
+from tests.support.network import loopback
 
 # Only Rollbook's processes, not others such as pip.
 if any(re.search(r"rollbook[-_](registry|sidecar|operator|webhook|records)", word) for word in sys.orig_argv):

@@ -13,10 +13,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 
 import aiohttp
-
-from kubekit import make_pod
-from ports import free_port
-from processkit import LoggedProcess, RegistryProcess
+from tests.support.kubernetes.fake_api_server import make_pod
+from tests.support.network.ports import free_port
+from tests.support.programs.processes import LoggedProcess, RegistryProcess
 
 CONFIGURATION = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/rollbook-webhook"
 TIMES = ("--beat-interval", "1s", "--unhealthy-after", "3s", "--remove-after", "6s")

@@ -1,8 +1,8 @@
 """One sample of everything that is stored or sent between replicas, with every field set.
 
-``python tests/support/formatkit.py DIRECTORY`` writes the samples with the code that is on the path. The
-first released version wrote ``tests/fixtures/format-1`` like that, and the first one with configurations
-``configs.jsonl``.
+``python -m tests.support.storage.format_samples DIRECTORY`` writes the samples with the code that is on the
+path. The first released version wrote ``tests/fixtures/format-1`` like that, and the first one with
+configurations ``configs.jsonl``.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ from rollbook_registry.tools.records import export
 from rollbook_sidecar.discovery import cache_file
 from rollbook_sidecar.discovery.cache_file import SavedList
 
-FIXTURES = Path(__file__).parents[1] / "fixtures" / "format-1"
+FIXTURES = Path(__file__).parents[2] / "fixtures" / "format-1"
 
 ORDERS = ServiceKey("shop", "web", "orders")
 

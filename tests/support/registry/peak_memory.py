@@ -9,7 +9,8 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
-from processkit import RegistryProcess
+from tests.support.programs.processes import RegistryProcess
+
 from rollbook.model.configs import MAX_CONFIG_BYTES
 
 MIB = 1024 * 1024

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
 import msgspec
+from tests.support.nacos.grpc_client import connected
+from tests.support.registry.request_costs import MIB
 
-from budgetkit import MIB
-from grpckit import connected
 from rollbook import protocol
 from rollbook.model import Entry
 from rollbook_common.nacos.payload import Payload, encode_payload
@@ -25,7 +25,7 @@ from rollbook_common.nacos.payload import Payload, encode_payload
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from budgetkit import FilledRegistry
+    from tests.support.registry.request_costs import FilledRegistry
 
 MAX_STALL_MS = 100
 MAX_ADDED_MIB = 64

@@ -1,0 +1,1 @@
+"""Configuration centers, sample content, archives, and manifests."""

@@ -1,0 +1,1 @@
+"""Browsers and sample data for the console."""

@@ -1,0 +1,1 @@
+"""Fakes of the Kubernetes API, and Rollbook's programs running against them."""

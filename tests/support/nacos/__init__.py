@@ -1,0 +1,1 @@
+"""Nacos clients, a fake Nacos server, and bridges."""

@@ -1,0 +1,1 @@
+"""Ports, certificates, and low-level clients."""

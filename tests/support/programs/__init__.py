@@ -1,0 +1,1 @@
+"""Runs and controls Rollbook's programs and external tools."""

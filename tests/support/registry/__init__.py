@@ -1,0 +1,1 @@
+"""Registries, catalogs, and expensive requests."""

@@ -1,0 +1,1 @@
+"""The applications, upstreams, and clients around a sidecar."""

@@ -1,0 +1,1 @@
+"""Real and fake etcd, stored formats, and consistency checks."""
