@@ -17,8 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 import structlog
-from tests.support.console import chromium
-from tests.support.console import page_checks, shop_data
+from tests.support.console import chromium, page_checks, shop_data
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.registry.logins import SECRET
 from tests.support.registry.replicas import replicas
