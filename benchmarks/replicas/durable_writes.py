@@ -28,7 +28,7 @@ from benchmarks.registry.push_latency import percentile
 from rollbook import protocol
 from rollbook.model.records import Check, PersistentInstance
 from rollbook_registry.naming.record_kinds import Override, OverrideChange, PersistentInstanceChange
-from rollbook_registry.storage.core import codec
+from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.etcd.core import json_codec
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ def _registration_request(number: int) -> bytes:
 
 def _transaction(change: RecordChange) -> bytes:
     """Return the registry's request to etcd for it."""
-    body = json_codec.encode_txn_request([([codec.encode_record(change)], {})], prefix=b"/limit/")
+    body = json_codec.encode_txn_request([([RECORD_CODEC.encode_record(change)], {})], prefix=b"/limit/")
     return request("POST", json_codec.TXN_PATH, body)
 
 

@@ -22,5 +22,5 @@ async def test_enter_saves_a_role_instead_of_removing_its_first_row(start, page)
     await page.get_by_label("Name", exact=True).fill("team")
     await page.keyboard.press("Enter")
     await page.get_by_text("Role created.").wait_for()
-    role = registry.catalog.durable_records.roles["team"]
+    role = registry.server.auth_records.roles["team"]
     assert role.service_grants == (ServiceGrant(access="read", namespace="shop"),)

@@ -34,6 +34,7 @@ from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_
 from rollbook_registry.discovery.snapshots.core.snapshot_format import UnusableFileError
 from rollbook_registry.discovery.snapshots.snapshots import SnapshotDirectory
 from rollbook_registry.naming.record_kinds import PersistentInstanceChange
+from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.replication.core import comparison, messages, peer_handshake
 from rollbook_registry.storage.core import codec
 from rollbook_registry.storage.core.interface import KeyChange
@@ -64,7 +65,9 @@ def test_what_the_released_version_has_written_is_read_whole():
     assert [messages.decode_peer_message(data) for data in sent] == MESSAGES
     assert cache_file.decode_cache_file(golden("lists")) == LISTS
     exported = export.parse_export(golden("records.jsonl")).records
-    assert codec.decode_records([KeyChange(key, exported[key]) for key, _ in format_samples.changes()]) == (
+    assert RECORD_CODEC.decode_records(
+        [KeyChange(key, exported[key]) for key, _ in format_samples.changes()]
+    ) == (
         RECORD_CHANGES,
         [],
     )
@@ -72,7 +75,7 @@ def test_what_the_released_version_has_written_is_read_whole():
 
 def test_configurations_are_read_whole():
     exported = export.parse_export(golden("configs.jsonl")).records
-    records, unreadable = codec.decode_records(KeyChange(*record) for record in exported.items())
+    records, unreadable = RECORD_CODEC.decode_records(KeyChange(*record) for record in exported.items())
     assert (sorted(records, key=str), unreadable) == (sorted(CONFIG_CHANGES, key=str), [])
     catalog = ConfigCatalog()
     catalog.apply_changes(records)
@@ -216,7 +219,7 @@ FORMATS = {
             KeyChange(change.key, msgspec.json.encode(spell(record)))
             for change, (_, record) in zip(format_samples.changes(), RECORD_CHANGES, strict=True)
         ],
-        lambda changes: codec.decode_records(changes)[0],
+        lambda changes: RECORD_CODEC.decode_records(changes)[0],
     ),
     "configurations": (
         CONFIG_CHANGES,
@@ -224,7 +227,7 @@ FORMATS = {
             KeyChange(change.key, msgspec.json.encode(spell(record)))
             for change, (_, record) in zip(format_samples.config_changes(), CONFIG_CHANGES, strict=True)
         ],
-        lambda changes: codec.decode_records(changes)[0],
+        lambda changes: RECORD_CODEC.decode_records(changes)[0],
     ),
 }
 
@@ -317,9 +320,9 @@ def test_a_format_that_an_older_version_would_misunderstand_is_refused_by_its_nu
 
 def test_so_is_a_record():
     key, value = format_samples.changes()[0]
-    found = codec.decode_record(KeyChange(key, b'{"format":2,' + value[1:]))
+    found = RECORD_CODEC.decode_record(KeyChange(key, b'{"format":2,' + value[1:]))
     assert found.reason is codec.UnreadableReason.FUTURE
-    assert codec.decode_record(KeyChange(key, b'{"format":1,' + value[1:])) == RECORD_CHANGES[0]
+    assert RECORD_CODEC.decode_record(KeyChange(key, b'{"format":1,' + value[1:])) == RECORD_CHANGES[0]
 
 
 # --- records that are changed --------------------------------------------------------------------------
@@ -337,10 +340,10 @@ def test_a_changed_record_keeps_the_fields_of_a_later_version():
     lighter = msgspec.structs.replace(
         definition, entry=msgspec.structs.replace(definition.entry, weight=0.5, metadata={})
     )
-    after = codec.encode_record(PersistentInstanceChange(ref, lighter), previous=before)
+    after = RECORD_CODEC.encode_record(PersistentInstanceChange(ref, lighter), previous=before)
     was, now = msgspec.json.decode(before), msgspec.json.decode(after.value)
     assert now["later"] == now["entry"]["later"] == now["check"]["later"] == was["later"]
-    assert codec.decode_record(after) == PersistentInstanceChange(ref, lighter)
+    assert RECORD_CODEC.decode_record(after) == PersistentInstanceChange(ref, lighter)
 
 
 def test_what_is_replaced_as_a_whole_keeps_none():
@@ -350,7 +353,7 @@ def test_what_is_replaced_as_a_whole_keeps_none():
     anew = msgspec.structs.replace(
         user, password=msgspec.structs.replace(user.password, salt=b"another salt")
     )
-    now = msgspec.json.decode(codec.encode_record(UserChange(name, anew), previous=before).value)
+    now = msgspec.json.decode(RECORD_CODEC.encode_record(UserChange(name, anew), previous=before).value)
     assert "later" in now
     assert "later" not in now["password"]
 
@@ -364,16 +367,16 @@ def test_in_a_map_of_records_each_is_replaced_by_itself():
 
 def test_without_unknown_fields_a_changed_record_is_written_as_ever():
     for record_change, (_, value) in zip(RECORD_CHANGES, format_samples.changes(), strict=True):
-        assert codec.encode_record(record_change, previous=value).value == value
+        assert RECORD_CODEC.encode_record(record_change, previous=value).value == value
 
 
 def test_two_records_are_the_same_only_with_the_same_unknown_fields():
     key, value = format_samples.changes()[3]
     explicit = b'{"title":"Shop",  "description":"what it is","max_instances":50,"max_services":5}'
-    assert codec.is_same_record(key, value, explicit)
-    assert not codec.is_same_record(key, value, later_record(3).value)
-    assert codec.is_same_record(key, later_record(3).value, later_record(3).value + b" ")
-    assert not codec.is_same_record(key, b"?", b"??")
+    assert RECORD_CODEC.is_same_record(key, value, explicit)
+    assert not RECORD_CODEC.is_same_record(key, value, later_record(3).value)
+    assert RECORD_CODEC.is_same_record(key, later_record(3).value, later_record(3).value + b" ")
+    assert not RECORD_CODEC.is_same_record(key, b"?", b"??")
 
 
 # --- digests -------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""File operations for the data directory: atomic replacement, appends, damaged files, and locking.
+"""File operations that survive a crash: atomic replacement, appends, and setting damaged files aside.
 
 These helpers assume that the process can be killed, or the disk can fill up, at any point. A partial write
 must never destroy data that was written earlier.
@@ -8,11 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 from typing import TYPE_CHECKING, Final
-
-from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,7 +21,6 @@ MAX_DAMAGED_FILES: Final = 3
 TEMPORARY_SUFFIX: Final = ".tmp"
 PRIVATE_FILE_MODE: Final = 0o600
 
-LOCK_FILE_NAME: Final = "lock"
 """The lock file remains after shutdown. Only an active lock on it means that the directory is in use."""
 
 
@@ -175,40 +171,3 @@ class AppendOnlyFile:
             os.ftruncate(self._descriptor, self.size)
         except OSError:
             self.broken = True
-
-
-@contextlib.contextmanager
-def lock_directory(directory: Path) -> Iterator[None]:
-    """Lock a directory for this process. The operating system releases the lock if the process dies.
-
-    Raises:
-        StoreOpenError: Another registry holds the lock, or the lock file cannot be created or locked.
-    """
-    path = directory / LOCK_FILE_NAME
-    try:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, PRIVATE_FILE_MODE)
-    except OSError as error:
-        raise StoreOpenError(
-            StoreOutcome.READ_ONLY,
-            f"cannot create {path}: {error.strerror}; make sure that --data-dir is writable",
-        ) from error
-    try:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as error:
-            holder = os.pread(descriptor, 20, 0).decode(errors="replace").strip()
-            raise StoreOpenError(
-                StoreOutcome.LOCKED,
-                f"{directory} is in use by another registry (process {holder or 'unknown'}); each registry "
-                "needs its own --data-dir",
-            ) from error
-        except OSError as error:
-            raise StoreOpenError(
-                StoreOutcome.IO_ERROR,
-                f"cannot lock {path}: {error.strerror}; put --data-dir on a file system that supports locks",
-            ) from error
-        os.ftruncate(descriptor, 0)
-        os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
-        yield
-    finally:
-        os.close(descriptor)

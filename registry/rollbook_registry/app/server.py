@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Self
 import msgspec
 import structlog
 
-from rollbook_common.files.durable_files import lock_directory
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_registry.api.http.configs.clients import ConfigClientsApi
 from rollbook_registry.api.http.configs.content import ConfigsApi
@@ -40,6 +39,7 @@ from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
 from rollbook_registry.api.nacos.http.router import NacosHttpApi
 from rollbook_registry.api.nacos.udp import NacosUdpCodec, NacosUdpSubscribers
 from rollbook_registry.api.sessions.connections import SessionServer
+from rollbook_registry.auth.core.auth_records import AuthRecords
 from rollbook_registry.auth.core.token_extraction import extract_access_token
 from rollbook_registry.auth.logins import LoginService
 from rollbook_registry.auth.password_check import PasswordHasher
@@ -51,6 +51,7 @@ from rollbook_registry.discovery.checks.checker import ActiveHealthChecker, Unve
 from rollbook_registry.discovery.checks.instance_checks import InstanceChecks
 from rollbook_registry.discovery.checks.probes import Prober
 from rollbook_registry.discovery.outage_monitor import OutageMonitor
+from rollbook_registry.discovery.record_sync import RecordSync
 from rollbook_registry.discovery.record_writer import RecordWriter
 from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.discovery.snapshots.core.snapshot_format import MAX_SLICE_RECORDS
@@ -61,10 +62,12 @@ from rollbook_registry.discovery.udp_socket import UdpPushSocket
 from rollbook_registry.metrics import add_etcd_space_metrics
 from rollbook_registry.naming.authorship import warn_of_unowned_records
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded, ServiceChanged, ServiceRemoved
+from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.core.hybrid_clock import HybridClock
 from rollbook_registry.runtime.essential_tasks import TaskSupervisor, start_essential_task, stop_task
 from rollbook_registry.storage.core.interface import StoreOutcome
+from rollbook_registry.storage.directory_lock import lock_directory
 from rollbook_registry.storage.record_service import RecordService
 from rollbook_registry.storage.selection import make_store
 from rollbook_registry.storage.sqlite.local_socket import serve_store_socket
@@ -109,7 +112,10 @@ class RegistryServer:
             lambda outcome: outcome_counters[outcome].inc(),
             replicas=max(1, len(settings.peer_addresses)),
         )
-        self.record_service = RecordService(self.registry, self._record_store)
+        self.record_service = RecordService(self._record_store, RECORD_CODEC)
+        self.record_sync = RecordSync(self.registry, self.record_service)
+        self.auth_records = AuthRecords()
+        self.record_service.listeners.append(self.auth_records.apply_changes)
         self.configs = ConfigCenter(
             settings,
             self.record_service,
@@ -124,7 +130,7 @@ class RegistryServer:
         self.record_service.listeners.append(self.instance_checks.on_records_changed)
         self.record_writer = RecordWriter(self.registry, self.record_service)
         self.logins = LoginService(
-            self.registry.catalog.durable_records,
+            self.auth_records,
             self.record_service,
             PasswordHasher(secrets.token_bytes),
             wall=time.time,
@@ -135,7 +141,7 @@ class RegistryServer:
             max_failures=settings.nacos_login_failures,
             has_configs=lambda: self.configs.catalog.stored_bytes > 0,
         )
-        self.roles = RoleService(settings, self.registry.catalog.durable_records, self.record_service)
+        self.roles = RoleService(settings, self.auth_records, self.record_service)
         self.connection_monitor = ConnectionMonitor(settings, metrics, clock=time.monotonic)
         self.certificates = (
             ServerCertificateFiles(settings.tls_certificate_file, settings.tls_key_file)
@@ -293,7 +299,7 @@ class RegistryServer:
                 *RolesApi(
                     self.roles,
                     self.configs.access,
-                    self.registry.catalog.durable_records,
+                    self.auth_records,
                     self.settings.privileged_accounts,
                 ).routes(),
                 *UsersApi(self.logins, self.roles).routes(),
@@ -346,6 +352,8 @@ class RegistryServer:
         settings = self.settings
         await self.record_service.load_records()
         self._stack.push_async_callback(self.record_service.close)
+        self.record_sync.start()
+        self._stack.push_async_callback(self.record_sync.close)
         self._stack.push_async_callback(self.instance_checks.close)
         await self._stack.enter_async_context(serve_store_socket(self._record_store))
         await self.logins.prepare_first_administrator(settings.nacos_admin_password_file)
@@ -440,6 +448,7 @@ class RegistryServer:
                 replication=self.replication,
                 store=self._record_store,
                 configs=self.configs,
+                auth_records=self.auth_records,
                 logins=self.logins,
                 roles=self.roles,
                 long_polls=self.long_polls,

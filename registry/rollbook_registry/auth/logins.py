@@ -3,7 +3,7 @@
 Users and the token signing key are durable records, so every replica can verify every token. A token embeds
 its user's ``series``, which changes with the password. Changing a password or deleting a user therefore
 revokes that user's tokens without the need for a revocation list. Only a logout from the console, which ends
-a single session, is recorded (see `records.logouts`).
+a single session, is recorded (see `core.logout_records`).
 
 Password verification and rate limiting are in `password_check`.
 """
@@ -23,7 +23,6 @@ from rollbook_common.files.text_files import BYTE_ORDER_MARK, decode_text
 from rollbook_registry.auth.core import passwords, permissions
 from rollbook_registry.auth.core.identity import ANONYMOUS_NACOS_CLIENT, ClientIdentity, make_user_identity
 from rollbook_registry.auth.core.logout_records import (
-    LOGOUTS,
     Logouts,
     LogoutsChange,
     make_session_id,
@@ -49,8 +48,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
     from pathlib import Path
 
+    from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.password_check import PasswordHasher
-    from rollbook_registry.naming.durable_records import DurableRecords
     from rollbook_registry.storage.record_service import RecordService
 
 log = structlog.get_logger("rollbook.logins")
@@ -106,7 +105,7 @@ class LoginService:
 
     def __init__(
         self,
-        records: DurableRecords,
+        records: AuthRecords,
         record_service: RecordService,
         hasher: PasswordHasher,
         *,
@@ -270,7 +269,7 @@ class LoginService:
 
     def check_session(self, subject: str, session: str) -> None:
         """Raise a 401 `Problem` if the user or service account has logged out of this session."""
-        logouts = self._records.of_kind(LOGOUTS).get(make_subject_key(subject))
+        logouts = self._records.logouts.get(make_subject_key(subject))
         if logouts is not None and logouts.has_ended(session):
             raise make_invalid_token_error("you have logged out of this session; log in again")
 

@@ -22,9 +22,9 @@ from rollbook_registry.auth.core.user_records import check_username
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
+    from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.core.passwords import ScryptCost
     from rollbook_registry.auth.core.user_records import ScryptHash, User
-    from rollbook_registry.naming.durable_records import DurableRecords
 
 log = structlog.get_logger("rollbook.logins")
 
@@ -41,7 +41,7 @@ class PasswordChecker:
 
     def __init__(
         self,
-        records: DurableRecords,
+        records: AuthRecords,
         hasher: PasswordHasher,
         *,
         clock: Callable[[], float],

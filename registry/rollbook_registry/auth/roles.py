@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from rollbook_registry.app.settings import RegistrySettings
+    from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.naming.durable_records import DurableRecords
     from rollbook_registry.storage.record_service import RecordService
 
 log = structlog.get_logger("rollbook.roles")
@@ -36,7 +36,7 @@ log = structlog.get_logger("rollbook.roles")
 
 class RoleService:
     def __init__(
-        self, settings: RegistrySettings, records: DurableRecords, record_service: RecordService
+        self, settings: RegistrySettings, records: AuthRecords, record_service: RecordService
     ) -> None:
         self._has_logins = settings.needs_login
         self._has_service_accounts = settings.needs_identity and settings.auth != "users"
@@ -144,9 +144,7 @@ def _make_no_effect_error(field: str, reason: str) -> Problem:
     )
 
 
-async def remove_user_from_roles(
-    username: str, records: DurableRecords, record_service: RecordService
-) -> None:
+async def remove_user_from_roles(username: str, records: AuthRecords, record_service: RecordService) -> None:
     """Remove a user from all roles, so that a future user with the same name does not inherit them."""
 
     def remove(current: RoleChange) -> RoleChange | None:

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from rollbook_registry.api.http.long_polls import LongPolls
     from rollbook_registry.api.http.routes import Route
+    from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.auth.roles import RoleService
     from rollbook_registry.configs.center import ConfigCenter
@@ -53,6 +54,7 @@ class ConsoleContext:
     replication: Replication | None
     store: RecordStore
     configs: ConfigCenter
+    auth_records: AuthRecords
     logins: LoginService
     roles: RoleService
     long_polls: LongPolls

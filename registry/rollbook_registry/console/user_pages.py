@@ -20,12 +20,12 @@ from rollbook_registry.console.role_pages import describe_built_in
 if TYPE_CHECKING:
     from aiohttp import web
 
+    from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.console.action_pages import ActionPages
     from rollbook_registry.console.page import PageRequest
     from rollbook_registry.console.rendering import Renderer
-    from rollbook_registry.naming.durable_records import DurableRecords
 
 USERS_PATH: Final = "/console/users"
 
@@ -44,7 +44,7 @@ class UserRow(NamedTuple):
 
 
 class UserPages:
-    def __init__(self, logins: LoginService, records: DurableRecords, renderer: Renderer) -> None:
+    def __init__(self, logins: LoginService, records: AuthRecords, renderer: Renderer) -> None:
         self._logins = logins
         self._records = records
         self._renderer = renderer

@@ -30,7 +30,14 @@ from rollbook_registry.naming.leases import (
 )
 from rollbook_registry.naming.merge import group_key, is_refused_by_operator, separate_instance_key
 from rollbook_registry.naming.quotas import QuotaCommands
-from rollbook_registry.naming.record_kinds import OVERRIDES, kind_of_change
+from rollbook_registry.naming.record_kinds import (
+    NAMESPACES,
+    OVERRIDES,
+    NamespaceChange,
+    OverrideChange,
+    PersistentInstanceChange,
+    ServiceSettingsChange,
+)
 from rollbook_registry.naming.replicated_writes import ReplicationCommands
 from rollbook_registry.naming.services import settings_size
 from rollbook_registry.naming.state import ENDED_LEASE_TTL
@@ -43,8 +50,7 @@ if TYPE_CHECKING:
     from rollbook.model.records import PersistentInstance, ServiceSettings
     from rollbook.protocol import GonePod
     from rollbook_registry.naming.quotas import Demand
-    from rollbook_registry.naming.record_kinds import Override
-    from rollbook_registry.storage.core.record_kind import RecordChange
+    from rollbook_registry.naming.record_kinds import CatalogChange, Override
 
 FENCE_CLEANUP_INTERVAL: Final = 60.0
 
@@ -436,13 +442,17 @@ class Catalog(QuotaCommands, ExpiryCommands, ReplicationCommands):
         self._remove_older_operators(lease, now)
         self._commit_command(now)
 
-    def apply_durable_records(self, changes: Iterable[RecordChange], now: float) -> None:
+    def apply_durable_records(self, changes: Iterable[CatalogChange], now: float) -> None:
         for change in changes:
-            kind = kind_of_change(change)
-            if kind.apply is None:
-                self.durable_records.set_record(kind, *change)
-            else:
-                kind.apply(self, *change, now)
+            match change:
+                case PersistentInstanceChange():
+                    self.apply_persistent_instance(*change, now)
+                case OverrideChange():
+                    self.apply_override(*change)
+                case ServiceSettingsChange():
+                    self.apply_service_settings(*change, now)
+                case NamespaceChange():
+                    self.durable_records.set_record(NAMESPACES, *change)
         self._commit_command(now)
 
     def apply_override(self, ref: EntryRef, override: Override | None) -> None:

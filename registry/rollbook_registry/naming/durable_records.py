@@ -1,4 +1,4 @@
-"""The in-memory copy of the durable records, indexed by kind.
+"""The in-memory copy of the durable records of service discovery.
 
 Any code can read these records, but only the catalog modifies them, and only after the store has committed
 the change.
@@ -12,8 +12,6 @@ import msgspec
 
 from rollbook.model import EntryRef
 from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing
-from rollbook_registry.auth.core.role_records import ROLES
-from rollbook_registry.auth.core.user_records import SIGNING_KEYS, USERS
 from rollbook_registry.naming.merge import ListedInstance
 from rollbook_registry.naming.record_kinds import (
     NAMESPACES,
@@ -59,9 +57,6 @@ class DurableRecords:
         self.overrides = self.of_kind(OVERRIDES)
         self.service_settings = self.of_kind(SERVICE_SETTINGS)
         self.namespaces = self.of_kind(NAMESPACES)
-        self.users = self.of_kind(USERS)
-        self.signing_keys = self.of_kind(SIGNING_KEYS)
-        self.roles = self.of_kind(ROLES)
         self.service_metadata_size = 0
         """Total size of the metadata of all services, in bytes."""
 

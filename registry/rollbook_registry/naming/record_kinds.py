@@ -1,13 +1,8 @@
-"""Defines the service discovery record kinds, and lists all kinds in `RECORD_KINDS`.
-
-The remaining kinds are defined in `users`, `logouts`, `roles`, and `configs.records`. See `record_kind` for
-how to add a kind.
-"""
+"""The durable records of service discovery: persistent instances, overrides, settings, and namespaces."""
 
 from __future__ import annotations
 
-import functools
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -24,12 +19,7 @@ from rollbook.model.records import (
 )
 from rollbook.model.records import Namespace as Namespace  # noqa: PLC0414  # re-exported
 from rollbook.model.records import Override as Override  # noqa: PLC0414  # re-exported
-from rollbook_registry.auth.core.logout_records import LOGOUTS
-from rollbook_registry.auth.core.role_records import ROLES
-from rollbook_registry.auth.core.user_records import SIGNING_KEYS, USERS
-from rollbook_registry.configs.core.records import CONFIG_HISTORY, CONFIG_TEXTS, CONFIGS
 from rollbook_registry.storage.core.record_kind import (
-    RecordChange,
     RecordKind,
     UnreadableReason,
     UnreadableRecordError,
@@ -59,6 +49,9 @@ class ServiceSettingsChange(NamedTuple):
 class NamespaceChange(NamedTuple):
     namespace: str
     record: Namespace | None
+
+
+CatalogChange = PersistentInstanceChange | OverrideChange | ServiceSettingsChange | NamespaceChange
 
 
 # --- keys ------------------------------------------------------------------------------------------------
@@ -184,7 +177,6 @@ PERSISTENT_INSTANCES: Final = RecordKind(
     format_key=_format_instance_key,
     parse_key=_parse_instance_key,
     check_stored=_check_stored_instance,
-    apply=lambda catalog, ref, instance, now: catalog.apply_persistent_instance(ref, instance, now),
     nested_models=(Entry,),
 )
 OVERRIDES: Final = RecordKind(
@@ -196,7 +188,6 @@ OVERRIDES: Final = RecordKind(
     parse_key=_parse_instance_key,
     check_stored=_check_stored_override,
     check_limits=_check_override_limits,
-    apply=lambda catalog, ref, override, _: catalog.apply_override(ref, override),
 )
 SERVICE_SETTINGS: Final = RecordKind(
     name="service",
@@ -207,7 +198,6 @@ SERVICE_SETTINGS: Final = RecordKind(
     parse_key=_parse_service_key,
     check_stored=_check_stored_settings,
     check_limits=_check_settings_limits,
-    apply=lambda catalog, service, settings, now: catalog.apply_service_settings(service, settings, now),
 )
 NAMESPACES: Final = RecordKind(
     name="namespace",
@@ -218,36 +208,3 @@ NAMESPACES: Final = RecordKind(
     parse_key=lambda parts: identifiers.check_namespace(parts[0]),
     check_limits=check_namespace_limits,
 )
-
-RECORD_KINDS: Final[list[RecordKind[Any, Any]]] = [
-    PERSISTENT_INSTANCES,
-    OVERRIDES,
-    SERVICE_SETTINGS,
-    NAMESPACES,
-    USERS,
-    SIGNING_KEYS,
-    LOGOUTS,
-    ROLES,
-    CONFIGS,
-    CONFIG_TEXTS,
-    CONFIG_HISTORY,
-]
-
-
-def find_kind(name: str) -> RecordKind[Any, Any] | None:
-    for kind in RECORD_KINDS:
-        if kind.name == name:
-            return kind
-    return None
-
-
-def kind_of_change(change: RecordChange) -> RecordKind[Any, Any]:
-    return _kind_of_type(type(change))  # type: ignore[arg-type]  # mypy considers tuple classes unhashable
-
-
-@functools.cache
-def _kind_of_type(change_type: type[RecordChange]) -> RecordKind[Any, Any]:
-    for kind in RECORD_KINDS:
-        if kind.change is change_type:
-            return kind
-    raise TypeError(f"{change_type} is not the change type of any record kind")

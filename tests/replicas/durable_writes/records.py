@@ -18,6 +18,7 @@ from rollbook_registry.naming.record_kinds import (
     PersistentInstanceChange,
     ServiceSettingsChange,
 )
+from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core import codec
 from rollbook_registry.storage.core.interface import KeyChange
 
@@ -67,7 +68,7 @@ class Kind(NamedTuple):
 
 
 def _read(key: str, value: bytes) -> Any:
-    found = codec.decode_record(KeyChange(key, value))
+    found = RECORD_CODEC.decode_record(KeyChange(key, value))
     assert not isinstance(found, codec.UnreadableRecord), found
     return found
 

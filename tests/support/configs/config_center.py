@@ -11,7 +11,7 @@ from rollbook_registry.configs.center import ConfigCenter
 from rollbook_registry.configs.core.catalog import ANY_CLIENT
 from rollbook_registry.configs.core.subscriptions import ConfigListener
 from rollbook_registry.configs.core.write_request import Author
-from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.etcd.core.access import EtcdAccess
 from rollbook_registry.storage.etcd.store import EtcdStore
 from rollbook_registry.storage.record_service import RecordService
@@ -24,8 +24,7 @@ KEY = make_config_key("app.yaml")
 @contextlib.asynccontextmanager
 async def open_config_center(directory, *, store=None, wall=time.time, **settings):
     settings = RegistrySettings(data_dir=directory, **settings)
-    registry = Registry(settings, clock=time.monotonic, wall=wall)
-    service = RecordService(registry, store or SqliteStore(directory / "records.db"))
+    service = RecordService(store or SqliteStore(directory / "records.db"), RECORD_CODEC)
     center = ConfigCenter(settings, service, clock=time.monotonic, wall=wall)
     await service.load_records()
     try:

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import random
-import time
 from typing import TYPE_CHECKING
 
-from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.auth.core.auth_records import AuthRecords
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.core.passwords import ScryptCost
 from rollbook_registry.auth.logins import LoginService
 from rollbook_registry.auth.password_check import PasswordHasher
-from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.record_service import RecordService
 from rollbook_registry.storage.sqlite.store import SqliteStore
 
@@ -30,15 +29,16 @@ class Rig:
         self.wall = 1_800_000_000.0
         self.clock = 0.0
         self.store = SqliteStore(directory / "rulings.db")
-        self.core = Registry(RegistrySettings(data_dir=directory), clock=time.monotonic, wall=time.time)
-        self.record_service = RecordService(self.core, self.store)
+        self.record_service = RecordService(self.store, RECORD_CODEC)
+        self.records = AuthRecords()
+        self.record_service.listeners.append(self.records.apply_changes)
         self.hasher = PasswordHasher(
             random.randbytes,
             cost=CHEAP,
             **{name: options.pop(name) for name in ("concurrency", "max_waiting") if name in options},
         )
         self.logins = LoginService(
-            self.core.catalog.durable_records,
+            self.records,
             self.record_service,
             self.hasher,
             wall=lambda: self.wall,

@@ -155,7 +155,6 @@ class FilledRegistry:
         crowd = RoleRecord(users=tuple(f"user-{n}" for n in range(1000)), grants=grants)
         changes = [RoleChange(f"role-{n}", crowd) for n in range(self.count(MAX_ROLES - 10))]
         changes.append(RoleChange("bob", RoleRecord(users=("bob",), grants=grants)))
-        self.registry.core.apply(lambda catalog, now: catalog.apply_durable_records(changes, now))
         self._apply_records(changes)
 
     def _add_instances(self):

@@ -50,9 +50,9 @@ from rollbook_registry.naming.record_kinds import (
     PersistentInstanceChange,
     ServiceSettingsChange,
 )
+from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.replication.core import messages
 from rollbook_registry.replication.core.messages import RefusalReason, ReplicaRank
-from rollbook_registry.storage.core import codec
 from rollbook_registry.storage.sqlite.store import SqliteStore
 from rollbook_registry.tools.records import export
 from rollbook_sidecar.discovery import cache_file
@@ -290,12 +290,12 @@ MESSAGES = [
 
 def changes() -> list:
     """Return the durable records as the store has them."""
-    return [codec.encode_record(change) for change in RECORD_CHANGES]
+    return [RECORD_CODEC.encode_record(change) for change in RECORD_CHANGES]
 
 
 def config_changes() -> list:
     """Return the records of configurations and roles as the store has them."""
-    return [codec.encode_record(change) for change in CONFIG_CHANGES]
+    return [RECORD_CODEC.encode_record(change) for change in CONFIG_CHANGES]
 
 
 def files() -> dict[str, bytes]:

@@ -39,7 +39,8 @@ from rollbook_operator.endpoint_slices.core.services import ExposedService, pars
 from rollbook_operator.webhook.cli import main as webhook
 from rollbook_registry.app.cli import main as registry
 from rollbook_registry.app.settings import RegistrySettings
-from rollbook_registry.storage.core.codec import UnreadableRecord, decode_record
+from rollbook_registry.record_kinds import RECORD_CODEC
+from rollbook_registry.storage.core.codec import UnreadableRecord
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.tools.etcd.cli import main as etcd
 from rollbook_registry.tools.records.cli import main as records
@@ -213,7 +214,8 @@ def test_json_is_a_response_a_role_or_records(block):
     if block.text.startswith('{"key":') and '"value":' in block.text.splitlines()[0]:
         for line in map(json.loads, block.text.splitlines()):
             assert not isinstance(
-                decode_record(KeyChange(line["key"], json.dumps(line["value"]).encode())), UnreadableRecord
+                RECORD_CODEC.decode_record(KeyChange(line["key"], json.dumps(line["value"]).encode())),
+                UnreadableRecord,
             )
         return
     if '"grants":' in block.text:

@@ -41,10 +41,10 @@ from rollbook_registry.auth.core.user_records import MAX_USERNAME_LENGTH, USERNA
 
 if TYPE_CHECKING:
     from rollbook_registry.api.http.routes import ParameterValues
+    from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.core.config_access import ConfigAccess
     from rollbook_registry.auth.core.identity import PrivilegedAccounts
     from rollbook_registry.auth.roles import RoleService
-    from rollbook_registry.naming.durable_records import DurableRecords
 
 _MAX_ACCOUNT_LENGTH: Final = 317
 """The longest ``NAMESPACE/NAME`` of a service account: 63 characters, a slash, and 253 characters."""
@@ -183,7 +183,7 @@ class RolesApi:
         self,
         role_service: RoleService,
         access: ConfigAccess,
-        records: DurableRecords,
+        records: AuthRecords,
         accounts: PrivilegedAccounts,
     ) -> None:
         self._role_service = role_service

@@ -361,7 +361,6 @@ CONFIGS: Final = RecordKind(
     parse_key=_parse_version_key,
     check_stored=_check_record,
     is_read_back=False,
-    in_catalog=False,
 )
 CONFIG_TEXTS: Final = RecordKind(
     name="config-text",
@@ -373,7 +372,6 @@ CONFIG_TEXTS: Final = RecordKind(
     check_stored=lambda _, text: text.content,
     is_secret=True,
     is_read_back=False,
-    in_catalog=False,
 )
 CONFIG_HISTORY: Final = RecordKind(
     name="config-history",
@@ -385,7 +383,6 @@ CONFIG_HISTORY: Final = RecordKind(
     check_stored=_check_history_record,
     is_secret=True,
     is_read_back=False,
-    in_catalog=False,
 )
 
 

@@ -15,12 +15,13 @@ import msgspec
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model.unknown_fields import TolerantDecoder
-from rollbook_registry.naming.record_kinds import RECORD_KINDS, find_kind, kind_of_change
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.core.record_kind import RecordChange, UnreadableReason, UnreadableRecordError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+
+    from rollbook_registry.storage.core.record_kind import RecordKind
 
 RECORD_FORMAT: Final = 1
 """Increment this only if older versions would misinterpret a value. New fields with defaults are safe."""
@@ -38,100 +39,144 @@ class EncodedRecord(KeyChange):
     record: RecordChange
 
 
-def encode_record(record_change: RecordChange, *, previous: bytes | None = None) -> KeyChange:
-    """Encode a record for the store, preserving any unknown fields in its ``previous`` value.
+class RecordCodec:
+    """Encodes and decodes the records of the given kinds."""
 
-    Raises:
-        Problem: 400 ``bad_value`` if decoding the result would not return the same record.
-    """
-    kind = kind_of_change(record_change)
-    key = f"{kind.name}/{kind.format_key(record_change[0])}"
-    record = record_change[1]
-    try:
+    def __init__(self, *kinds: RecordKind[Any, Any]) -> None:
+        self.kinds = kinds
+        self._by_name = {kind.name: kind for kind in kinds}
+        self._by_change_type: dict[object, RecordKind[Any, Any]] = {kind.change: kind for kind in kinds}
+
+    def find_kind(self, name: str) -> RecordKind[Any, Any] | None:
+        return self._by_name.get(name)
+
+    def kind_of_change(self, change: RecordChange) -> RecordKind[Any, Any]:
+        return self._by_change_type[type(change)]
+
+    def encode_record(self, record_change: RecordChange, *, previous: bytes | None = None) -> KeyChange:
+        """Encode a record for the store, preserving any unknown fields in its ``previous`` value.
+
+        Raises:
+            Problem: 400 ``bad_value`` if decoding the result would not return the same record.
+        """
+        kind = self.kind_of_change(record_change)
+        key = f"{kind.name}/{kind.format_key(record_change[0])}"
+        record = record_change[1]
+        try:
+            value = None if record is None else msgspec.json.encode(record)
+        except UnicodeEncodeError as error:
+            raise bad_value(key, error.object, "a string that can be encoded as UTF-8") from None
+        if previous is not None and value is not None:
+            value = self._keep_unknown_fields(previous, value, kind.model)
+        encoded = EncodedRecord(key, value)
+        encoded.record = record_change
+        if kind.is_read_back or previous is not None:
+            # Never acknowledge a record that the registry could not load after a restart.
+            again = self.decode_record(encoded)
+            if isinstance(again, UnreadableRecord):
+                raise bad_value(key, again.detail, "a record that can be decoded after it is stored")
+            if again != record_change:
+                raise bad_value(key, record_change, "a record with canonical names and finite numbers")
+            encoded.record = again
+        return encoded
+
+    def encode_stored_record(self, record_change: RecordChange) -> KeyChange:
+        """Encode a record that was read from the store, skipping the validation in `encode_record`."""
+        kind = self.kind_of_change(record_change)
+        key, record = record_change
         value = None if record is None else msgspec.json.encode(record)
-    except UnicodeEncodeError as error:
-        raise bad_value(key, error.object, "a string that can be encoded as UTF-8") from None
-    if previous is not None and value is not None:
-        value = _keep_unknown_fields(previous, value, kind.model)
-    encoded = EncodedRecord(key, value)
-    encoded.record = record_change
-    if kind.is_read_back or previous is not None:
-        # Never acknowledge a record that the registry could not load after a restart.
-        again = decode_record(encoded)
-        if isinstance(again, UnreadableRecord):
-            raise bad_value(key, again.detail, "a record that can be decoded after it is stored")
-        if again != record_change:
-            raise bad_value(key, record_change, "a record with canonical names and finite numbers")
-        encoded.record = again
-    return encoded
+        return KeyChange(f"{kind.name}/{kind.format_key(key)}", value)
 
+    def decode_records(
+        self, changes: Iterable[KeyChange]
+    ) -> tuple[list[RecordChange], list[UnreadableRecord]]:
+        records: list[RecordChange] = []
+        unreadable: list[UnreadableRecord] = []
+        for change in changes:
+            found = change.record if type(change) is EncodedRecord else self.decode_record(change)
+            if isinstance(found, UnreadableRecord):
+                unreadable.append(found)
+            else:
+                records.append(found)
+        return records, unreadable
 
-def encode_stored_record(record_change: RecordChange) -> KeyChange:
-    """Encode a record that was read from the store, skipping the validation in `encode_record`."""
-    kind = kind_of_change(record_change)
-    key, record = record_change
-    value = None if record is None else msgspec.json.encode(record)
-    return KeyChange(f"{kind.name}/{kind.format_key(key)}", value)
+    def decode_record(self, change: KeyChange) -> RecordChange | UnreadableRecord:
+        try:
+            return self._decode_change(change)
+        except UnreadableRecordError as error:
+            return UnreadableRecord(change.key, error.reason, str(error))
 
+    def _decode_change(self, change: KeyChange) -> RecordChange:
+        name, _, rest = change.key.partition("/")
+        parts = rest.split("/")
+        kind = self.find_kind(name)
+        if kind is None:
+            known = ", ".join(kind.name for kind in self.kinds)
+            raise UnreadableRecordError(
+                UnreadableReason.UNKNOWN_KIND, f"unknown record kind {name!r} (known kinds: {known})"
+            )
+        if len(parts) != kind.key_format.count("/") + 1:
+            raise UnreadableRecordError(
+                UnreadableReason.BAD_KEY, f"wrong number of key segments after {name!r} (found {len(parts)})"
+            )
+        try:
+            key = kind.parse_key(parts)
+        except Problem as problem:
+            raise UnreadableRecordError(UnreadableReason.BAD_KEY, problem.detail) from None
+        if change.value is None:
+            return kind.change(key, None)
+        record = _decode_value(change.value, kind.model)
+        try:
+            kind.check_stored(key, record)
+        except Problem as problem:
+            raise UnreadableRecordError(UnreadableReason.BAD_VALUE, problem.detail) from None
+        return kind.change(key, record)
 
-def decode_records(changes: Iterable[KeyChange]) -> tuple[list[RecordChange], list[UnreadableRecord]]:
-    records: list[RecordChange] = []
-    unreadable: list[UnreadableRecord] = []
-    for change in changes:
-        found = change.record if type(change) is EncodedRecord else decode_record(change)
-        if isinstance(found, UnreadableRecord):
-            unreadable.append(found)
-        else:
-            records.append(found)
-    return records, unreadable
+    def is_same_record(self, key: str, one: bytes, other: bytes) -> bool:
+        """Return whether two values of a key are equivalent.
 
-
-def decode_record(change: KeyChange) -> RecordChange | UnreadableRecord:
-    try:
-        return _decode_change(change)
-    except UnreadableRecordError as error:
-        return UnreadableRecord(change.key, error.reason, str(error))
-
-
-def _decode_change(change: KeyChange) -> RecordChange:
-    name, _, rest = change.key.partition("/")
-    parts = rest.split("/")
-    kind = find_kind(name)
-    if kind is None:
-        known = ", ".join(kind.name for kind in RECORD_KINDS)
-        raise UnreadableRecordError(
-            UnreadableReason.UNKNOWN_KIND, f"unknown record kind {name!r} (known kinds: {known})"
+        Unknown fields are compared too. It makes no difference whether a default is spelled out or omitted.
+        """
+        found = self.decode_record(KeyChange(key, one))
+        if isinstance(found, UnreadableRecord) or found != self.decode_record(KeyChange(key, other)):
+            return one == other
+        first, second = (
+            msgspec.json.decode(self.encode_record(found, previous=value).value or b"")
+            for value in (one, other)
         )
-    if len(parts) != kind.key_format.count("/") + 1:
-        raise UnreadableRecordError(
-            UnreadableReason.BAD_KEY, f"wrong number of key segments after {name!r} (found {len(parts)})"
-        )
-    try:
-        key = kind.parse_key(parts)
-    except Problem as problem:
-        raise UnreadableRecordError(UnreadableReason.BAD_KEY, problem.detail) from None
-    if change.value is None:
-        return kind.change(key, None)
-    record = _decode_value(change.value, kind.model)
-    try:
-        kind.check_stored(key, record)
-    except Problem as problem:
-        raise UnreadableRecordError(UnreadableReason.BAD_VALUE, problem.detail) from None
-    return kind.change(key, record)
+        return bool(first == second)
 
+    def _keep_unknown_fields(self, previous: bytes, changed: bytes, type_: Any) -> bytes:
+        """Copy the unknown fields of the previous value into the changed value.
 
-def is_same_record(key: str, one: bytes, other: bytes) -> bool:
-    """Return whether two values of a key are equivalent.
+        Records and their nested models are merged field by field. Other values, such as a health check or a
+        password hash, are replaced as a whole, because their unknown fields only make sense together with the
+        known fields that they were written with.
+        """
+        if any(type_ in (kind.model, *kind.nested_models) for kind in self.kinds):
+            known, old = _field_types(type_), _read_fields(previous)
+            kept = {
+                name: self._keep_unknown_in_field(old.get(name), new, known[name])
+                for name, new in _read_fields(changed).items()
+            }
+            return msgspec.json.encode(
+                kept | {name: value for name, value in old.items() if name not in known}
+            )
+        if get_origin(type_) is dict and b"null" not in (previous, changed):
+            old, values = _read_fields(previous), get_args(type_)[1]
+            return msgspec.json.encode(
+                {
+                    name: self._keep_unknown_in_field(old.get(name), new, values)
+                    for name, new in _read_fields(changed).items()
+                }
+            )
+        decode = _tolerant_decoder(type_).decode
+        return previous if decode(previous) == decode(changed) else changed
 
-    Unknown fields are compared too. It makes no difference whether a default is spelled out or omitted.
-    """
-    found = decode_record(KeyChange(key, one))
-    if isinstance(found, UnreadableRecord) or found != decode_record(KeyChange(key, other)):
-        return one == other
-    first, second = (
-        msgspec.json.decode(encode_record(found, previous=value).value or b"") for value in (one, other)
-    )
-    return bool(first == second)
+    def _keep_unknown_in_field(self, old: msgspec.Raw | None, new: msgspec.Raw, type_: Any) -> msgspec.Raw:
+        if old is None or old == new:
+            return new
+        return msgspec.Raw(self._keep_unknown_fields(bytes(old), bytes(new), type_))
 
 
 # --- values ----------------------------------------------------------------------------------------------
@@ -161,38 +206,6 @@ def _decode_value(value: bytes, model: type[msgspec.Struct]) -> msgspec.Struct:
         return _tolerant_decoder(model).decode(value)  # type: ignore[no-any-return]  # decoder is untyped
     except (msgspec.MsgspecError, RecursionError, ValueError) as error:
         raise UnreadableRecordError(UnreadableReason.BAD_VALUE, str(error)) from None
-
-
-def _keep_unknown_fields(previous: bytes, changed: bytes, type_: Any) -> bytes:
-    """Copy the unknown fields of the previous value into the changed value.
-
-    Records and their nested models are merged field by field. Other values, such as a health check or a
-    password hash, are replaced as a whole, because their unknown fields only make sense together with the
-    known fields that they were written with.
-    """
-    if any(type_ in (kind.model, *kind.nested_models) for kind in RECORD_KINDS):
-        known, old = _field_types(type_), _read_fields(previous)
-        kept = {
-            name: _keep_unknown_in_field(old.get(name), new, known[name])
-            for name, new in _read_fields(changed).items()
-        }
-        return msgspec.json.encode(kept | {name: value for name, value in old.items() if name not in known})
-    if get_origin(type_) is dict and b"null" not in (previous, changed):
-        old, values = _read_fields(previous), get_args(type_)[1]
-        return msgspec.json.encode(
-            {
-                name: _keep_unknown_in_field(old.get(name), new, values)
-                for name, new in _read_fields(changed).items()
-            }
-        )
-    decode = _tolerant_decoder(type_).decode
-    return previous if decode(previous) == decode(changed) else changed
-
-
-def _keep_unknown_in_field(old: msgspec.Raw | None, new: msgspec.Raw, type_: Any) -> msgspec.Raw:
-    if old is None or old == new:
-        return new
-    return msgspec.Raw(_keep_unknown_fields(bytes(old), bytes(new), type_))
 
 
 @functools.cache

@@ -1,8 +1,8 @@
-"""Describes a kind of durable record: its keys, its model, its validation, and its effect on the catalog.
+"""Describes a kind of durable record: its keys, its model, and its validation.
 
-To add a kind, write a module that defines the model, a named tuple ``(key, record or None)`` for changes, and
-a `RecordKind`. Then add the `RecordKind` to `kinds.RECORD_KINDS`. Storage, export, import, and replication
-need no further code.
+To add a kind, define the model, a named tuple ``(key, record or None)`` for changes, and a `RecordKind` in
+the layer that uses the records. Add the kind to :mod:`rollbook_registry.record_kinds`, and receive its
+changes through `RecordService.listeners`. Storage, export, import, and replication need no further code.
 """
 
 from __future__ import annotations
@@ -15,8 +15,6 @@ import msgspec
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-    from rollbook_registry.naming.catalog import Catalog
 
 KeyT = TypeVar("KeyT")
 RecordT = TypeVar("RecordT", bound=msgspec.Struct)
@@ -55,14 +53,10 @@ class RecordKind(Generic[KeyT, RecordT]):
         parse_key: The inverse of ``format_key``. Raises `Problem` unless the key is in canonical form.
         check_stored: Raises `Problem` if the registry cannot use the record.
         check_limits: Raises `Problem` if the API would reject the record. Only imports call it.
-        apply: Applies a change to the catalog. If unset, the catalog just stores the record in
-            `DurableRecords`.
         nested_models: Nested models whose unknown fields are preserved when the record is updated.
         is_secret: Whether the record's value must be kept out of error messages.
         is_read_back: Whether to decode each record before writing it, to verify that it can be loaded after a
             restart. Kinds with large values can skip this if their only writer always produces valid records.
-        in_catalog: Whether changes are applied to the service catalog. `RecordService.listeners` receive
-            changes of every kind regardless.
     """
 
     name: str
@@ -73,8 +67,6 @@ class RecordKind(Generic[KeyT, RecordT]):
     parse_key: Callable[[list[str]], KeyT]
     check_stored: Callable[[KeyT, RecordT], object] = _accept_any
     check_limits: Callable[[RecordT], object] = _accept_any
-    apply: Callable[[Catalog, KeyT, RecordT | None, float], None] | None = None
     nested_models: tuple[type[msgspec.Struct], ...] = ()
     is_secret: bool = False
     is_read_back: bool = True
-    in_catalog: bool = True

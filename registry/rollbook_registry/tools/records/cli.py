@@ -23,8 +23,9 @@ from rollbook_common.program.wording import format_count
 from rollbook_common.settings.command_group import CommandGroup
 from rollbook_common.settings.declarations import list_settings
 from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.checked_etcd import make_etcd_store_without_copy
-from rollbook_registry.storage.core.codec import UnreadableRecord, decode_record
+from rollbook_registry.storage.core.codec import UnreadableRecord
 from rollbook_registry.storage.core.interface import (
     KeyChange,
     StoreOpenError,
@@ -203,7 +204,7 @@ def _export_page(page: Sequence[KeyChange], encoder: ExportEncoder) -> None:
             continue
         sys.stdout.buffer.write(encoder.encode_record(record.key, record.value or b""))
         # Decode one record at a time, because a page of compressed content can expand a hundredfold.
-        if isinstance(found := decode_record(record), UnreadableRecord):
+        if isinstance(found := RECORD_CODEC.decode_record(record), UnreadableRecord):
             click.echo(
                 f"{found.key} was exported, but this version cannot parse it: {found.detail}", err=True
             )

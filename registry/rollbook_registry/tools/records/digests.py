@@ -11,7 +11,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
-from rollbook_registry.storage.core.codec import is_same_record
+from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import (
     MAX_BATCH_BYTES,
     KeyChange,
@@ -107,7 +107,9 @@ async def find_equivalent_keys(
 ) -> set[str]:
     """Return the keys whose two values differ only in spelling."""
     return {
-        key for key in keys if is_same_record(key, await read_one(key) or b"", await read_other(key) or b"")
+        key
+        for key in keys
+        if RECORD_CODEC.is_same_record(key, await read_one(key) or b"", await read_other(key) or b"")
     }
 
 

@@ -22,7 +22,7 @@ from msgspec import UNSET, Raw, UnsetType
 from rollbook.errors import Problem, bad_value
 from rollbook_common.files.text_files import BYTE_ORDER_MARK, detect_encoding, explain_decoding_error
 from rollbook_common.program.wording import format_count
-from rollbook_registry.storage.core import codec
+from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES, KeyChange, measure_batch
 from rollbook_registry.tools.records.import_check import check_imported_record
 
@@ -230,7 +230,7 @@ def plan_import(
     *,
     overwrite: bool = False,
     replace: bool = False,
-    is_same: Callable[[str, bytes, bytes], bool] = codec.is_same_record,
+    is_same: Callable[[str, bytes, bytes], bool] = RECORD_CODEC.is_same_record,
 ) -> ImportPlan:
     """Compute the changes needed to import records into a store. The values can also be digests.
 

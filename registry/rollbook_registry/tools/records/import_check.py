@@ -17,8 +17,9 @@ from rollbook.model import EntryRef
 from rollbook.model.identifiers import MAX_PORT
 from rollbook.model.limits import MAX_WEIGHT
 from rollbook_common.settings.declarations import find_closest_name
-from rollbook_registry.naming.record_kinds import PERSISTENT_INSTANCES, find_kind, kind_of_change
-from rollbook_registry.storage.core.codec import UnreadableRecord, decode_record
+from rollbook_registry.naming.record_kinds import PERSISTENT_INSTANCES
+from rollbook_registry.record_kinds import RECORD_CODEC
+from rollbook_registry.storage.core.codec import UnreadableRecord
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.core.record_kind import UnreadableReason
 
@@ -61,18 +62,18 @@ def check_imported_record(key: str, value: bytes) -> Iterator[str]:
     Raises:
         Problem: 400 ``bad_value`` if the record is invalid.
     """
-    found = decode_record(KeyChange(key, value))
+    found = RECORD_CODEC.decode_record(KeyChange(key, value))
     if isinstance(found, UnreadableRecord):
         raise Problem("bad_value", f"{key}: {_explain_unreadable(found, value)}")
     try:
-        kind_of_change(found).check_limits(found[1])
+        RECORD_CODEC.kind_of_change(found).check_limits(found[1])
     except Problem as problem:
         raise Problem("bad_value", f"{key}: {problem.detail}") from None
     return (f"{key}: {note}" for note in _find_unknown_fields(msgspec.json.decode(value), found[1]))
 
 
 def _explain_unreadable(found: UnreadableRecord, value: bytes) -> str:
-    kind = find_kind(found.key.partition("/")[0])
+    kind = RECORD_CODEC.find_kind(found.key.partition("/")[0])
     if kind is None:
         return f"{found.detail}; if a newer version wrote it, import it with --keep-unreadable"
     if found.reason is UnreadableReason.FUTURE:

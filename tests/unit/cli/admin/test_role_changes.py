@@ -22,7 +22,7 @@ from rollbook_registry.auth.core.role_records import Grant, RoleRecord, ServiceG
 class Roles:
     def __init__(self, registry, token_file):
         self.service = registry.server.roles
-        self.stored = registry.catalog.durable_records.roles
+        self.stored = registry.server.auth_records.roles
         self._options = ("--at", registry.url, "--token-file", str(token_file))
 
     async def run(self, command, status=0):

@@ -490,7 +490,7 @@ async def test_forged_tokens_are_refused(rig):
     claims = jwt.decode(token, options={"verify_signature": False})
     head, payload, signature = token.split(".")
     nobodys = jwt.encode(claims, "k" * 32, algorithm="HS256")
-    secret = rig.core.catalog.durable_records.signing_keys[logins.SIGNING_KEY_NAME].secret
+    secret = rig.records.signing_keys[logins.SIGNING_KEY_NAME].secret
     made_up = [
         nobodys,
         _unsigned(claims),
@@ -564,7 +564,7 @@ async def test_a_key_created_by_another_replica_meanwhile_is_used(rig, monkeypat
     other = SigningKey(secret=b"o" * 32)
     await rig.record_service.write_records(SigningKeyChange(logins.SIGNING_KEY_NAME, other))
     # The store has it, but this replica has not received it yet.
-    del rig.core.catalog.durable_records.signing_keys[logins.SIGNING_KEY_NAME]
+    del rig.records.signing_keys[logins.SIGNING_KEY_NAME]
     token = (await rig.login()).access_token
     assert (
         jwt.decode(token, other.secret, algorithms=["HS256"], options={"verify_exp": False})["sub"] == "ann"

@@ -32,7 +32,7 @@ from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, make_user_
 from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord, ServiceGrant
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.naming.record_kinds import Override
-from rollbook_registry.storage.core.codec import decode_record, encode_record
+from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange
 
 ORDERS = ServiceKey("dev", "DEFAULT_GROUP", "orders")
@@ -306,7 +306,7 @@ async def test_roles_are_managed_with_the_cli_and_with_manifests(world, tmp_path
     await cli.run("roles", "set", "viewer", "--user", "ann")
     await cli.run("roles", "check", "ann", "--service", "orders", "--namespace", "prod")
 
-    roles = world.registry.catalog.durable_records.roles
+    roles = world.registry.server.auth_records.roles
     before, exported = dict(roles), [one for one in await cli.export() if one["kind"] == "Role"]
     for name in before:
         await cli.run("roles", "delete", name)
@@ -512,9 +512,9 @@ async def test_a_nacos_resource_covers_its_types(world, resource, service, confi
 
 def test_stored_roles_are_compatible_with_older_versions():
     old = b'{"users":["ann"],"grants":[{"access":"read","namespace":"dev"}]}'
-    assert encode_record(decode_record(KeyChange("role/team", old))).value == old
+    assert RECORD_CODEC.encode_record(RECORD_CODEC.decode_record(KeyChange("role/team", old))).value == old
     role = RoleRecord(service_grants=(ServiceGrant(access="write"),))
-    assert "grants" not in json.loads(encode_record(RoleChange("team", role)).value)
+    assert "grants" not in json.loads(RECORD_CODEC.encode_record(RoleChange("team", role)).value)
 
 
 async def test_a_built_in_role_is_assigned_through_the_nacos_api(world):
@@ -534,7 +534,7 @@ async def test_a_custom_role_with_a_built_in_name_keeps_its_meaning(world):
 
 
 async def test_role_forms_keep_every_kind_of_grant(world):
-    roles = world.registry.catalog.durable_records.roles
+    roles = world.registry.server.auth_records.roles
     before = dict(roles)
     await world.send("root", "DELETE", "/roles/viewer")
     async with visitor(world.registry) as browser:

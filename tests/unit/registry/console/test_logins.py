@@ -17,7 +17,6 @@ from tests.support.storage.fake_etcd import serve_scripted_etcd
 from rollbook.errors import Problem
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.auth.core.logout_records import LOGOUTS
 from rollbook_registry.auth.password_check import PasswordHasher
 from rollbook_registry.console.sessions import get_local_path
 
@@ -170,7 +169,7 @@ async def test_logout_applies_to_other_replicas_and_survives_a_restart(start, tm
         await second.server.record_service.confirm_current()
         assert await is_logged_in(second, cookies(person)["rollbook-login"].value)
         cookie = await log_out(person)
-        await until(lambda: second.catalog.durable_records.of_kind(LOGOUTS))
+        await until(lambda: second.server.auth_records.logouts)
         assert not await is_logged_in(second, cookie)
         assert not await is_logged_in(await start_replica("third"), cookie)
 
@@ -317,7 +316,7 @@ async def test_administrators_manage_users_and_roles(registry, person):
     assert registry.server.logins.is_administrator("bob")
     await person.open("/console/users/bob/delete")
     await person.submit()
-    assert registry.catalog.durable_records.roles["team"].users == ()
+    assert registry.server.auth_records.roles["team"].users == ()
 
 
 @contextlib.asynccontextmanager

@@ -33,7 +33,7 @@ async def root(registry):
 
 @pytest.fixture
 def roles(registry):
-    return registry.catalog.durable_records.roles
+    return registry.server.auth_records.roles
 
 
 async def store(registry, name="team", **fields):

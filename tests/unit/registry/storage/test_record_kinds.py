@@ -1,9 +1,8 @@
-"""A new kind of record needs one declaration: stores, exports, imports and the catalog then know it."""
+"""A new kind of record needs one declaration: stores, exports and imports then support it."""
 
 from __future__ import annotations
 
 import contextlib
-import time
 from typing import NamedTuple
 
 import msgspec
@@ -13,15 +12,13 @@ from tests.support.network.ports import free_port
 from tests.support.storage.fake_etcd import ScriptedEtcd
 
 from rollbook.errors import Problem, bad_value
-from rollbook_registry.app.settings import RegistrySettings
-from rollbook_registry.discovery.registry import Registry
-from rollbook_registry.naming import record_kinds
+from rollbook_registry.storage.core.codec import RecordCodec
 from rollbook_registry.storage.core.record_kind import RecordKind
 from rollbook_registry.storage.etcd.core.access import EtcdAccess
 from rollbook_registry.storage.etcd.store import EtcdStore
 from rollbook_registry.storage.record_service import RecordService
 from rollbook_registry.storage.sqlite.store import SqliteStore
-from rollbook_registry.tools.records import export
+from rollbook_registry.tools.records import export, import_check
 
 
 class Note(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -39,14 +36,6 @@ def check_note(note):
         raise bad_value("text", note.text, "at most 10 characters")
 
 
-applied = []
-
-
-def apply_note(catalog, title, note, now):
-    catalog.durable_records.set_record(NOTES, title, note)
-    applied.append(title)
-
-
 NOTES = RecordKind(
     name="note",
     key_format="TITLE",
@@ -55,15 +44,8 @@ NOTES = RecordKind(
     format_key=str,
     parse_key=lambda parts: parts[0],
     check_limits=check_note,
-    apply=apply_note,
 )
-
-
-@pytest.fixture(autouse=True)
-def registered():
-    record_kinds.RECORD_KINDS.append(NOTES)
-    yield
-    record_kinds.RECORD_KINDS.remove(NOTES)
+CODEC = RecordCodec(NOTES)
 
 
 @pytest.fixture
@@ -87,34 +69,33 @@ def make_store(request, tmp_path):
 
 
 @contextlib.asynccontextmanager
-async def open_service(store, directory):
-    registry = Registry(RegistrySettings(data_dir=directory), clock=time.monotonic, wall=time.time)
-    service = RecordService(registry, store)
+async def open_service(store):
+    service, notes = RecordService(store, CODEC), {}
+    service.listeners.append(notes.update)
     await service.load_records()
     try:
-        yield service, registry.catalog.durable_records.of_kind(NOTES)
+        yield service, notes
     finally:
         await service.close()
 
 
-async def test_it_is_stored_changed_deleted_and_read_again_after_a_restart(make_store, tmp_path):
+async def test_it_is_stored_changed_deleted_and_read_again_after_a_restart(make_store):
     changes = []
-    async with open_service(make_store(), tmp_path) as (service, notes):
+    async with open_service(make_store()) as (service, notes):
         service.listeners.append(changes.extend)
         await service.write_records(NoteChange("a", Note("one")), NoteChange("b", Note("two")))
         await service.update_record(
             NoteChange("a", None), lambda found: NoteChange("a", Note(found.note.text + "!", pinned=True))
         )
         await service.write_records(NoteChange("b", None))
-        assert notes == {"a": Note("one!", pinned=True)}
+        assert notes == {"a": Note("one!", pinned=True), "b": None}
         assert [change.title for change in changes] == ["a", "b", "a", "b"]
-    applied.clear()
-    async with open_service(make_store(), tmp_path) as (_, notes):
+    async with open_service(make_store()) as (_, notes):
         assert notes == {"a": Note("one!", pinned=True)}
-        assert applied == ["a"]
 
 
-def test_it_is_exported_and_imported():
+def test_it_is_exported_and_imported(monkeypatch):
+    monkeypatch.setattr(import_check, "RECORD_CODEC", CODEC)
     records = {"note/a": b'{"text":"one"}'}
     lines = b"".join(export.encode_export(records))
     assert export.parse_export(lines) == (records, [])

@@ -107,9 +107,9 @@ async def test_a_login_at_one_replica_is_valid_at_all(etcd, replica, tmp_path):
     status, body, _ = await one.request("POST", f"{LOGIN}?username=nacos&password=correct%20horse")
     assert status == 200, body
     token = body["accessToken"]
-    await until(lambda: two.catalog.durable_records.signing_keys)
+    await until(lambda: two.server.auth_records.signing_keys)
     assert two.server.logins.authenticate_token(token).username == "nacos"
-    assert len(one.catalog.durable_records.users) == 1
+    assert len(one.server.auth_records.users) == 1
 
 
 async def test_without_etcd_and_a_copy_only_instances_with_heartbeats_are_known(etcd, replica, tmp_path):
@@ -142,7 +142,7 @@ async def test_without_etcd_and_a_copy_only_instances_with_heartbeats_are_known(
     etcd.commit({b"/rollbook/namespace/dev": b'{"title":"d"}'})
     await etcd.serve()
     await until(lambda: registry.core.subscriptions.initial_sync_complete)
-    await until(lambda: registry.catalog.durable_records.users)
+    await until(lambda: registry.server.auth_records.users)
     status, body, _ = await registry.request("GET", "/namespaces")
     assert "dev" in [found["namespace"] for found in body["namespaces"]]
     assert 'rollbook_store_state{state="current"} 1.0' in await registry.text("/metrics")

@@ -23,7 +23,6 @@ from tests.support.programs.killed_writers import (
 from tests.support.registry.servers import until
 
 from rollbook.errors import Problem
-from rollbook_common.files.durable_files import lock_directory
 from rollbook_registry.runtime.memory_compaction import MemoryCompaction
 from rollbook_registry.storage import health
 from rollbook_registry.storage.core.interface import (
@@ -33,6 +32,7 @@ from rollbook_registry.storage.core.interface import (
     StoreOpenError,
     StoreOutcome,
 )
+from rollbook_registry.storage.directory_lock import lock_directory
 from rollbook_registry.storage.sqlite import database as sqlite_database
 from rollbook_registry.storage.sqlite import store as module
 from rollbook_registry.storage.sqlite.store import SqliteStore

@@ -9,16 +9,13 @@ import sqlite3
 import pytest
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
-from tests.support.registry.servers import Registry, until
+from tests.support.registry.servers import until
 
 from rollbook import protocol
 from rollbook.model import EntryRef
 from rollbook.model.records import EPOCH_HEADER
-from rollbook_registry.app.server import RegistryServer
-from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.naming.leases import LeaseKind
-from rollbook_registry.storage.record_service import RecordService
 
 SERVICE = "/services/orders"
 INSTANCES = f"{SERVICE}/instances"
@@ -571,21 +568,14 @@ async def test_an_override_written_while_its_pod_ends_is_deleted_too(registry):
     await until(lambda: not registry.catalog.durable_records.overrides)
 
 
-async def test_overrides_of_ended_pods_are_deleted_when_the_store_is_back(start, tmp_path):
-    settings = RegistrySettings(data_dir=tmp_path, http_port=0, session_port=0, auth="none", nacos_grpc=False)
-    server = RegistryServer(settings)
-    server.record_service = RecordService(
-        server.registry, server.record_service._store, cleanup_retry_interval=0.02
-    )
-    async with server:
-        other = await start(data_dir=tmp_path / "other")
-        registry = Registry(server, other._http, other._stack)
-        await registry.request("POST", f"{INSTANCES}/10.0.0.1:8080:DEFAULT:u/offline")
-        with without_store_file(tmp_path):
-            server.registry.apply(lambda c, now: c.fence_pods([protocol.GonePod(uid="u")], now))
-            await registry.problem("PUT", "/namespaces/n", json={})
-            assert registry.catalog.durable_records.overrides
-        await until(lambda: not registry.catalog.durable_records.overrides)
+async def test_overrides_of_ended_pods_are_deleted_when_the_store_is_back(registry, tmp_path, monkeypatch):
+    monkeypatch.setattr("rollbook_registry.discovery.record_sync.OVERRIDE_CLEANUP_RETRY_INTERVAL", 0.02)
+    await registry.request("POST", f"{INSTANCES}/10.0.0.1:8080:DEFAULT:u/offline")
+    with without_store_file(tmp_path):
+        registry.core.apply(lambda c, now: c.fence_pods([protocol.GonePod(uid="u")], now))
+        await registry.problem("PUT", "/namespaces/n", json={})
+        assert registry.catalog.durable_records.overrides
+    await until(lambda: not registry.catalog.durable_records.overrides)
 
 
 # --- by force --------------------------------------------------------------------------------------------

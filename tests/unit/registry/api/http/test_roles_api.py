@@ -17,7 +17,7 @@ from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, make_user_identity
 from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord
 from rollbook_registry.configs.core.write_request import Author
-from rollbook_registry.storage.core.codec import encode_record
+from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.tools.records import export
 
 PASSWORD = "correct horse"
@@ -91,7 +91,7 @@ async def test_errors_name_the_field(registry, role, field):
     problem = await registry.problem("PUT", "/roles/a", json=role, headers=login())
     assert (problem["code"], problem["field"]) == ("bad_value", field)
     assert problem["accepted"]
-    assert not registry.catalog.durable_records.roles
+    assert not registry.server.auth_records.roles
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ async def test_errors_name_the_field(registry, role, field):
 async def test_what_would_have_no_effect_is_refused(registry, role, field):
     problem = await registry.problem("PUT", "/roles/a", json=role, headers=login())
     assert (problem["code"], problem["field"]) == ("conflict", field)
-    assert not registry.catalog.durable_records.roles
+    assert not registry.server.auth_records.roles
 
 
 async def test_only_administrators_see_and_change_roles(registry):
@@ -236,7 +236,7 @@ async def test_an_open_api_manages_no_roles(start, settings, code):
 
 def test_roles_are_exported_and_imported():
     role = RoleRecord(users=("ann",), grants=(Grant(access="read", namespace="shop"),))
-    change = encode_record(RoleChange("readers", role))
+    change = RECORD_CODEC.encode_record(RoleChange("readers", role))
     assert change == ("role/readers", b'{"users":["ann"],"grants":[{"access":"read","namespace":"shop"}]}')
     lines = b"".join(export.encode_export({change.key: change.value}))
     assert export.parse_export(lines) == ({change.key: change.value}, [])
@@ -301,7 +301,7 @@ async def test_nacos_users_get_roles_with_permissions(registry, nacos):
         await nacos("DELETE", "/auth/permissions", **permission | {"action": action})
     assert not may(registry, "read")
     await nacos("DELETE", "/auth/roles", role="dev", username="ann")
-    assert not registry.catalog.durable_records.roles
+    assert not registry.server.auth_records.roles
 
 
 async def test_nacos_3_has_the_same_calls_in_an_envelope(registry, nacos):
@@ -334,10 +334,10 @@ async def test_nacos_3_has_the_same_calls_in_an_envelope(registry, nacos):
 async def test_resources_of_nacos(registry, nacos, resource, namespace, group, data_id):
     await nacos("POST", "/auth/roles", role="dev", username="ann")
     await nacos("POST", "/auth/permissions", role="dev", resource=resource, action="rw")
-    (grant,) = registry.catalog.durable_records.roles["dev"].grants
+    (grant,) = registry.server.auth_records.roles["dev"].grants
     assert (grant.access, grant.namespace, grant.group, grant.data_id) == ("write", namespace, group, data_id)
     await nacos("DELETE", "/auth/permissions", role="dev", resource=resource, action="rw")
-    assert not registry.catalog.durable_records.roles["dev"].grants
+    assert not registry.server.auth_records.roles["dev"].grants
 
 
 @pytest.mark.parametrize(
@@ -355,11 +355,11 @@ async def test_permissions_without_effect_are_refused(registry, nacos, change, r
     await nacos("POST", "/auth/roles", role="dev", username="ann")
     permission = {"role": "dev", "resource": "shop:*:config/*", "action": "r"} | change
     assert reason in await nacos("POST", "/auth/permissions", status=400, **permission)
-    assert not registry.catalog.durable_records.roles["dev"].grants
+    assert not registry.server.auth_records.roles["dev"].grants
 
 
 async def test_role_admin_is_the_administrators_flag(registry, nacos):
-    users = registry.catalog.durable_records.users
+    users = registry.server.auth_records.users
     await nacos("POST", "/auth/roles", role="ROLE_ADMIN", username="ann")
     assert users["ann"].admin
     await nacos("DELETE", "/auth/roles", status=400, role="ROLE_ADMIN")

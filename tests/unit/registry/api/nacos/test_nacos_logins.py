@@ -184,14 +184,14 @@ async def test_nobody_becomes_an_administrator_to_read_configurations(start):
         assert (answer.status, "--nacos-admin-password-file" in answer.body) == (403, True)
         # It could bring the text back.
         await registry.server.configs.writer.delete(key, author=author)
-    assert not registry.catalog.durable_records.users
+    assert not registry.server.auth_records.users
 
 
 async def test_without_nacos_auth_no_administrator_is_created(registry):
     answer = await Nacos(registry).ask("POST", "/auth/users/admin", form={"password": PASSWORD})
     assert answer.status == 409
     assert "--nacos-auth true" in answer.body
-    assert not registry.catalog.durable_records.users
+    assert not registry.server.auth_records.users
 
 
 async def test_throttling_spares_clients_with_the_right_password(start):

@@ -19,7 +19,7 @@ from tests.support.network.ports import free_port
 from tests.support.storage.fake_etcd import ScriptedEtcd
 
 from rollbook.errors import Problem
-from rollbook_registry.storage.core import codec
+from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.local_socket import SocketStore, serve_store_socket, store_socket_path
 from rollbook_registry.storage.sqlite.store import SqliteStore
@@ -105,8 +105,8 @@ def test_the_released_version_reads_an_export():
     *lines, last = [msgspec.json.decode(line, type=ReleasedLine) for line in export.encode_export(GOOD)]
     assert last.records == len(GOOD)
     assert [line.records for line in lines] == [None] * len(GOOD)
-    found = [codec.decode_record(KeyChange(line.key, bytes(line.value))) for line in lines]
-    assert found == [codec.decode_record(KeyChange(key, GOOD[key])) for key in sorted(GOOD)]
+    found = [RECORD_CODEC.decode_record(KeyChange(line.key, bytes(line.value))) for line in lines]
+    assert found == [RECORD_CODEC.decode_record(KeyChange(key, GOOD[key])) for key in sorted(GOOD)]
 
 
 def test_a_file_written_by_hand_needs_no_closing_line():

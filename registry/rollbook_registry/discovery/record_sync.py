@@ -1,0 +1,87 @@
+"""Applies committed durable records to the catalog, and deletes the overrides of pods that are gone."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from rollbook.errors import Problem
+from rollbook_registry.naming.events import PodsEnded
+from rollbook_registry.naming.record_kinds import CatalogChange, OverrideChange
+from rollbook_registry.storage.core.interface import MAX_CHANGES, StoreState
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from rollbook_registry.discovery.registry import Registry
+    from rollbook_registry.storage.core.record_kind import RecordChange
+    from rollbook_registry.storage.record_service import RecordService
+
+log = structlog.get_logger("rollbook.records")
+
+OVERRIDE_CLEANUP_RETRY_INTERVAL: Final = 10.0
+
+
+class RecordSync:
+    """Keeps the catalog in sync with the store. Create it before any listener that reads the catalog."""
+
+    def __init__(self, registry: Registry, record_service: RecordService) -> None:
+        self._registry = registry
+        self._record_service = record_service
+        self._override_cleanup: asyncio.Task[None] | None = None
+        self._is_started = False
+        record_service.listeners.append(self._apply_changes)
+
+    def start(self) -> None:
+        """Start deleting stale overrides. Call this after the store has been opened."""
+        self._is_started = True
+        # Hold back initial sync until the records are loaded. Otherwise, instance lists that lack their
+        # persistent instances would be reported as settled.
+        self._registry.initial_sync_conditions.append(
+            lambda: self._record_service.store_state is not StoreState.UNKNOWN
+        )
+        self._registry.listeners[PodsEnded].append(self._on_pods_ended)
+        self._start_override_cleanup()
+
+    async def close(self) -> None:
+        if self._override_cleanup is not None:
+            self._override_cleanup.cancel()
+            await asyncio.gather(self._override_cleanup, return_exceptions=True)
+
+    def _apply_changes(self, changes: Sequence[RecordChange]) -> None:
+        own = [change for change in changes if isinstance(change, CatalogChange)]
+        if own:
+            self._registry.apply(lambda c, now: c.apply_durable_records(own, now))
+        if any(isinstance(change, OverrideChange) and change.ref.owner for change in own):
+            self._start_override_cleanup()
+
+    def _on_pods_ended(self, event: PodsEnded) -> None:
+        if any(pod.fenced for pod in event.pods):
+            self._start_override_cleanup()
+
+    def _start_override_cleanup(self) -> None:
+        idle = self._is_started and (self._override_cleanup is None or self._override_cleanup.done())
+        if idle and self._find_stale_overrides():
+            self._override_cleanup = asyncio.create_task(
+                self._delete_stale_overrides(), name="override cleanup"
+            )
+
+    def _find_stale_overrides(self) -> list[OverrideChange]:
+        catalog = self._registry.catalog
+        stale = (
+            ref
+            for ref in catalog.durable_records.overrides
+            if ref.owner and catalog.pods.pod_state(ref.owner) == "fenced"
+        )
+        return [OverrideChange(ref, None) for ref in islice(stale, MAX_CHANGES)]
+
+    async def _delete_stale_overrides(self) -> None:
+        while stale := self._find_stale_overrides():
+            try:
+                await self._record_service.write_records(*stale)
+            except Problem as problem:
+                log.warning("stale_overrides_not_deleted", overrides=len(stale), detail=problem.detail)
+                await asyncio.sleep(OVERRIDE_CLEANUP_RETRY_INTERVAL)
