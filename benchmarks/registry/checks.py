@@ -22,8 +22,8 @@ from rollbook.model.records import Check
 from rollbook_common.net.address_filter import AddressFilter
 from rollbook_common.program import logs
 from rollbook_registry.discovery.checks.checker import ActiveHealthChecker
+from rollbook_registry.discovery.checks.metrics import CheckMetrics
 from rollbook_registry.discovery.checks.probes import Prober
-from rollbook_registry.metrics import CheckMetrics
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

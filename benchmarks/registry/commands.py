@@ -66,7 +66,7 @@ def _service(number: int) -> ServiceKey:
 class RegistryCommands:
     def __init__(self, server: RegistryServer) -> None:
         self.registry = server.registry
-        self._heartbeat_counts = self.registry.metrics.heartbeats.counts
+        self._heartbeat_counts = server.api.metrics.heartbeats.counts
 
     def post(self, key: ServiceKey, body: bytes) -> bytes:
         entry = _decode(body).build_validated_entry(key)

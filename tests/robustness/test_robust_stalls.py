@@ -162,7 +162,7 @@ async def test_no_instance_expires_while_the_event_loop_is_blocked(tmp_path):
         seen = await through_a_stall(
             f"http://127.0.0.1:{server.http_port}", f"127.0.0.1:{server.session_port}", stall
         )
-        sample = server.registry.metrics.registry.get_sample_value
+        sample = server.metrics.get_sample_value
         assert set(seen) == {WHOLE}
         for stage in ("unhealthy", "removed"):
             assert not sample("rollbook_expirations_total", {"stage": stage})

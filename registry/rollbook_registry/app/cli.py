@@ -68,7 +68,7 @@ async def run_registry(settings: RegistrySettings) -> int:
     try:
         async with RegistryServer(settings, supervisor=supervisor) as server:
             starting = None
-            metrics = server.registry.metrics.runtime
+            metrics = server.runtime_metrics
             with (
                 supervisor.supervise(),
                 GarbageCollector(

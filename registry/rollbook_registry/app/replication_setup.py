@@ -14,14 +14,21 @@ from rollbook_registry.transport.tls import get_served_fingerprint
 if TYPE_CHECKING:
     from aiohttp import web
 
+    from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.discovery.snapshots.snapshots import LoadedState
     from rollbook_registry.replication.core.hybrid_clock import HybridClock
+    from rollbook_registry.runtime.metrics import MetricsRegistry
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
 
 
-def make_replication(registry: Registry, clock: HybridClock, saved: LoadedState) -> Replication:
-    settings = registry.settings
+def make_replication(
+    settings: RegistrySettings,
+    registry: Registry,
+    metrics: MetricsRegistry,
+    clock: HybridClock,
+    saved: LoadedState,
+) -> Replication:
     return Replication(
         registry,
         expected_replicas=frozenset(settings.peer_addresses),
@@ -29,6 +36,7 @@ def make_replication(registry: Registry, clock: HybridClock, saved: LoadedState)
         hide_share=settings.self_preservation_share,
         rng=random.Random(),  # noqa: S311  # not used for security
         clock=clock,
+        metrics=metrics,
         saved=(
             SavedReplicaState(saved.writes, saved.pods, saved.header.streams, saved.removals.apply_removals)
             if saved.header is not None
@@ -38,10 +46,14 @@ def make_replication(registry: Registry, clock: HybridClock, saved: LoadedState)
 
 
 def connect_replicas(
-    registry: Registry, replication: Replication, monitor: ConnectionMonitor, *, uses_tls: bool
+    settings: RegistrySettings,
+    registry: Registry,
+    replication: Replication,
+    monitor: ConnectionMonitor,
+    *,
+    uses_tls: bool,
 ) -> PeerConnections:
     """Set up the peer connection manager without opening any connections yet."""
-    settings = registry.settings
     if settings.peer_secret_file is None:
         raise LookupError("--peer-secret-file is required for replication")
 

@@ -16,6 +16,7 @@ import msgspec
 import structlog
 
 from rollbook_common.net.tls import make_tls_context_factory
+from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.http.configs.clients import ConfigClientsApi
 from rollbook_registry.api.http.configs.content import ConfigsApi
 from rollbook_registry.api.http.configs.versions import ConfigVersionsApi
@@ -34,6 +35,7 @@ from rollbook_registry.api.http.requests import ERROR_ENCODERS_KEY, Availability
 from rollbook_registry.api.http.roles import RolesApi
 from rollbook_registry.api.http.service_access import protect_routes
 from rollbook_registry.api.http.users import UsersApi
+from rollbook_registry.api.metrics import ApiMetrics
 from rollbook_registry.api.nacos.common import NacosContext
 from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
 from rollbook_registry.api.nacos.http.router import NacosHttpApi
@@ -46,10 +48,13 @@ from rollbook_registry.auth.password_check import PasswordHasher
 from rollbook_registry.auth.roles import RoleService
 from rollbook_registry.auth.selection import open_authenticator
 from rollbook_registry.configs.center import ConfigCenter
-from rollbook_registry.console.entrance import CONSOLE_PATH_SEGMENTS, ConsoleContext, ConsoleEntrance
+from rollbook_registry.console.context import ConsoleContext
+from rollbook_registry.console.entrance import CONSOLE_PATH_SEGMENTS, ConsoleEntrance
 from rollbook_registry.discovery.checks.checker import ActiveHealthChecker, UnverifiedInstanceChecker
 from rollbook_registry.discovery.checks.instance_checks import InstanceChecks
+from rollbook_registry.discovery.checks.metrics import CheckMetrics
 from rollbook_registry.discovery.checks.probes import Prober
+from rollbook_registry.discovery.metrics import UdpPushMetrics
 from rollbook_registry.discovery.outage_monitor import OutageMonitor
 from rollbook_registry.discovery.record_sync import RecordSync
 from rollbook_registry.discovery.record_writer import RecordWriter
@@ -59,21 +64,22 @@ from rollbook_registry.discovery.snapshots.outage_file import OutageFile
 from rollbook_registry.discovery.snapshots.reserved_time import ReservedTimeRange
 from rollbook_registry.discovery.snapshots.snapshots import SnapshotManager
 from rollbook_registry.discovery.udp_socket import UdpPushSocket
-from rollbook_registry.metrics import add_etcd_space_metrics
 from rollbook_registry.naming.authorship import warn_of_unowned_records
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded, ServiceChanged, ServiceRemoved
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.core.hybrid_clock import HybridClock
 from rollbook_registry.runtime.essential_tasks import TaskSupervisor, start_essential_task, stop_task
-from rollbook_registry.storage.core.interface import StoreOutcome
+from rollbook_registry.runtime.metrics import MetricsRegistry, RuntimeMetrics
 from rollbook_registry.storage.directory_lock import lock_directory
+from rollbook_registry.storage.metrics import add_store_gauges, make_outcome_counter
 from rollbook_registry.storage.record_service import RecordService
 from rollbook_registry.storage.selection import make_store
 from rollbook_registry.storage.sqlite.local_socket import serve_store_socket
 from rollbook_registry.transport.connection_monitor import ConnectionMonitor
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from rollbook_registry.transport.http_ports import SHUTDOWN_TIMEOUT, HttpPorts, name_port_flag
+from rollbook_registry.transport.metrics import TransportMetrics
 from rollbook_registry.transport.tls import ServerCertificateFiles
 
 if TYPE_CHECKING:
@@ -103,13 +109,23 @@ class RegistryServer:
     ) -> None:
         self.settings = settings
         self.supervisor = supervisor or TaskSupervisor()
-        self.registry = Registry(settings, clock=time.monotonic, wall=time.time)
-        metrics = self.registry.metrics
-        # Export every outcome as 0 up front, so that Prometheus sees the first failure as an increase.
-        outcome_counters = {outcome: metrics.store.labels(outcome.value) for outcome in StoreOutcome}
+        metrics = self.metrics = MetricsRegistry()
+        self.runtime_metrics = RuntimeMetrics(metrics)
+        self._check_metrics = CheckMetrics(metrics)
+        self._udp_metrics = UdpPushMetrics(metrics)
+        self.registry = Registry(
+            settings,
+            clock=time.monotonic,
+            wall=time.time,
+            metrics=metrics,
+            ordinal=settings.replica_ordinal,
+            has_replicas=bool(settings.peers),
+            has_anonymous_clients=settings.has_anonymous_clients,
+        )
+        self.api = ApiContext(registry=self.registry, settings=settings, metrics=ApiMetrics(metrics))
         self._record_store = make_store(
             settings,
-            lambda outcome: outcome_counters[outcome].inc(),
+            make_outcome_counter(metrics),
             replicas=max(1, len(settings.peer_addresses)),
         )
         self.record_service = RecordService(self._record_store, RECORD_CODEC)
@@ -121,14 +137,16 @@ class RegistryServer:
             self.record_service,
             clock=time.monotonic,
             wall=time.time,
-            metrics=metrics.registry,
+            metrics=metrics,
         )
         self.configs.access.services.change_listeners.append(self.registry.subscriptions.recheck_access)
         self.long_polls = LongPolls(settings.max_long_polls)
-        self.sessions = SessionServer(self.registry, self.configs)
+        self.sessions = SessionServer(self.api, self.configs)
         self.instance_checks = InstanceChecks(self.registry)
         self.record_service.listeners.append(self.instance_checks.on_records_changed)
-        self.record_writer = RecordWriter(self.registry, self.record_service)
+        self.record_writer = RecordWriter(
+            self.registry, self.record_service, checks_creators=settings.needs_identity
+        )
         self.logins = LoginService(
             self.auth_records,
             self.record_service,
@@ -142,7 +160,14 @@ class RegistryServer:
             has_configs=lambda: self.configs.catalog.stored_bytes > 0,
         )
         self.roles = RoleService(settings, self.auth_records, self.record_service)
-        self.connection_monitor = ConnectionMonitor(settings, metrics, clock=time.monotonic)
+        self.connection_monitor = ConnectionMonitor(
+            settings,
+            TransportMetrics(metrics),
+            clock=time.monotonic,
+            serves_grpc=settings.serves_nacos_grpc,
+            count_refusal=self.api.metrics.count_refusal,
+            record_rejection=self.api.metrics.rejections.record_rejection,
+        )
         self.certificates = (
             ServerCertificateFiles(settings.tls_certificate_file, settings.tls_key_file)
             if settings.tls_certificate_file is not None and settings.tls_key_file is not None
@@ -168,24 +193,8 @@ class RegistryServer:
         self._add_metrics()
 
     def _add_metrics(self) -> None:
-        metrics, store, monitor = self.registry.metrics, self._record_store, self.connection_monitor
-        metrics.add_labelled_gauge(
-            "rollbook_store_state",
-            "1 for the current state of the durable record store, and 0 for the other states",
-            "state",
-            lambda: {state.value: float(state is store.state) for state in type(store.state)},
-        )
-        metrics.add_gauge(
-            "rollbook_store_failing",
-            "1 if the durable record store is failing, otherwise 0",
-            lambda: store.failure is not None,
-        )
-        metrics.add_gauge(
-            "rollbook_store_copy_failing",
-            "1 if the local copy of the records in etcd cannot be updated, otherwise 0",
-            lambda: store.copy_failure is not None,
-        )
-        add_etcd_space_metrics(metrics, lambda: store.etcd_space)
+        metrics, monitor = self.metrics, self.connection_monitor
+        add_store_gauges(metrics, self._record_store)
         metrics.add_labelled_gauge(
             "rollbook_connections",
             "Number of open connections, by kind",
@@ -223,7 +232,7 @@ class RegistryServer:
         settings = self.settings
         settings.data_dir.mkdir(parents=True, exist_ok=True)
         authenticator = await self._stack.enter_async_context(
-            open_authenticator(settings, self.logins, self._kube_api)
+            open_authenticator(settings, settings.data_dir, self.logins, self._kube_api)
         )
         await self._restore_snapshot()
         await self._load_durable_records()
@@ -287,13 +296,13 @@ class RegistryServer:
         (stack or self._stack).push_async_callback(stop_task, start_essential_task(coroutine, name))
 
     def routes(self) -> list[Route]:
-        records = RecordsApi(self.registry, self.record_service, self.record_writer, self.configs)
+        records = RecordsApi(self.api, self.record_service, self.record_writer, self.configs)
         monitoring = MonitoringApi(
-            self.registry.metrics, self.availability, self.replication, is_healthy=self.is_healthy
+            self.metrics, self.availability, self.replication, is_healthy=self.is_healthy
         )
         routes = add_openapi_route(
             [
-                *InstancesApi(self.registry, records, self.long_polls).routes(),
+                *InstancesApi(self.api, records, self.long_polls).routes(),
                 *records.routes(),
                 *QuotaCheckApi(self.record_writer).routes(),
                 *RolesApi(
@@ -306,10 +315,10 @@ class RegistryServer:
                 *ConfigsApi(self.configs, self.long_polls).routes(),
                 *ConfigVersionsApi(self.configs).routes(),
                 *ConfigClientsApi(self.configs, self.replication).routes(),
-                *DiagnosticsApi(self.registry, self.replication, self._record_store).routes(),
+                *DiagnosticsApi(self.api, self.replication, self._record_store).routes(),
                 *OutagesApi(self.registry, self.configs.access.services, self._outage_file).routes(),
                 *PrometheusDiscoveryApi(self.registry).routes(),
-                *NamespaceInstancesApi(self.registry).routes(),
+                *NamespaceInstancesApi(self.api).routes(),
                 *self.sessions.routes(),
                 *monitoring.routes(),
             ]
@@ -382,7 +391,7 @@ class RegistryServer:
                 tls_context=make_tls_context_factory(str(settings.check_ca_file or ""), "--check-ca-file"),
             )
         )
-        metrics = registry.metrics.checks
+        metrics = self._check_metrics
         self._checker = ActiveHealthChecker(
             default=settings.default_check,
             probe=prober.probe_target,
@@ -413,7 +422,7 @@ class RegistryServer:
     async def _create_http_application(
         self, routes: list[Route], authenticator: Authenticator | None
     ) -> None:
-        application = self.application = make_application(self.registry, authenticator, self.availability)
+        application = self.application = make_application(self.api, authenticator, self.availability)
         application.add_routes(route.make_aiohttp_route() for route in routes)
         self._serve_console(application, routes)
         self.nacos_http = (
@@ -426,15 +435,15 @@ class RegistryServer:
             authenticator,
             custom=self.nacos_http,
             availability=self.availability,
-            count_refusal=self._count_refusal,
-            record_rejection=self.registry.metrics.rejections.record_rejection,
+            count_refusal=self.api.metrics.count_refusal,
+            record_rejection=self.api.metrics.rejections.record_rejection,
         )
         return await self._ports.open_http_port(
             self.application, HttpPortKind.HTTP, self.settings.http_port, fast_path.try_handle_request
         )
 
     async def _open_session_port(self, authenticator: Authenticator | None) -> int:
-        application = make_application(self.registry, authenticator, self.availability)
+        application = make_application(self.api, authenticator, self.availability)
         application.add_routes(route.make_aiohttp_route() for route in self.sessions.routes())
         if self.replication is not None:
             application.add_routes(self._peers.routes())
@@ -445,6 +454,9 @@ class RegistryServer:
             ConsoleContext(
                 describe_client=self._describe_client,
                 registry=self.registry,
+                settings=self.settings,
+                metrics=self.api.metrics,
+                dashboard_links=self.settings.dashboard_links,
                 replication=self.replication,
                 store=self._record_store,
                 configs=self.configs,
@@ -466,16 +478,22 @@ class RegistryServer:
         # Import lazily to save a standalone registry about 1 MiB.
         from rollbook_registry.app import replication_setup  # noqa: PLC0415
 
-        replication = self.replication = replication_setup.make_replication(self.registry, self.time, saved)
+        replication = self.replication = replication_setup.make_replication(
+            self.settings, self.registry, self.metrics, self.time, saved
+        )
         self._peers = replication_setup.connect_replicas(
-            self.registry, replication, self.connection_monitor, uses_tls=self.certificates is not None
+            self.settings,
+            self.registry,
+            replication,
+            self.connection_monitor,
+            uses_tls=self.certificates is not None,
         )
         replication.answer_client_queries(
             describe_listeners=self.configs.describe_clients,
             describe_subscribers=self.registry.subscriptions.describe_subscribers,
             describe_client=self._describe_client,
             describe_deliveries=self.configs.deliveries.describe_pods,
-            list_rejections=self.registry.metrics.rejections.list_rejections,
+            list_rejections=self.api.metrics.rejections.list_rejections,
         )
 
     def _describe_client(self, ip: str, limit: int) -> ClientReport:
@@ -528,7 +546,7 @@ class RegistryServer:
 
     def _make_nacos_context(self) -> NacosContext:
         context = NacosContext.create_nacos_context(
-            self.registry,
+            self.api,
             self.record_writer,
             self.configs,
             clock=self.time.read_milliseconds,
@@ -567,7 +585,11 @@ class RegistryServer:
         """Add the Nacos HTTP API and open the UDP port for pushes to Nacos 1.x clients."""
         registry = self.registry
         push = await UdpPushSocket.open_udp_socket(
-            NacosUdpCodec(self.nacos_context), self.settings, registry.metrics.udp
+            NacosUdpCodec(self.nacos_context),
+            host=self.settings.host,
+            port=self.settings.udp_port,
+            limits=self.settings.udp_limits,
+            meter=self._udp_metrics,
         )
         self._stack.callback(push.close)
         registry.listeners[ServiceChanged].append(
@@ -575,7 +597,7 @@ class RegistryServer:
         )
         self.configs.access.services.change_listeners.append(push.subscriptions.remove_denied)
         self.udp_port = push.port
-        subscribers = NacosUdpSubscribers(push.subscriptions, registry.metrics)
+        subscribers = NacosUdpSubscribers(push.subscriptions, self.api.metrics)
         registry.subscriptions.describe_udp_subscriptions = subscribers.describe_subscriptions
         registry.subscriptions.udp_services = push.subscriptions.services
         api = NacosHttpApi(
@@ -596,7 +618,7 @@ class RegistryServer:
         server = self.nacos_grpc = NacosGrpcServer(
             self.nacos_context,
             self.connection_monitor,
-            self._count_refusal,
+            self.api.metrics.count_refusal,
             identify=lambda headers: self.logins.authenticate_token(extract_access_token(headers)).identity,
         )
         with name_port_flag(self.settings.host, self.settings.grpc_port, "--grpc-port"):
@@ -604,13 +626,10 @@ class RegistryServer:
         stack.push_async_callback(server.close)
         self._start_task(server.monitor_silent_clients(), "Nacos gRPC", stack)
         stack.push_async_callback(server.drain_connections)
-        self.registry.metrics.nacos_connections.set_function(lambda: len(server))
+        self.api.metrics.nacos_connections.set_function(lambda: len(server))
         return port
 
     # --- monitoring ------------------------------------------------------------------------------------
-
-    def _count_refusal(self, code: str) -> None:
-        self.registry.metrics.refusals.labels(code).inc()
 
     def _count_plaintext(self) -> dict[str, int]:
         return {kind.value: count for kind, count in self.connection_monitor.plaintext_counts.items()}

@@ -26,18 +26,16 @@ from rollbook_registry.auth.core.role_records import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.core.settings import AuthSettings
     from rollbook_registry.storage.record_service import RecordService
 
 log = structlog.get_logger("rollbook.roles")
 
 
 class RoleService:
-    def __init__(
-        self, settings: RegistrySettings, records: AuthRecords, record_service: RecordService
-    ) -> None:
+    def __init__(self, settings: AuthSettings, records: AuthRecords, record_service: RecordService) -> None:
         self._has_logins = settings.needs_login
         self._has_service_accounts = settings.needs_identity and settings.auth != "users"
         self._records = records

@@ -14,9 +14,10 @@ from rollbook_registry.auth.authenticator import LoginAuthenticator
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
+    from pathlib import Path
 
-    from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.auth.authenticator import Authenticator
+    from rollbook_registry.auth.core.settings import AuthSettings
     from rollbook_registry.auth.logins import LoginService
 
 log = structlog.get_logger("rollbook.registry")
@@ -26,7 +27,7 @@ ISSUER_KEYS_FILE: Final = "issuer-keys.json"
 
 @contextlib.asynccontextmanager
 async def open_authenticator(
-    settings: RegistrySettings, logins: LoginService, kube_api: ApiServerClient | None = None
+    settings: AuthSettings, data_dir: Path, logins: LoginService, kube_api: ApiServerClient | None = None
 ) -> AsyncIterator[Authenticator | None]:
     """Yield the configured authenticator, or ``None`` if authentication is off."""
     if settings.auth == "users":
@@ -55,7 +56,7 @@ async def open_authenticator(
             accounts=settings.privileged_accounts,
             wall=time.time,
             clock=time.monotonic,
-            storage=ReplaceableFile(settings.data_dir / ISSUER_KEYS_FILE),
+            storage=ReplaceableFile(data_dir / ISSUER_KEYS_FILE),
         )
         try:
             yield authenticator

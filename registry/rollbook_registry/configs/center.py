@@ -30,11 +30,11 @@ if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.core.catalog import ConfigClient
     from rollbook_registry.configs.core.listening import ListenedConfig, ListeningReport
     from rollbook_registry.configs.core.search import ConfigFilter
+    from rollbook_registry.configs.settings import ConfigSettings
     from rollbook_registry.storage.core.record_kind import RecordChange
     from rollbook_registry.storage.record_service import RecordService
 
@@ -61,7 +61,7 @@ class ConfigCenter:
 
     def __init__(
         self,
-        settings: RegistrySettings,
+        settings: ConfigSettings,
         record_service: RecordService,
         *,
         clock: Callable[[], float],

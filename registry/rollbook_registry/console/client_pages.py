@@ -12,7 +12,7 @@ from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collec
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from rollbook_registry.console.entrance import ConsoleContext
+    from rollbook_registry.console.context import ConsoleContext
     from rollbook_registry.console.page import PageRequest
     from rollbook_registry.console.rendering import Renderer
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import importlib
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
@@ -22,44 +21,11 @@ from rollbook_registry.api.http.requests import (
 from rollbook_registry.auth.core import permissions
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.api.http.long_polls import LongPolls
-    from rollbook_registry.api.http.routes import Route
-    from rollbook_registry.auth.core.auth_records import AuthRecords
-    from rollbook_registry.auth.logins import LoginService
-    from rollbook_registry.auth.roles import RoleService
-    from rollbook_registry.configs.center import ConfigCenter
+    from rollbook_registry.console.context import ConsoleContext
     from rollbook_registry.console.routes import Console
-    from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.replication.client_reports import ClientReport
-    from rollbook_registry.replication.replicator import Replication
-    from rollbook_registry.storage.core.interface import RecordStore
 
 CONSOLE_PATH_SEGMENTS: Final = ("", "console")
 """The first path segment of each console URL: ``/`` and ``/console/...``."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class ConsoleContext:
-    """The registry components that console pages depend on.
-
-    Attributes:
-        describe_client: Takes an IP address and an item limit, and returns the services and configurations
-            that clients at that address watch on this replica.
-        api_routes: The routes of the native API. Pages call their handlers to make changes.
-    """
-
-    registry: Registry
-    replication: Replication | None
-    store: RecordStore
-    configs: ConfigCenter
-    auth_records: AuthRecords
-    logins: LoginService
-    roles: RoleService
-    long_polls: LongPolls
-    describe_client: Callable[[str, int], ClientReport]
-    api_routes: list[Route]
 
 
 class ConsoleEntrance:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.console.entrance import ConsoleContext
+    from rollbook_registry.console.context import ConsoleContext
     from rollbook_registry.console.page import PageRequest
     from rollbook_registry.naming.service_filter import ServiceFilter
 

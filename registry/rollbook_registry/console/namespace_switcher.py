@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.console.entrance import ConsoleContext
+    from rollbook_registry.console.context import ConsoleContext
     from rollbook_registry.naming.service_filter import ServiceFilter
 
 NAMESPACE_COOKIE: Final = "rollbook-namespace"

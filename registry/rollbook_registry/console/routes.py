@@ -49,7 +49,7 @@ from rollbook_registry.console.user_pages import UserPages
 
 if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.console.entrance import ConsoleContext
+    from rollbook_registry.console.context import ConsoleContext
     from rollbook_registry.naming.service_filter import ServiceFilter
 
 
@@ -64,14 +64,14 @@ class Console:
         registry, logins = context.registry, context.logins
         self._context = context
         self._access = context.configs.access.services
-        self._sessions = sessions = BrowserSessions(logins, registry.settings)
+        self._sessions = sessions = BrowserSessions(logins, context.settings)
         self._renderer = renderer = Renderer(
             login_kinds=sessions.login_kinds,
             has_configs=context.configs.enabled,
             store=context.store,
             version=__version__,
             can=Abilities(self._access, registry.catalog.durable_records),
-            dashboard_links=parse_dashboard_links(registry.settings.dashboard_links, "--dashboard-links"),
+            dashboard_links=parse_dashboard_links(context.dashboard_links, "--dashboard-links"),
         )
         api = ApiCaller(context.api_routes)
         actions = ActionPages(renderer, sessions, api)
@@ -85,7 +85,7 @@ class Console:
             *ConfigSelection(context.configs, config_import).make_pages(actions),
             *ConfigActions(context.configs).make_pages(actions),
             *LiveUpdates(context).pages(),
-            *LoginPages(renderer, sessions, api, audience=registry.settings.audience).make_pages(),
+            *LoginPages(renderer, sessions, api, audience=context.settings.audience).make_pages(),
             *InstanceActions(registry, self._access).make_pages(actions),
             *SettingsActions(registry, self._access).make_pages(actions),
             *make_outage_pages(registry.outages, self._access, actions),

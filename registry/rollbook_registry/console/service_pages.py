@@ -53,7 +53,7 @@ from rollbook_registry.runtime.pacing import run_paced
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.console.configs.summaries import ConfigMatch, RecentChange
-    from rollbook_registry.console.entrance import ConsoleContext
+    from rollbook_registry.console.context import ConsoleContext
     from rollbook_registry.console.page import PageRequest
     from rollbook_registry.console.rendering import Renderer
     from rollbook_registry.console.views.event_texts import EventGroup
@@ -91,6 +91,7 @@ class OverviewPage(NamedTuple):
 
 class ServicePages:
     def __init__(self, context: ConsoleContext, renderer: Renderer) -> None:
+        self._context = context
         self._registry = context.registry
         self._replication = context.replication
         self._configs = context.configs
@@ -111,7 +112,7 @@ class ServicePages:
         ]
 
     async def show_overview(self, request: PageRequest) -> web.Response:
-        rejected = await collect_rejections(self._registry, self._replication, request.viewer)
+        rejected = await collect_rejections(self._context, self._replication, request.viewer)
         await prepare_filter(request.can_read, self._registry.catalog.services)
         cluster = self._replication.describe_cluster() if self._replication is not None else None
         history = self._registry.health_history

@@ -33,8 +33,8 @@ from rollbook_registry.auth.core.logout_records import SESSION_ID
 from rollbook_registry.auth.logins import FIRST_ADMINISTRATOR
 
 if TYPE_CHECKING:
-    from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.core.settings import AuthSettings
     from rollbook_registry.auth.logins import LoginService
 
 SESSION_COOKIE: Final = "rollbook-login"
@@ -87,7 +87,7 @@ class _Session(NamedTuple):
 
 
 class BrowserSessions:
-    def __init__(self, logins: LoginService, settings: RegistrySettings) -> None:
+    def __init__(self, logins: LoginService, settings: AuthSettings) -> None:
         self._logins = logins
         self._settings = settings
         # With --auth none, all clients have the same permissions, so the console offers no login.

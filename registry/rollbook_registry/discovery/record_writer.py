@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 
 
 class RecordWriter:
-    def __init__(self, registry: Registry, record_service: RecordService) -> None:
+    def __init__(self, registry: Registry, record_service: RecordService, *, checks_creators: bool) -> None:
         self._catalog = registry.catalog
         self._records = registry.catalog.durable_records
         self._record_service = record_service
@@ -57,7 +57,7 @@ class RecordWriter:
         self._pending_services: dict[ServiceKey, None] = {}
         # Ownership checks are pointless if the native API is open, since anyone could change any record
         # through it.
-        self._checks_creators = registry.settings.needs_identity
+        self._checks_creators = checks_creators
 
     def _check_may_change(self, record: CreatedRecord | None) -> None:
         if self._checks_creators:

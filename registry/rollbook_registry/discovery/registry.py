@@ -19,8 +19,8 @@ import structlog
 from rollbook.clock import StallAwareClock
 from rollbook.errors import Problem
 from rollbook_common.program.wording import format_count
+from rollbook_registry.discovery.metrics import DiscoveryMetrics, add_catalog_metrics
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
-from rollbook_registry.metrics import RegistryMetrics, add_catalog_metrics
 from rollbook_registry.naming import diagnostics
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.diagnostics import EventHistory
@@ -40,6 +40,7 @@ from rollbook_registry.naming.health_history import HealthHistory
 from rollbook_registry.naming.outages import LOSS_REASONS, OutageTracker
 from rollbook_registry.naming.state import ExpiryTimings
 from rollbook_registry.naming.timer_wheel import TimerWheel
+from rollbook_registry.runtime.metrics import MetricsRegistry
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterator
@@ -47,7 +48,7 @@ if TYPE_CHECKING:
 
     from rollbook.model import Entry, EntryRef
     from rollbook.model.identifiers import LeaseId, ServiceKey
-    from rollbook_registry.app.settings import RegistrySettings
+    from rollbook_registry.discovery.settings import DiscoverySettings
     from rollbook_registry.naming.outages import OutageState
 
     class OtherReplicas(Protocol):
@@ -94,13 +95,21 @@ _INFO_REASONS: Final = {
 
 class Registry:
     def __init__(
-        self, settings: RegistrySettings, *, clock: Callable[[], float], wall: Callable[[], float]
+        self,
+        settings: DiscoverySettings,
+        *,
+        clock: Callable[[], float],
+        wall: Callable[[], float],
+        metrics: MetricsRegistry | None = None,
+        ordinal: int = 0,
+        has_replicas: bool = False,
+        has_anonymous_clients: bool = False,
     ) -> None:
         """``clock`` must return monotonic time and ``wall`` must return Unix time, both in seconds."""
         self.settings = settings
-        self.namespace_rules = settings.namespace_rules
         self.boot = secrets.token_hex(4)
-        self.metrics = RegistryMetrics()
+        metrics = metrics or MetricsRegistry()
+        self.metrics = DiscoveryMetrics(metrics)
         self.catalog = Catalog(
             ExpiryTimings(
                 unhealthy_after=settings.unhealthy_after,
@@ -109,9 +118,9 @@ class Registry:
                 empty_service_ttl=settings.empty_service_after,
                 reconnection_grace=settings.nacos_reconnection,
             ),
-            settings.quotas,
-            ordinal=settings.replica_ordinal,
-            has_replicas=bool(settings.peers),
+            settings.make_quotas(has_anonymous_clients=has_anonymous_clients),
+            ordinal=ordinal,
+            has_replicas=has_replicas,
         )
         self.history = EventHistory(settings.max_events)
         self.health_history = HealthHistory(self.catalog.services, clock)
@@ -146,7 +155,14 @@ class Registry:
                 random.Random(),  # noqa: S311  # not used for security
             ),
         )
-        add_catalog_metrics(self.metrics, self)
+        add_catalog_metrics(
+            metrics,
+            self.catalog,
+            subscriptions=self.subscriptions,
+            self_preservation=self.expiry.self_preservation,
+            outages=self.outages,
+            count_drift=self.count_drift,
+        )
         self._cleaned_up_at = self._started
         self._deferred_commands: deque[tuple[Callable[[Catalog, float], object], int]] = deque()
         self._deferred_entries = 0

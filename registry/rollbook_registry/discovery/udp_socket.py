@@ -19,8 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.app.settings import RegistrySettings
-    from rollbook_registry.metrics import UdpPushMetrics
+    from rollbook_registry.discovery.metrics import UdpPushMetrics
 
 log = structlog.get_logger("rollbook.registry")
 
@@ -73,15 +72,14 @@ class UdpPushSocket(asyncio.DatagramProtocol):
 
     @classmethod
     async def open_udp_socket(
-        cls, codec: UdpPushCodec, settings: RegistrySettings, meter: UdpPushMetrics
+        cls, codec: UdpPushCodec, *, host: str, port: int, limits: UdpPushLimits, meter: UdpPushMetrics
     ) -> Self:
-        host, port = settings.host, settings.udp_port
         loop = asyncio.get_running_loop()
         try:
             found = await loop.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
             # Prefer IPv4, because only old clients use UDP.
             family, *_, address = min(found, key=lambda info: info[0] != socket.AF_INET)
-            limits = settings.udp_limits._replace(ip_version=6 if family == socket.AF_INET6 else 4)
+            limits = limits._replace(ip_version=6 if family == socket.AF_INET6 else 4)
             _, protocol = await loop.create_datagram_endpoint(
                 lambda: cls(codec, limits=limits, meter=meter),
                 local_addr=(str(address[0]), port),

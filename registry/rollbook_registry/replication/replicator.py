@@ -23,7 +23,6 @@ from rollbook_common.api.rejections import Rejection, RejectionReport
 from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_registry.configs.core.listening import ListeningReport
 from rollbook_registry.discovery.subscriptions.progress import SubscriberReport
-from rollbook_registry.metrics import StaticCounter
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded
 from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.core.distro import DistroProtocol
@@ -42,6 +41,7 @@ from rollbook_registry.replication.core.messages import (
     encode_peer_message,
 )
 from rollbook_registry.replication.core.outbox import ClusterEvent
+from rollbook_registry.runtime.metrics import MetricsRegistry, StaticCounter
 
 if TYPE_CHECKING:
     import random
@@ -106,6 +106,7 @@ class Replication:
         hide_share: float,
         rng: random.Random,
         clock: HybridClock,
+        metrics: MetricsRegistry,
         saved: SavedReplicaState | None,
     ) -> None:
         self._registry = registry
@@ -156,7 +157,7 @@ class Replication:
             ((what,) for what in _MISMATCH_EVENTS.values()),
         )
         for collector in (self._event_counter, self._sent_bytes, self._mismatches, ClusterCollector(self)):
-            registry.metrics.registry.register(collector)
+            metrics.register(collector)
         self._protocol.barriers.wait_for_subscribers = registry.subscriptions.add_subscriber_barrier
         registry.initial_sync_by_time = False
         registry.other_replicas = self

@@ -19,8 +19,8 @@ import time
 from typing import TYPE_CHECKING, Final, Literal, Self
 
 if TYPE_CHECKING:
-    from rollbook_registry.metrics import RuntimeMetrics
     from rollbook_registry.runtime.memory_compaction import MemoryCompaction
+    from rollbook_registry.runtime.metrics import RuntimeMetrics
 
 IDLE_CPU_SHARE: Final = 0.5
 """The process is considered idle while it uses less than this fraction of a CPU core."""

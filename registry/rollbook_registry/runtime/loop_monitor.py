@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from types import FrameType
 
-    from rollbook_registry.metrics import RuntimeMetrics
+    from rollbook_registry.runtime.metrics import RuntimeMetrics
 
 log = structlog.get_logger("rollbook.registry")
 

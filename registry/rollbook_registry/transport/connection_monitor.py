@@ -1,4 +1,4 @@
-"""Enforces connection limits and timeouts, and creates the connections of the HTTP and session ports.
+"""Enforces connection limits and timeouts.
 
 aiohttp only times out idle connections. A client that never finishes its request or never reads the response
 could therefore hold a connection forever. The monitor closes such connections in one periodic check, which
@@ -8,7 +8,6 @@ avoids a timer per request.
 from __future__ import annotations
 
 import asyncio
-import functools
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -17,11 +16,9 @@ from aiohttp import web
 
 from rollbook.clock import StallAwareClock
 from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem
-from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_common.net.aiohttp_connection import shorten_parser_error
-from rollbook_common.net.browser_origin import is_allowed_host
-from rollbook_common.net.http_fast_path import FastPathParser
 from rollbook_common.program.system_resources import raise_descriptor_limit
+from rollbook_registry.transport import sockets
 from rollbook_registry.transport.core.connection_limits import (
     ConnectionCloseReason,
     ConnectionLimiter,
@@ -29,32 +26,44 @@ from rollbook_registry.transport.core.connection_limits import (
     ConnectionRefusal,
     HttpPortKind,
 )
-from rollbook_registry.transport.http_connection import RegistryAiohttpConnection, RegistryHttpConnection
-from rollbook_registry.transport.long_urls import LINE_LIMITS, MAX_LINE_BYTES, UrlBudget
-from rollbook_registry.transport.monitored_connection import LINGER_TIMEOUT
+from rollbook_registry.transport.long_urls import LINE_LIMITS, UrlBudget
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Callable
 
-    from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.app.settings import RegistrySettings
-    from rollbook_registry.metrics import RegistryMetrics
-    from rollbook_registry.transport.monitored_connection import MonitoredConnection
+    from rollbook_registry.transport.metrics import TransportMetrics
+    from rollbook_registry.transport.settings import TransportSettings
 
 log = structlog.get_logger("rollbook.connections")
 
 MAX_HEADERS: Final = 128
 
+MAX_UNSENT_TLS_BYTES: Final = 64 * 1024
+"""Write buffer limit for TLS. It matches the plaintext limit, whereas the default is eight times larger."""
+
+LINGER_TIMEOUT: Final = 1.0
+"""Seconds to keep reading and discarding input after the last response.
+
+Closing a socket with unread data sends a TCP reset, which can make the client lose the response.
+"""
+
 
 class ConnectionMonitor:
     def __init__(
-        self, settings: RegistrySettings, metrics: RegistryMetrics, *, clock: Callable[[], float]
+        self,
+        settings: TransportSettings,
+        metrics: TransportMetrics,
+        *,
+        clock: Callable[[], float],
+        serves_grpc: bool,
+        count_refusal: Callable[[str], None],
+        record_rejection: Callable[[Problem, str], None],
     ) -> None:
-        self._settings = settings
         self._metrics = metrics
-        self.rejections = metrics.rejections
+        self._count_refusal = count_refusal
+        self.record_rejection = record_rejection
         self._clock = clock
-        grpc_connections = settings.max_nacos_connections if settings.serves_nacos_grpc else 0
+        grpc_connections = settings.max_nacos_connections if serves_grpc else 0
         descriptors = raise_descriptor_limit(settings.max_connections + grpc_connections)
         max_connections = min(settings.max_connections, descriptors)
         self.limiter: ConnectionLimiter[MonitoredConnection] = ConnectionLimiter(
@@ -82,51 +91,6 @@ class ConnectionMonitor:
         self.checks: list[Callable[[float], None]] = []
         """Additional timeout checks, each called periodically with the current time."""
 
-    def make_connection_factory(
-        self,
-        server: web.Server,
-        port_kind: HttpPortKind,
-        try_handle_request: Callable[[FastPathRequest], bytes | Awaitable[bytes] | None] | None = None,
-    ) -> Callable[[], RegistryHttpConnection]:
-        settings, loop = self._settings, asyncio.get_running_loop()
-        hosts = settings.known_host_names
-
-        def accepts_headers(headers: dict[bytes, bytes]) -> bool:
-            return (
-                try_handle_request is not None
-                and b"origin" not in headers
-                and (hosts is None or is_allowed_host(headers.get(b"host"), hosts))
-            )
-
-        def create_aiohttp_protocol(connection: RegistryHttpConnection) -> RegistryAiohttpConnection:
-            return RegistryAiohttpConnection(
-                server,
-                connection,
-                loop=loop,
-                lingering_time=LINGER_TIMEOUT,
-                access_log=None,
-                max_line_size=MAX_LINE_BYTES,
-                max_field_size=MAX_LINE_BYTES,
-                max_headers=MAX_HEADERS,
-                # Never decompress request bodies. A small body could expand enormously, and a malformed one
-                # would be reported as an internal error.
-                auto_decompress=False,
-            )
-
-        return functools.partial(
-            RegistryHttpConnection,
-            FastPathParser(max_body=MAX_BODY_BYTES, accepts_headers=accepts_headers),
-            try_handle_request or (lambda _: None),
-            create_aiohttp_protocol,
-            batch=[],
-            monitor=self,
-            port_kind=port_kind,
-            # On the session port, quickly close idle connections that have not become sessions.
-            idle_timeout=(
-                settings.keepalive_timeout if port_kind is HttpPortKind.HTTP else 2 * settings.request_timeout
-            ),
-        )
-
     def admit_client(
         self, connection: MonitoredConnection, port_kind: HttpPortKind, address: str
     ) -> tuple[bool, Problem | None]:
@@ -138,7 +102,7 @@ class ConnectionMonitor:
         self._metrics.connections_refused.labels(refusal.value).inc()
         error = self._make_refusal_error(refusal, address)
         if not may_stay:  # otherwise the rejection is recorded when a request arrives
-            self.rejections.record_rejection(error, address)
+            self.record_rejection(error, address)
         return may_stay, error
 
     def _make_refusal_error(self, refusal: ConnectionRefusal, address: str) -> Problem:
@@ -165,7 +129,7 @@ class ConnectionMonitor:
         first = shorten_parser_error(message)
         large = "more than" in first.lower() or "too many" in first.lower()
         code = "head_too_large" if large else "bad_value"
-        self._metrics.refusals.labels(code).inc()
+        self._count_refusal(code)
         accepted = f"valid HTTP/1.1 with at most {MAX_HEADERS} headers and {LINE_LIMITS}"
         problem = Problem(
             code, f"{first}; the request must be {accepted}", field="request", accepted=accepted
@@ -178,18 +142,13 @@ class ConnectionMonitor:
         response.force_close()
         return response
 
-    def reject_request(self, connection: RegistryHttpConnection, problem: Problem) -> None:
+    def reject_request(self, connection: MonitoredConnection, problem: Problem) -> None:
         """Respond to a request whose headers are still incomplete, and close its connection."""
-        self._metrics.refusals.labels(problem.code).inc()
+        self._count_refusal(problem.code)
         if connection.transport is not None:
             connection.close_with_error(connection.transport, problem)
 
-    async def close_fast_connections(self) -> None:
-        for connection in self.limiter:
-            if isinstance(connection, RegistryHttpConnection):
-                await connection.finish_and_close()
-
-    def end_over_allowance(self, connection: RegistryHttpConnection) -> None:
+    def end_over_allowance(self, connection: MonitoredConnection) -> None:
         self._metrics.connections_closed.labels(ConnectionCloseReason.TOO_MUCH_DATA.value).inc()
         connection.terminate_connection(ConnectionCloseReason.TOO_MUCH_DATA)
 
@@ -216,3 +175,75 @@ class ConnectionMonitor:
             elif reason is ConnectionCloseReason.REFUSED:
                 error = connection.refusal_error
             connection.terminate_connection(reason, error)
+
+
+class MonitoredConnection(asyncio.Protocol):
+    """A connection that counts toward the connection limits and is subject to timeouts.
+
+    Attributes:
+        refusal_error: If the connection was rejected, the error that is returned for its requests.
+    """
+
+    monitor: ConnectionMonitor
+    peer: str
+    transport: asyncio.Transport | None
+    refusal_error: Problem | None
+    _port_kind: HttpPortKind
+    _cancel_handshake: Callable[[], object] | None
+    _is_plaintext: bool
+
+    def monitor_connection(self, monitor: ConnectionMonitor, port_kind: HttpPortKind) -> None:
+        """Initialize the monitoring state. Subclasses call this from their constructor."""
+        self.monitor = monitor
+        self.refusal_error = None
+        self._port_kind = port_kind
+        self._cancel_handshake = None
+        self._is_plaintext = False
+
+    def begin_connection(self, transport: asyncio.Transport) -> bool:
+        """Count the connection and set its socket options. Return false if it was dropped instead."""
+        if self._cancel_handshake is None:
+            peer = transport.get_extra_info("peername")
+            if not self._admit_address(str(peer[0]) if peer else ""):
+                transport.abort()
+                return False
+        elif transport.get_extra_info("sslcontext") is None:
+            self._is_plaintext = True
+            self.monitor.plaintext_counts[self._port_kind] += 1
+        else:
+            transport.set_write_buffer_limits(MAX_UNSENT_TLS_BYTES)
+        sockets.enable_tcp_keepalive(transport.get_extra_info("socket"), self.monitor.tcp_keepalive)
+        return True
+
+    def end_connection(self) -> None:
+        self.monitor.limiter.remove_connection(self)
+        self.monitor.plaintext_counts[self._port_kind] -= self._is_plaintext
+
+    def admit_before_handshake(self, address: str, cancel_handshake: Callable[[], object]) -> bool:
+        """Count the connection before its TLS handshake. Return false if it must be dropped."""
+        self._cancel_handshake = cancel_handshake
+        return self._admit_address(address)
+
+    def finish_handshake(self) -> None:
+        self._cancel_handshake = None
+        if self.transport is None:
+            self.monitor.limiter.remove_connection(self)
+
+    def refuse_requests(self, error: Problem) -> None:
+        self.refusal_error = error
+
+    def _admit_address(self, address: str) -> bool:
+        self.peer = address
+        admitted, self.refusal_error = self.monitor.admit_client(self, self._port_kind, address)
+        return admitted
+
+    def terminate_connection(self, reason: ConnectionCloseReason, error: Problem | None = None) -> None:
+        """Close the connection, first sending ``error`` if the client is waiting for a response."""
+        log.debug("connection_ended", why=reason.value, peer=self.peer)
+        if self.transport is not None:
+            self.close_with_error(self.transport, error)
+        elif self._cancel_handshake is not None:
+            self._cancel_handshake()
+
+    def close_with_error(self, transport: asyncio.Transport, error: Problem | None) -> None:
+        raise NotImplementedError

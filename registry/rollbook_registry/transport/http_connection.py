@@ -18,8 +18,8 @@ from aiohttp import web
 from rollbook.errors import PROBLEM_CONTENT_TYPE
 from rollbook_common.net.aiohttp_connection import AiohttpConnection
 from rollbook_common.net.http_fast_path import FastPathConnection
+from rollbook_registry.transport.connection_monitor import LINGER_TIMEOUT, MonitoredConnection
 from rollbook_registry.transport.long_urls import RequestLineReader
-from rollbook_registry.transport.monitored_connection import LINGER_TIMEOUT, MonitoredConnection
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

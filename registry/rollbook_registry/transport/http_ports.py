@@ -4,10 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from typing import TYPE_CHECKING, Final, cast
 
 from aiohttp import web
 
+from rollbook.model.limits import MAX_BODY_BYTES
+from rollbook_common.net.browser_origin import is_allowed_host
+from rollbook_common.net.http_fast_path import FastPathParser
+from rollbook_registry.transport.connection_monitor import LINGER_TIMEOUT, MAX_HEADERS
+from rollbook_registry.transport.core.connection_limits import HttpPortKind
+from rollbook_registry.transport.http_connection import RegistryAiohttpConnection, RegistryHttpConnection
+from rollbook_registry.transport.long_urls import MAX_LINE_BYTES
 from rollbook_registry.transport.sockets import SocketAcceptor, open_listeners
 from rollbook_registry.transport.tls import HTTP_1, TlsAcceptor
 
@@ -16,11 +24,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.app.settings import RegistrySettings
-    from rollbook_registry.transport.connection_monitor import ConnectionMonitor
-    from rollbook_registry.transport.core.connection_limits import HttpPortKind
-    from rollbook_registry.transport.http_connection import RegistryHttpConnection
-    from rollbook_registry.transport.monitored_connection import MonitoredConnection
+    from rollbook_registry.transport.connection_monitor import ConnectionMonitor, MonitoredConnection
+    from rollbook_registry.transport.settings import TransportSettings
     from rollbook_registry.transport.tls import ServerCertificateFiles
 
 LISTEN_BACKLOG: Final = 4096
@@ -34,7 +39,7 @@ class HttpPorts:
 
     def __init__(
         self,
-        settings: RegistrySettings,
+        settings: TransportSettings,
         monitor: ConnectionMonitor,
         certificates: ServerCertificateFiles | None,
         stack: contextlib.AsyncExitStack,
@@ -57,8 +62,8 @@ class HttpPorts:
         runner = web.AppRunner(application, access_log=None, shutdown_timeout=SHUTDOWN_TIMEOUT)
         await runner.setup()
         self._stack.push_async_callback(runner.cleanup)
-        self._stack.push_async_callback(self._monitor.close_fast_connections)
-        make_connection = self.connections[port_kind] = self._monitor.make_connection_factory(
+        self._stack.push_async_callback(self._close_connections)
+        make_connection = self.connections[port_kind] = self._make_connection_factory(
             cast("web.Server", runner.server), port_kind, fast_path
         )
         with name_port_flag(host, port, f"--{port_kind.value}-port"):
@@ -69,12 +74,62 @@ class HttpPorts:
         )
         return number
 
+    def _make_connection_factory(
+        self,
+        server: web.Server,
+        port_kind: HttpPortKind,
+        try_handle_request: Callable[[FastPathRequest], bytes | Awaitable[bytes] | None] | None = None,
+    ) -> Callable[[], RegistryHttpConnection]:
+        settings, loop = self._settings, asyncio.get_running_loop()
+        hosts = settings.known_host_names
+
+        def accepts_headers(headers: dict[bytes, bytes]) -> bool:
+            return (
+                try_handle_request is not None
+                and b"origin" not in headers
+                and (hosts is None or is_allowed_host(headers.get(b"host"), hosts))
+            )
+
+        def create_aiohttp_protocol(connection: RegistryHttpConnection) -> RegistryAiohttpConnection:
+            return RegistryAiohttpConnection(
+                server,
+                connection,
+                loop=loop,
+                lingering_time=LINGER_TIMEOUT,
+                access_log=None,
+                max_line_size=MAX_LINE_BYTES,
+                max_field_size=MAX_LINE_BYTES,
+                max_headers=MAX_HEADERS,
+                # Never decompress request bodies. A small body could expand enormously, and a malformed one
+                # would be reported as an internal error.
+                auto_decompress=False,
+            )
+
+        return functools.partial(
+            RegistryHttpConnection,
+            FastPathParser(max_body=MAX_BODY_BYTES, accepts_headers=accepts_headers),
+            try_handle_request or (lambda _: None),
+            create_aiohttp_protocol,
+            batch=[],
+            monitor=self._monitor,
+            port_kind=port_kind,
+            # On the session port, quickly close idle connections that have not become sessions.
+            idle_timeout=(
+                settings.keepalive_timeout if port_kind is HttpPortKind.HTTP else 2 * settings.request_timeout
+            ),
+        )
+
+    async def _close_connections(self) -> None:
+        for connection in self._monitor.limiter:
+            if isinstance(connection, RegistryHttpConnection):
+                await connection.finish_and_close()
+
 
 async def serve_listeners(
     listeners: Sequence[socket.socket],
     make_connection: Callable[[], MonitoredConnection],
     protocols: tuple[str, ...],
-    settings: RegistrySettings,
+    settings: TransportSettings,
     certificates: ServerCertificateFiles | None,
     stack: contextlib.AsyncExitStack,
 ) -> None:

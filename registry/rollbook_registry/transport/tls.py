@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from rollbook_registry.transport.monitored_connection import MonitoredConnection
+    from rollbook_registry.transport.connection_monitor import MonitoredConnection
 
 
 log = structlog.get_logger("rollbook.connections")

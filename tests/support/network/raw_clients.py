@@ -50,7 +50,7 @@ class Raw:
 
 
 def counted(registry, name, **labels):
-    return registry.core.metrics.registry.get_sample_value(name, labels)
+    return registry.server.metrics.get_sample_value(name, labels)
 
 
 def fill(registry, instances=500):

@@ -11,8 +11,11 @@ import msgspec
 
 from rollbook import protocol
 from rollbook.client import Client
+from rollbook_registry.api.context import ApiContext
+from rollbook_registry.api.metrics import ApiMetrics
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.runtime.metrics import MetricsRegistry
 
 
 async def until(condition, timeout=10.0):
@@ -21,6 +24,11 @@ async def until(condition, timeout=10.0):
         assert time.monotonic() < deadline, f"never at line {condition.__code__.co_firstlineno}"
         await asyncio.sleep(0.005)
     return value
+
+
+def make_api_context(registry):
+    """Return the API context for a registry core that was created from `RegistrySettings` without a server."""
+    return ApiContext(registry=registry, settings=registry.settings, metrics=ApiMetrics(MetricsRegistry()))
 
 
 class Speaker:

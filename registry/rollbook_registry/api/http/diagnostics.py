@@ -25,9 +25,9 @@ from rollbook_registry.runtime.pacing import paced
 if TYPE_CHECKING:
     from aiohttp import web
 
+    from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.routes import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.diagnostics import PastEvent
     from rollbook_registry.replication.replicator import Replication
     from rollbook_registry.storage.core.interface import RecordStore
@@ -44,25 +44,26 @@ EVENT_LIMIT: Final = parameters.make_integer_parameter(
 
 
 async def collect_rejections(
-    registry: Registry, replication: Replication | None, viewer: ClientIdentity
+    context: ApiContext, replication: Replication | None, viewer: ClientIdentity
 ) -> RejectionReport:
     """Return the recent rejections on all replicas, with example clients only for an administrator."""
     reports = await collect_reports(
         replication,
         lambda others: others.ask_rejections(timeout=REPLICA_TIMEOUT),
-        lambda: RejectionReport(rejections=registry.metrics.rejections.list_rejections()),
+        lambda: RejectionReport(rejections=context.metrics.rejections.list_rejections()),
     )
     found = merge_rejections(r for report in reports.values() if report for r in report.rejections)
     # With --auth none and --nacos-auth true, the native API is open but configuration names are protected.
-    is_open = viewer.role is Role.UNRESTRICTED and not registry.settings.needs_login
+    is_open = viewer.role is Role.UNRESTRICTED and not context.settings.needs_login
     if not is_open and viewer.role not in {Role.ADMINISTRATOR, Role.OPERATOR}:
         found = [msgspec.structs.replace(rejection, client="", error="") for rejection in found]
     return RejectionReport(rejections=found, missing_replicas=[o for o in reports if reports[o] is None])
 
 
 class DiagnosticsApi:
-    def __init__(self, registry: Registry, replication: Replication | None, store: RecordStore) -> None:
-        self._registry = registry
+    def __init__(self, context: ApiContext, replication: Replication | None, store: RecordStore) -> None:
+        self._context = context
+        self._registry = context.registry
         self._replication = replication
         self._store = store
 
@@ -174,7 +175,7 @@ class DiagnosticsApi:
         Only administrators receive an example client and its error.
         """
         viewer = await authenticate_request(request)
-        return make_json_response(await collect_rejections(self._registry, self._replication, viewer))
+        return make_json_response(await collect_rejections(self._context, self._replication, viewer))
 
     async def describe_cluster(self, _: web.Request, __: ParameterValues) -> web.Response:
         """Get the status of the registry's replicas.

@@ -50,11 +50,11 @@ if TYPE_CHECKING:
     from rollbook.filters import InstanceFilter
     from rollbook.model import EntryRef
     from rollbook_common.net.http_fast_path import FastPathRequest
+    from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.long_polls import LongPolls
     from rollbook_registry.api.http.records import RecordsApi
     from rollbook_registry.api.http.routes import FastPathReply, ImmediateHandler, ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.catalog import Catalog
 
 MAX_SERVICE_PAGE_SIZE: Final = 1000
@@ -160,12 +160,13 @@ class InstanceChange(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class InstancesApi:
-    def __init__(self, registry: Registry, records_api: RecordsApi, long_polls: LongPolls) -> None:
-        self._registry = registry
+    def __init__(self, context: ApiContext, records_api: RecordsApi, long_polls: LongPolls) -> None:
+        self._registry = context.registry
+        self._namespace_rules = context.settings.namespace_rules
         self._records_api = records_api
-        self._list_cache = ServiceListCache(registry)
+        self._list_cache = ServiceListCache(context)
         self._long_polls = long_polls
-        self._heartbeat_counts = registry.metrics.heartbeats.counts
+        self._heartbeat_counts = context.metrics.heartbeats.counts
 
     def routes(self) -> list[Route]:
         instances = "/services/{service}/instances"
@@ -411,7 +412,7 @@ class InstancesApi:
 
     def _check_ephemeral(self, identity: ClientIdentity, entry: Entry, ref: EntryRef) -> None:
         permissions.check_can_act_for_owner(identity, entry.owner)
-        permissions.check_can_register_in_service(identity, entry.service_key, self._registry.namespace_rules)
+        permissions.check_can_register_in_service(identity, entry.service_key, self._namespace_rules)
         self._registry.catalog.check_not_refused_by_operator(ref)
 
     def _register_ephemeral(self, identity: ClientIdentity, entry: Entry) -> HttpReply:
@@ -453,7 +454,7 @@ class InstancesApi:
         self, identity: ClientIdentity, lease: LeaseId, ref: EntryRef, term: int, body: bytes
     ) -> HttpReply:
         permissions.check_can_act_for_owner(identity, ref.owner)
-        permissions.check_can_register_in_service(identity, ref.service_key, self._registry.namespace_rules)
+        permissions.check_can_register_in_service(identity, ref.service_key, self._namespace_rules)
         sent_entry = None
         if body:
             sent_entry = decode_json_body(body, InstanceBody).build_validated_entry(ref.service_key)

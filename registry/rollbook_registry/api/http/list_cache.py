@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.discovery.registry import Registry
+    from rollbook_registry.api.context import ApiContext
     from rollbook_registry.naming.services import Service
 
 MAX_CACHED_QUERIES: Final = 64
@@ -62,8 +62,9 @@ class EncodedListCache(Generic[Query]):
 
     default_query: Query
 
-    def __init__(self, registry: Registry) -> None:
-        self._registry = registry
+    def __init__(self, context: ApiContext) -> None:
+        registry = self._registry = context.registry
+        self._max_bytes = context.settings.max_list_cache
         self._subscriptions = registry.subscriptions
         self._cached: OrderedDict[ServiceKey, _CachedLists] = OrderedDict()
         self._loading: dict[tuple[ServiceKey, Query, int, bool], asyncio.Task[bytes | None]] = {}
@@ -163,7 +164,7 @@ class EncodedListCache(Generic[Query]):
         self._cached[key] = cached
         self._cached.move_to_end(key)
         self.cached_bytes += len(data) + ENTRY_OVERHEAD_BYTES
-        while self.cached_bytes > self._registry.settings.max_list_cache:
+        while self.cached_bytes > self._max_bytes:
             self._evict_service(next(iter(self._cached)))
 
     def _evict_service(self, key: ServiceKey) -> None:

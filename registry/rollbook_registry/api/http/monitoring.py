@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 
     from rollbook_registry.api.http.requests import Availability
     from rollbook_registry.api.http.routes import ParameterValues
-    from rollbook_registry.metrics import RegistryMetrics
     from rollbook_registry.replication.replicator import Replication
+    from rollbook_registry.runtime.metrics import MetricsRegistry
 
 _METRICS: Final = ResponseSpec(
     status=200, description="Metrics in the Prometheus text format.", type=str, content_type=TEXT
@@ -29,7 +29,7 @@ _UNHEALTHY: Final = ResponseSpec(
 class MonitoringApi:
     def __init__(
         self,
-        metrics: RegistryMetrics,
+        metrics: MetricsRegistry,
         availability: Availability,
         replication: Replication | None,
         *,
@@ -58,7 +58,7 @@ class MonitoringApi:
         The response uses the OpenMetrics format if the `Accept` header requests it.
         """
         accept = ",".join(request.headers.getall("Accept", ()))
-        body, content_type = encode_metrics(self._metrics.registry, accept)
+        body, content_type = encode_metrics(self._metrics, accept)
         return web.Response(body=body, headers={"Content-Type": content_type})
 
     async def readyz(self, request: web.Request, values: ParameterValues) -> web.Response:

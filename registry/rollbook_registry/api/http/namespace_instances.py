@@ -22,15 +22,15 @@ if TYPE_CHECKING:
 
     from rollbook.filters import InstanceFilter
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.routes import ParameterValues
-    from rollbook_registry.discovery.registry import Registry
 
 
 class NamespaceInstancesApi:
-    def __init__(self, registry: Registry) -> None:
-        self._services = registry.catalog.services
+    def __init__(self, context: ApiContext) -> None:
+        self._services = context.registry.catalog.services
         # Used only as an encoder. Caching the results of a bulk query would evict frequently requested lists.
-        self._lists = ServiceListCache(registry)
+        self._lists = ServiceListCache(context)
 
     def routes(self) -> list[Route]:
         return [

@@ -65,11 +65,11 @@ from rollbook_registry.runtime.steps import sort_in_steps
 if TYPE_CHECKING:
     from rollbook.model import EntryRef
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.routes import ParameterValues, RouteParameter
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.discovery.record_writer import RecordWriter
-    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.storage.core.record_kind import RecordChange
     from rollbook_registry.storage.record_service import RecordService
@@ -218,13 +218,14 @@ class RecordsApi:
 
     def __init__(
         self,
-        registry: Registry,
+        context: ApiContext,
         record_service: RecordService,
         record_writer: RecordWriter,
         configs: ConfigCenter,
     ) -> None:
         self._configs = configs
-        self._registry = registry
+        registry = self._registry = context.registry
+        self._namespace_rules = context.settings.namespace_rules
         self._records = registry.catalog.durable_records
         self._record_service = record_service
         self._record_writer = record_writer
@@ -313,7 +314,7 @@ class RecordsApi:
         """Apply the same namespace rules to a custom resource as to pods in its Kubernetes namespace."""
         kubernetes_namespace = request.headers.get(KUBERNETES_NAMESPACE_HEADER)
         if kubernetes_namespace is not None:
-            self._registry.namespace_rules.check_registration(kubernetes_namespace, key)
+            self._namespace_rules.check_registration(kubernetes_namespace, key)
 
     # --- persistent instances --------------------------------------------------------------------------
 

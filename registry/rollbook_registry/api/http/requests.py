@@ -22,6 +22,7 @@ from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook.model.records import EPOCH_HEADER
 from rollbook_common.api.rejections import PROBE_HEADER
 from rollbook_common.net.browser_origin import check_browser_origin, is_allowed_host
+from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.http.routes import HttpReply
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import (
@@ -30,7 +31,6 @@ from rollbook_registry.auth.core.identity import (
     UNRESTRICTED_CLIENT,
     ClientIdentity,
 )
-from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.transport.http_connection import RegistryHttpConnection, get_connection
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class Availability:
         self.unavailable_reason = ""
 
 
-REGISTRY_KEY: Final = web.AppKey("registry", Registry)
+CONTEXT_KEY: Final = web.AppKey("context", ApiContext)
 AUTHENTICATOR_KEY: Final[web.AppKey[Authenticator | None]] = web.AppKey("authenticator")
 
 AVAILABILITY_KEY: Final = web.AppKey("availability", Availability)
@@ -86,14 +86,14 @@ _ERROR_CODE_OF_STATUS: Final = {404: "not_found", 405: "method_not_allowed", 413
 
 
 def make_application(
-    registry: Registry, authenticator: Authenticator | None, availability: Availability
+    context: ApiContext, authenticator: Authenticator | None, availability: Availability
 ) -> web.Application:
     """Create the aiohttp application for one port. The caller adds the routes."""
     application = web.Application(middlewares=[handle_errors], client_max_size=MAX_BODY_BYTES)
-    application[REGISTRY_KEY] = registry
+    application[CONTEXT_KEY] = context
     application[AUTHENTICATOR_KEY] = authenticator
     application[ERROR_ENCODERS_KEY] = {}
-    application[KNOWN_HOSTS_KEY] = registry.settings.known_host_names
+    application[KNOWN_HOSTS_KEY] = context.settings.known_host_names
     application[AVAILABILITY_KEY] = availability
     return application
 
@@ -118,10 +118,10 @@ def record_http_rejection(request: web.Request, problem: Problem) -> None:
     agent = request.headers.get("User-Agent", "")
     if agent.startswith("Mozilla/") or PROBE_HEADER in request.headers:
         return
-    registry = request.app[REGISTRY_KEY]
-    if _first_path_segment(request) == "nacos" and not registry.settings.serves_nacos_http:
+    context = request.app[CONTEXT_KEY]
+    if _first_path_segment(request) == "nacos" and not context.settings.serves_nacos_http:
         problem = Problem("not_supported", "the Nacos HTTP API is disabled (--nacos-http)")
-    registry.metrics.rejections.record_rejection(problem, request.remote or "", agent)
+    context.metrics.rejections.record_rejection(problem, request.remote or "", agent)
 
 
 def _make_error_response(request: web.Request, problem: Problem) -> web.Response:
@@ -151,7 +151,7 @@ async def handle_errors(
             response.force_close()
         return response  # noqa: TRY300  # an else block would look like another error case
     except Problem as problem:
-        request.app[REGISTRY_KEY].metrics.refusals.labels(problem.code).inc()
+        request.app[CONTEXT_KEY].metrics.count_refusal(problem.code)
         return _make_error_response(request, problem)
     except web.HTTPException as error:
         if error.status < web.HTTPBadRequest.status_code:
@@ -277,7 +277,7 @@ def _check_operator_epoch(request: web.Request) -> None:
         return
     if not (epoch.isascii() and epoch.isdigit() and len(epoch) <= _MAX_EPOCH_DIGITS):
         raise bad_value(EPOCH_HEADER, epoch, "a non-negative integer")
-    request.app[REGISTRY_KEY].catalog.check_operator_epoch(int(epoch))
+    request.app[CONTEXT_KEY].registry.catalog.check_operator_epoch(int(epoch))
 
 
 async def read_request_body(request: web.Request) -> bytes:
@@ -290,7 +290,7 @@ async def read_request_body(request: web.Request) -> bytes:
         return await request.read()
     if (request.content_length or 0) > request.client_max_size:
         raise web.HTTPRequestEntityTooLarge(request.client_max_size, request.content_length or 0)
-    limit = request.app[REGISTRY_KEY].settings.request_timeout
+    limit = request.app[CONTEXT_KEY].settings.request_timeout
     try:
         async with asyncio.timeout(limit):
             return await request.read()

@@ -14,6 +14,7 @@ import msgspec
 from rollbook.model import Entry, check_entry
 from rollbook.model.identifiers import DEFAULT_CLUSTER, NO_PORT, format_url_host
 from rollbook.model.limits import MAX_WEIGHT
+from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
 from rollbook_registry.api.nacos.service_info import ServiceInfoCache
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import LeaseId, ServiceKey
     from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.discovery.record_writer import RecordWriter
-    from rollbook_registry.discovery.registry import Registry
 
 
 class NacosSubscription(NamedTuple):
@@ -70,7 +70,7 @@ class ConnectedClient(NamedTuple):
 
 
 @dataclass(kw_only=True, eq=False)
-class NacosContext:
+class NacosContext(ApiContext):
     """The state shared by all Nacos APIs.
 
     Attributes:
@@ -78,7 +78,6 @@ class NacosContext:
         client_sources: Functions that yield the currently connected clients.
     """
 
-    registry: Registry
     record_writer: RecordWriter
     configs: ConfigCenter
     ref_times: LastRefTimes
@@ -90,7 +89,7 @@ class NacosContext:
     @classmethod
     def create_nacos_context(
         cls,
-        registry: Registry,
+        api: ApiContext,
         record_writer: RecordWriter,
         configs: ConfigCenter,
         *,
@@ -100,12 +99,14 @@ class NacosContext:
         """Create the context. ``clock`` and ``floor`` are passed to :class:`LastRefTimes`."""
         times = LastRefTimes(clock, floor=floor)
         return cls(
-            registry=registry,
+            registry=api.registry,
+            settings=api.settings,
+            metrics=api.metrics,
             record_writer=record_writer,
             configs=configs,
             ref_times=times,
-            service_info_cache=ServiceInfoCache(registry, times),
-            service_persistence=ServicePersistence(registry),
+            service_info_cache=ServiceInfoCache(api, times),
+            service_persistence=ServicePersistence(api.registry),
         )
 
     def iter_subscriptions(self) -> Iterator[NacosSubscription]:

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
-    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.services import Service
 
 CACHE_MILLIS: Final = 10_000
@@ -97,8 +97,8 @@ class ServiceInfoQuery(NamedTuple):
 class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
     default_query = ServiceInfoQuery(NacosTransport.HTTP)
 
-    def __init__(self, registry: Registry, ref_times: LastRefTimes) -> None:
-        super().__init__(registry)
+    def __init__(self, context: ApiContext, ref_times: LastRefTimes) -> None:
+        super().__init__(context)
         self._ref_times = ref_times
 
     def encode_list(self, key: ServiceKey, query: ServiceInfoQuery) -> bytes:

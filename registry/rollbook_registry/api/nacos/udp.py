@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.api.metrics import ApiMetrics
     from rollbook_registry.api.nacos.common import NacosContext
     from rollbook_registry.discovery.subscriptions.udp_push import UdpSubscriptions
-    from rollbook_registry.metrics import RegistryMetrics
     from rollbook_registry.naming.service_filter import ServiceFilter
 
 MIN_GZIP_BYTES: Final = 1024
@@ -102,7 +102,7 @@ class NacosUdpCodec:
 
 
 class NacosUdpSubscribers:
-    def __init__(self, subscriptions: UdpSubscriptions, metrics: RegistryMetrics) -> None:
+    def __init__(self, subscriptions: UdpSubscriptions, metrics: ApiMetrics) -> None:
         self._subscriptions = subscriptions
         self._metrics = metrics
 

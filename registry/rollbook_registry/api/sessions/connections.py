@@ -23,7 +23,8 @@ from rollbook_registry.api.http.requests import authenticate_request
 from rollbook_registry.api.http.routes import ResponseSpec, Route
 from rollbook_registry.api.sessions.config_requests import ConfigRequestQueue
 from rollbook_registry.api.sessions.core.configs import ConfigFrames, ConfigServices
-from rollbook_registry.api.sessions.core.messages import RegistrySession, SessionTransport
+from rollbook_registry.api.sessions.core.messages import RegistrySession
+from rollbook_registry.api.sessions.core.transport import SessionTransport
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.events import PodsEnded
@@ -43,11 +44,11 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.routes import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.discovery.subscriptions.subscriptions import Subscriber
     from rollbook_registry.runtime.steps import Steps
     from rollbook_registry.transport.websocket import ServerWebSocket
@@ -91,8 +92,9 @@ SESSION_ENCODINGS: Final = {
 
 
 class SessionServer:
-    def __init__(self, registry: Registry, configs: ConfigCenter | None = None) -> None:
-        self._registry = registry
+    def __init__(self, context: ApiContext, configs: ConfigCenter | None = None) -> None:
+        self._context = context
+        registry = self._registry = context.registry
         self._access = (
             configs.access.services if configs is not None and configs.access.services.is_enforced else None
         )
@@ -104,7 +106,7 @@ class SessionServer:
         self._connections: dict[SessionConnection, None] = {}
         self._stop_reason = ""
         self._redirected_at = -REDIRECT_DURATION
-        self._check_interval = min(1.0, registry.settings.ack_timeout / 4, registry.settings.idle_timeout / 4)
+        self._check_interval = min(1.0, context.settings.ack_timeout / 4, context.settings.idle_timeout / 4)
         self._timers: TimerWheel[SessionConnection] = TimerWheel(time.monotonic(), tick=self._check_interval)
         self._overdue_acks: dict[tuple[Subscriber, ServiceKey], float] = {}
         registry.listeners[PodsEnded].append(self._announce_ended_pods)
@@ -139,7 +141,7 @@ class SessionServer:
                 "not_ready",
                 "this replica is not accepting new sessions; connect to another replica or retry later",
             )
-        limit = self._registry.settings.max_sessions
+        limit = self._context.settings.max_sessions
         if len(self._connections) >= limit:
             raise Problem(
                 "registry_full", f"the registry has reached its limit of {limit} sessions (--max-sessions)"
@@ -165,7 +167,7 @@ class SessionServer:
 
     def _add_connection(self, socket: ServerWebSocket, identity: ClientIdentity) -> SessionConnection:
         connection = SessionConnection(
-            self._registry,
+            self._context,
             socket,
             identity,
             on_closed=self._remove_connection,
@@ -204,7 +206,7 @@ class SessionServer:
         An idle or unacknowledged session is closed only on the second consecutive check. If this process was
         stalled, that gives it time to read the messages that arrived during the stall.
         """
-        settings = self._registry.settings
+        settings = self._context.settings
         now, wall = time.monotonic(), time.time()
         for connection in self._timers.pop_due_keys(now):
             if connection.token_expires <= wall:
@@ -227,7 +229,7 @@ class SessionServer:
         self._overdue_acks = overdue
 
     def _schedule_session_check(self, connection: SessionConnection) -> None:
-        at = connection.last_message_at + self._registry.settings.idle_timeout
+        at = connection.last_message_at + self._context.settings.idle_timeout
         if connection.token_expires < math.inf:
             at = min(at, time.monotonic() + connection.token_expires - time.time())
         # Wait at least one interval, so that pending messages are read before the next check.
@@ -293,8 +295,8 @@ class SessionConnection(SessionTransport):
     """Connects a session to its WebSocket, and buffers responses while the client is not reading."""
 
     __slots__ = (
+        "_context",
         "_on_closed",
-        "_registry",
         "_socket",
         "_unsent",
         "_unsent_bytes",
@@ -306,7 +308,7 @@ class SessionConnection(SessionTransport):
 
     def __init__(
         self,
-        registry: Registry,
+        context: ApiContext,
         socket: ServerWebSocket,
         identity: ClientIdentity,
         *,
@@ -317,11 +319,11 @@ class SessionConnection(SessionTransport):
         encoding = SESSION_ENCODINGS[socket.subprotocol]
         super().__init__(
             encoding,
-            max_subscriptions=registry.settings.max_subscriptions,
-            max_patterns=registry.settings.max_patterns,
+            max_subscriptions=context.settings.max_subscriptions,
+            max_patterns=context.settings.max_patterns,
         )
         self.blocked = socket.blocked
-        self._registry = registry
+        self._context = context
         self._socket = socket
         self._on_closed = on_closed
         self._unsent: list[bytes] = []
@@ -330,7 +332,7 @@ class SessionConnection(SessionTransport):
         self.is_caller = identity.role not in {Role.BRIDGE, Role.OPERATOR}
         self.idle_since = -math.inf
         self.session = RegistrySession(
-            registry,
+            context,
             identity,
             codec=encoding.codec,
             transport=self,
@@ -348,7 +350,7 @@ class SessionConnection(SessionTransport):
 
     def end_connection(self, code: SessionCloseCode, reason: str) -> None:
         if self._socket.open:
-            self._registry.metrics.sessions_closed.labels(code.name.lower()).inc()
+            self._context.metrics.sessions_closed.labels(code.name.lower()).inc()
             log.info(
                 "session_ended",
                 why=code.name.lower(),
@@ -366,7 +368,7 @@ class SessionConnection(SessionTransport):
         return self.session.describe_client(), self.client_ip
 
     def record_rejection(self, problem: Problem) -> None:
-        self._registry.metrics.rejections.record_rejection(
+        self._context.metrics.rejections.record_rejection(
             problem, self.client_ip, self.session.describe_client()
         )
 
@@ -433,7 +435,7 @@ class SessionConnection(SessionTransport):
             unsent, self._unsent, self._unsent_bytes = self._unsent, [], 0
             self._socket.write_frame(b"".join(unsent))
         self._resume_reading()
-        self._registry.subscriptions.resume_subscriber(self)
+        self._context.registry.subscriptions.resume_subscriber(self)
         self.session.resume_configs()
 
     def hold_requests(self) -> None:

@@ -27,8 +27,8 @@ from rollbook_registry.auth.core.service_roles import ServiceAccess
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.auth.core import role_records
+    from rollbook_registry.auth.core.settings import AuthSettings
     from rollbook_registry.storage.core.record_kind import RecordChange
 
 __all__ = ["READ", "WRITE", "ConfigAccess"]
@@ -42,7 +42,7 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
     """
 
     def __init__(
-        self, settings: RegistrySettings, *, check_records_known: Callable[[], None] = lambda: None
+        self, settings: AuthSettings, *, check_records_known: Callable[[], None] = lambda: None
     ) -> None:
         """``check_records_known`` must raise `Problem` until the roles have been loaded."""
         super().__init__(settings, check_records_known)

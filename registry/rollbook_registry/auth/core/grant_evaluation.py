@@ -21,7 +21,7 @@ from rollbook_registry.auth.core.user_records import UserChange
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
-    from rollbook_registry.app.settings import RegistrySettings
+    from rollbook_registry.auth.core.settings import AuthSettings
     from rollbook_registry.storage.core.record_kind import RecordChange
 
 Key = TypeVar("Key", bound=tuple[str, str, str])
@@ -181,7 +181,7 @@ class RoleBasedAccess(Generic[Key]):
         is_open: Whether every client has full access, in which case roles have no effect.
     """
 
-    def __init__(self, settings: RegistrySettings, check_records_known: Callable[[], None]) -> None:
+    def __init__(self, settings: AuthSettings, check_records_known: Callable[[], None]) -> None:
         # With --auth none and --nacos-auth true, the native API is open but configurations stay protected.
         self.is_open = not settings.needs_identity and not settings.needs_login
         self._check_records_known = check_records_known

@@ -22,8 +22,8 @@ from rollbook_registry.naming.service_filter import any_service
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.auth.core import role_records
+    from rollbook_registry.auth.core.settings import AuthSettings
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.storage.core.record_kind import RecordChange
 
@@ -40,7 +40,7 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
         change_listeners: Called when permissions may have changed, to recheck open subscriptions.
     """
 
-    def __init__(self, settings: RegistrySettings, check_records_known: Callable[[], None]) -> None:
+    def __init__(self, settings: AuthSettings, check_records_known: Callable[[], None]) -> None:
         super().__init__(settings, check_records_known)
         self.is_enforced = settings.service_roles
         self.change_listeners: list[Callable[[], None]] = []

@@ -28,7 +28,6 @@ from rollbook_registry.configs.core.search import ConfigFilter, make_name_patter
 from rollbook_registry.configs.gray_releases import search_gray_releases
 from rollbook_registry.console.api_calls import make_config_call
 from rollbook_registry.console.configs.masking import guess_format
-from rollbook_registry.console.configs.selection import find_selected
 from rollbook_registry.console.page import Page
 from rollbook_registry.console.rendering import SECURITY_HEADERS
 from rollbook_registry.console.views.config_text import (
@@ -439,3 +438,27 @@ def _name_side(config: StoredConfig, with_key: bool) -> str:  # noqa: FBT001
     key, gray = config.key
     name = f"regular version {config.record.version}" if gray == FORMAL else f"gray release {gray}"
     return f"{name} of {key}" if with_key else name
+
+
+async def find_selected(center: ConfigCenter, request: PageRequest) -> list[StoredConfig]:
+    """Return the configurations named by the ``config`` parameters (``NAMESPACE/GROUP/DATAID``)."""
+    center.check_enabled()
+    keys = [_parse_key(name) for name in dict.fromkeys(request.http.query.getall("config", []))]
+    # Wait only once, so that all configurations come from the same state of the catalog.
+    await center.confirm_current()
+    found = []
+    for key in keys:
+        center.access.check_access(request.viewer, key, READ)
+        config = center.catalog.find_version(VersionKey(key))
+        if config is None:
+            raise Problem("not_found", f"configuration {key} not found")
+        found.append(config)
+    if not found:
+        raise bad_value("config", "", "at least one configuration selected from the list")
+    return found
+
+
+def _parse_key(name: str) -> ConfigKey:
+    namespace, _, rest = name.partition("/")
+    group, _, data_id = rest.partition("/")
+    return make_config_key(data_id, namespace=namespace, group=group)

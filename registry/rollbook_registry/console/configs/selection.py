@@ -7,24 +7,21 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from rollbook.errors import Problem, bad_value
-from rollbook.model.configs import make_config_key
+from rollbook.errors import bad_value
 from rollbook.model.identifiers import check_namespace
 from rollbook_common.program.wording import format_count
-from rollbook_registry.auth.core.config_access import READ, WRITE
-from rollbook_registry.configs.core.records import VersionKey
+from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.core.write_request import MAX_WRITES
 from rollbook_registry.console.action_pages import Action, compute_version
 from rollbook_registry.console.api_calls import ApiCall
+from rollbook_registry.console.configs.pages import find_selected
 from rollbook_registry.console.page import Page
 
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from rollbook.model.configs import ConfigKey
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.console.action_pages import ActionPages
     from rollbook_registry.console.configs.imports import ConfigImport
     from rollbook_registry.console.page import PageRequest
@@ -87,27 +84,3 @@ class ConfigSelection:
                 ("a selection in which no two configurations have the same group and data ID"),
             )
         return await self._import.show_copy(request, namespace, configs)
-
-
-async def find_selected(center: ConfigCenter, request: PageRequest) -> list[StoredConfig]:
-    """Return the configurations named by the ``config`` parameters (``NAMESPACE/GROUP/DATAID``)."""
-    center.check_enabled()
-    keys = [_parse_key(name) for name in dict.fromkeys(request.http.query.getall("config", []))]
-    # Wait only once, so that all configurations come from the same state of the catalog.
-    await center.confirm_current()
-    found = []
-    for key in keys:
-        center.access.check_access(request.viewer, key, READ)
-        config = center.catalog.find_version(VersionKey(key))
-        if config is None:
-            raise Problem("not_found", f"configuration {key} not found")
-        found.append(config)
-    if not found:
-        raise bad_value("config", "", "at least one configuration selected from the list")
-    return found
-
-
-def _parse_key(name: str) -> ConfigKey:
-    namespace, _, rest = name.partition("/")
-    group, _, data_id = rest.partition("/")
-    return make_config_key(data_id, namespace=namespace, group=group)

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from rollbook.model import Entry, EntryRef
     from rollbook.model.records import Check
     from rollbook_registry.discovery.checks.core.schedule import DueCheck
-    from rollbook_registry.metrics import CheckMetrics
+    from rollbook_registry.discovery.checks.metrics import CheckMetrics
 
 log = structlog.get_logger("rollbook.checks")
 

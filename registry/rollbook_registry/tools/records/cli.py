@@ -2,7 +2,7 @@
 
 The command accesses the store directly instead of using the HTTP API, so it works whether or not a registry
 is running. A running registry locks its SQLite database; in that case, the command goes through the
-registry's Unix socket (see `stores.local_socket`).
+registry's Unix socket (see `storage.sqlite.local_socket`).
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from rollbook_common.program import logs
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.command_group import CommandGroup
 from rollbook_common.settings.declarations import list_settings
-from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.checked_etcd import make_etcd_store_without_copy
 from rollbook_registry.storage.core.codec import UnreadableRecord
@@ -40,6 +39,7 @@ from rollbook_registry.storage.move_state import (
     read_marker,
     remove_marker,
 )
+from rollbook_registry.storage.settings import StorageSettings
 from rollbook_registry.storage.sqlite.local_socket import SocketStore, store_socket_path
 from rollbook_registry.storage.sqlite.store import MOVED_SUFFIX, RECORDS_FILE, SqliteStore
 from rollbook_registry.tools.records.digests import IndexedStore, find_equivalent_keys, list_differing_keys
@@ -74,7 +74,7 @@ _PLACE_HELP: Final = (
 @contextlib.asynccontextmanager
 async def open_place(
     place: str,
-    settings: RegistrySettings,
+    settings: StorageSettings,
     *,
     sink: Callable[[Sequence[KeyChange]], None] | None = None,
     use_socket: bool = True,
@@ -99,7 +99,7 @@ async def open_place(
 
 @contextlib.asynccontextmanager
 async def open_records(
-    place: str, settings: RegistrySettings, *, use_socket: bool = True
+    place: str, settings: StorageSettings, *, use_socket: bool = True
 ) -> AsyncIterator[IndexedStore]:
     """Open a store and compute the digests of its records."""
     digests: dict[str, bytes] = {}
@@ -117,11 +117,11 @@ async def open_records(
         yield IndexedStore(store, digests)
 
 
-def _resolve_place(place: str, settings: RegistrySettings) -> str:
+def _resolve_place(place: str, settings: StorageSettings) -> str:
     return place or (ETCD_PLACE if settings.etcd_endpoints else str(settings.data_dir / RECORDS_FILE))
 
 
-def _make_store_for_place(place: str, settings: RegistrySettings) -> RecordStore:
+def _make_store_for_place(place: str, settings: StorageSettings) -> RecordStore:
     if place != ETCD_PLACE:
         return SqliteStore(Path(place), setting="PLACE", timeout=settings.store_timeout)
     if not settings.etcd_endpoints:
@@ -129,7 +129,7 @@ def _make_store_for_place(place: str, settings: RegistrySettings) -> RecordStore
     return make_etcd_store_without_copy(settings)
 
 
-def _find_missing_file(place: str, settings: RegistrySettings) -> Path | None:
+def _find_missing_file(place: str, settings: StorageSettings) -> Path | None:
     """Return the path of the database if it does not exist. Opening the store would create it."""
     if place == ETCD_PLACE or (not place and settings.etcd_endpoints):
         return None
@@ -138,8 +138,8 @@ def _find_missing_file(place: str, settings: RegistrySettings) -> Path | None:
 
 
 def _add_store_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    for item in reversed(list_settings(RegistrySettings)):
-        if item.field.startswith("etcd_") or item.field in {"data_dir", "store_timeout"}:
+    for item in reversed(list_settings(StorageSettings)):
+        if item.field != "records_moved_notice":
             function = click.option(
                 item.flag,
                 item.field,
@@ -153,10 +153,10 @@ def _add_store_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _run_records_command(
-    work: Callable[[RegistrySettings], Coroutine[Any, Any, str]], values: Mapping[str, Any]
+    work: Callable[[StorageSettings], Coroutine[Any, Any, str]], values: Mapping[str, Any]
 ) -> str:
     try:
-        return asyncio.run(work(RegistrySettings(auth="none", **values)))
+        return asyncio.run(work(StorageSettings(**values)))
     except Problem as problem:
         raise click.ClickException(problem.detail) from None
     except OSError as error:
@@ -184,7 +184,7 @@ def export(place: str, **values: Any) -> None:
     Keep the output secret: it contains password hashes and the key that signs tokens.
     """
 
-    async def work(settings: RegistrySettings) -> str:
+    async def work(settings: StorageSettings) -> str:
         _check_place_exists(place, settings)
         encoder = ExportEncoder()
         async with open_place(place, settings) as store, contextlib.aclosing(store.read_pages()) as pages:
@@ -241,7 +241,7 @@ def import_(
     If the input is a pipe, new and changed records are buffered in the data directory until they are written.
     """
 
-    async def work(settings: RegistrySettings) -> str:
+    async def work(settings: StorageSettings) -> str:
         directory = _choose_spool_directory(place, settings)
         wanted = ImportInput(sys.stdin.buffer, spool_directory=directory, keep_unreadable=keep_unreadable)
         with contextlib.closing(wanted):
@@ -266,7 +266,7 @@ def import_(
     click.echo(_run_records_command(work, values), err=True)
 
 
-def _choose_spool_directory(place: str, settings: RegistrySettings) -> Path:
+def _choose_spool_directory(place: str, settings: StorageSettings) -> Path:
     """Prefer the data directory, which is the only writable directory in the registry's pod."""
     place = _resolve_place(place, settings)
     directory = settings.data_dir if place == ETCD_PLACE else Path(place).parent
@@ -276,7 +276,7 @@ def _choose_spool_directory(place: str, settings: RegistrySettings) -> Path:
     return directory
 
 
-async def _peek_at_digests(place: str, settings: RegistrySettings) -> Mapping[str, bytes]:
+async def _peek_at_digests(place: str, settings: StorageSettings) -> Mapping[str, bytes]:
     """Return the digests in PLACE if it can be opened now. The command that feeds the pipe may lock it."""
     if _find_missing_file(place, settings) is None:
         try:
@@ -323,7 +323,7 @@ def move(file: Path, place: str, *, prefer: Side | None, if_empty: bool, **value
         click.echo(f"{file} does not exist; nothing to move", err=True)
         return
 
-    async def work(settings: RegistrySettings) -> str:
+    async def work(settings: StorageSettings) -> str:
         mover = _make_mover(file, place, settings, prefer=prefer)
         plan = await mover.move_out(open_records(place, settings), if_empty=if_empty)
         if plan is None:
@@ -349,7 +349,7 @@ def move_back(file: Path, place: str, *, prefer: Side | None, **values: Any) -> 
     registry's local copy (etcd-copy.db) instead, or 'none' to let the registry start without the records.
     """
 
-    async def work(settings: RegistrySettings) -> str:
+    async def work(settings: StorageSettings) -> str:
         mover = _make_mover(file, place, settings, prefer=prefer)
         if place != NO_PLACE and _find_missing_file(place, settings) and not find_other_place(file):
             return f"{place} does not exist, and the records have not left {file}; nothing to move"
@@ -362,7 +362,7 @@ def move_back(file: Path, place: str, *, prefer: Side | None, **values: Any) -> 
     click.echo(_run_records_command(work, values), err=True)
 
 
-def _make_mover(file: Path, place: str, settings: RegistrySettings, *, prefer: Side | None) -> Mover:
+def _make_mover(file: Path, place: str, settings: StorageSettings, *, prefer: Side | None) -> Mover:
     place = _resolve_place(place, settings)
     if place == ETCD_PLACE:
         place = describe_etcd(settings.etcd_endpoints, settings.etcd_prefix)
@@ -377,7 +377,7 @@ def _make_mover(file: Path, place: str, settings: RegistrySettings, *, prefer: S
     )
 
 
-def _check_place_exists(place: str, settings: RegistrySettings) -> None:
+def _check_place_exists(place: str, settings: StorageSettings) -> None:
     if (file := _find_missing_file(place, settings)) is not None:
         moved_to = read_marker(file)
         raise click.UsageError(
@@ -386,7 +386,7 @@ def _check_place_exists(place: str, settings: RegistrySettings) -> None:
 
 
 @contextlib.asynccontextmanager
-async def _open_existing_records(place: str, settings: RegistrySettings) -> AsyncIterator[IndexedStore]:
+async def _open_existing_records(place: str, settings: StorageSettings) -> AsyncIterator[IndexedStore]:
     _check_place_exists(place, settings)
     async with open_records(place, settings) as opened:
         yield opened

@@ -7,7 +7,7 @@ Output is flushed once per event loop iteration. Calls with large messages take 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final, Protocol, cast
 
 import structlog
 
@@ -24,16 +24,17 @@ from rollbook_common.grpc.framing import (
 )
 from rollbook_common.grpc.http2 import DEFAULT_WINDOW
 from rollbook_common.grpc.status import GrpcStatus
+from rollbook_registry.transport.connection_monitor import LINGER_TIMEOUT, MonitoredConnection
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from rollbook_registry.transport.grpc.backpressure import ResponseQueue, UploadQueue
-from rollbook_registry.transport.monitored_connection import LINGER_TIMEOUT, MonitoredConnection
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from rollbook_common.grpc.framing import GrpcEvent
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
-    from rollbook_registry.transport.grpc.port import GrpcPort
+    from rollbook_registry.transport.core.incomplete_grpc_messages import IncompleteMessages
+    from rollbook_registry.transport.grpc.methods import GrpcMethods
 
 log = structlog.get_logger("rollbook.connections")
 
@@ -49,6 +50,16 @@ PING_TIMEOUT: Final = 60.0
 
 _GRPC_CORE_SETTING: Final = 0xFE03
 """GRPC_ALLOW_TRUE_BINARY_METADATA, an HTTP/2 setting that gRPC's C library sends and proxies do not."""
+
+
+class _Port(Protocol):
+    """What the connections of one port share."""
+
+    methods: GrpcMethods[GrpcServerConnection]
+    connections: set[GrpcServerConnection]
+    incomplete_messages: IncompleteMessages
+
+    def remove_connection(self, connection: GrpcServerConnection) -> None: ...
 
 
 class _UnaryCall:
@@ -98,7 +109,7 @@ class GrpcServerConnection(MonitoredConnection):
         "transport",
     )
 
-    def __init__(self, port: GrpcPort, monitor: ConnectionMonitor) -> None:
+    def __init__(self, port: _Port, monitor: ConnectionMonitor) -> None:
         self.monitor_connection(monitor, HttpPortKind.GRPC)
         self.peer = ""
         self.peer_port = 0
@@ -202,7 +213,7 @@ class GrpcServerConnection(MonitoredConnection):
 
     def _start_call(self, call: GrpcCall) -> None:
         if self.refusal_error is not None:
-            self.monitor.rejections.record_rejection(self.refusal_error, self.peer)
+            self.monitor.record_rejection(self.refusal_error, self.peer)
             call.finish_call(GrpcStatus.UNAVAILABLE, self.refusal_error.detail)
         elif call.method in self._methods.unary:
             call.handler = _UnaryCall(self._methods.unary[call.method])

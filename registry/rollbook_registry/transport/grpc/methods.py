@@ -5,13 +5,14 @@ This module must not import h2, which is loaded only when the first gRPC client 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
     from rollbook_common.grpc.framing import GrpcCall
-    from rollbook_registry.transport.grpc.connection import GrpcServerConnection
+
+ConnectionT = TypeVar("ConnectionT")
 
 
 class StreamHandler(Protocol):
@@ -26,11 +27,11 @@ class StreamHandler(Protocol):
         """Called when the call ends. ``reason`` explains a failure, and is empty if the client ended it."""
 
 
-class GrpcMethods(NamedTuple):
+class GrpcMethods(NamedTuple, Generic[ConnectionT]):
     """Method handlers, keyed by a path such as ``/Request/request``.
 
     If a unary handler raises a ``Problem``, the call fails with ``UNAVAILABLE``.
     """
 
-    unary: Mapping[str, Callable[[GrpcServerConnection, bytes], Awaitable[bytes]]]
-    streaming: Mapping[str, Callable[[GrpcServerConnection, GrpcCall], StreamHandler]]
+    unary: Mapping[str, Callable[[ConnectionT, bytes], Awaitable[bytes]]]
+    streaming: Mapping[str, Callable[[ConnectionT, GrpcCall], StreamHandler]]

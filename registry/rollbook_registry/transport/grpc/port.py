@@ -24,10 +24,10 @@ if TYPE_CHECKING:
     import socket
     from collections.abc import Callable, Sequence
 
-    from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
     from rollbook_registry.transport.grpc.connection import GrpcServerConnection
     from rollbook_registry.transport.grpc.methods import GrpcMethods
+    from rollbook_registry.transport.settings import TransportSettings
     from rollbook_registry.transport.tls import ServerCertificateFiles
 
 log = structlog.get_logger("rollbook.connections")
@@ -48,9 +48,9 @@ class GrpcPort:
 
     def __init__(
         self,
-        methods: GrpcMethods,
+        methods: GrpcMethods[GrpcServerConnection],
         monitor: ConnectionMonitor,
-        settings: RegistrySettings,
+        settings: TransportSettings,
         count_refusal: Callable[[str], object],
         *,
         modules: Sequence[str],

@@ -24,7 +24,7 @@ from rollbook import protocol
 from rollbook.errors import Problem, bad_value
 from rollbook_cli.commands import main
 from rollbook_registry.api.rejections import FORGET_AFTER, SETTINGS, RejectionLog
-from rollbook_registry.app.flags import RegistryFlags
+from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.api_server_client import ApiServerClient
 
 READ_CONFIG = "/nacos/v1/cs/configs?dataId=a&group=g"
@@ -56,7 +56,7 @@ def logs():
 
 
 def count_rejections(registry):
-    return {r.setting: r.count for r in registry.core.metrics.rejections.list_rejections()}
+    return {r.setting: r.count for r in registry.server.api.metrics.rejections.list_rejections()}
 
 
 async def run_doctor(registry, *arguments):
@@ -97,7 +97,7 @@ def test_input_that_looks_like_a_flag_is_not_reported():
 
 @pytest.mark.parametrize("flag", sorted(SETTINGS))
 def test_advice_names_an_existing_flag_and_chart_value(flag):
-    assert flag[2:].replace("-", "_") in RegistryFlags.__dataclass_fields__
+    assert flag[2:].replace("-", "_") in RegistrySettings.__dataclass_fields__
     chart = Path(__file__).parents[4] / "charts/rollbook/values.yaml"
     values = yaml.load(chart.read_text(), yaml.CSafeLoader)
     for name in SETTINGS[flag][0].split("."):

@@ -97,7 +97,7 @@ async def test_it_cannot_write_durable_records_users_or_roles(registry, token):
         ("PUT", "/roles/viewer", {"users": ["alice"]}),
     ):
         # Without logins, the registry has no users to manage.
-        expected = 409 if "users" in path and not registry.core.settings.nacos_auth else 403
+        expected = 409 if "users" in path and not registry.server.settings.nacos_auth else 403
         assert (await registry.problem(method, path, json=body, token=token))["status"] == expected, path
 
 

@@ -205,7 +205,7 @@ async def test_deregistrations_of_one_iteration_are_flushed_before_any_is_answer
 
 
 def scraped(registry, reason):
-    return registry.metrics.registry.get_sample_value("rollbook_entry_events_total", {"reason": reason})
+    return registry.metrics.events.counts[reason,]
 
 
 def test_entry_events_are_counted_by_reason(make, time):

@@ -121,10 +121,13 @@ async def open_udp(registry):
     async def open_udp(codec=None, **settings):
         # However slow the machine is, nothing is sent again or forgotten unless a test wants it.
         patient = {"udp_retry": 60.0, "udp_time_to_live": 3600.0}
+        chosen = RegistrySettings(**patient | settings)
         udp = await UdpPushSocket.open_udp_socket(
             codec or JsonCodec(registry.core),
-            RegistrySettings(**patient | settings),
-            registry.core.metrics.udp,
+            host=chosen.host,
+            port=chosen.udp_port,
+            limits=chosen.udp_limits,
+            meter=registry.server._udp_metrics,
         )
 
         def on_change(event):
@@ -154,7 +157,7 @@ def deregister(registry, port):
 
 
 def counted(registry, outcome):
-    return registry.core.metrics.registry.get_sample_value("rollbook_udp_pushes_total", {"outcome": outcome})
+    return registry.server.metrics.get_sample_value("rollbook_udp_pushes_total", {"outcome": outcome})
 
 
 async def test_push_is_received_and_acknowledged(registry, open_udp, listen):
@@ -163,7 +166,7 @@ async def test_push_is_received_and_acknowledged(registry, open_udp, listen):
     enter(registry, 8080)
     await until(lambda: client.ports.get("orders") == {8080})
     await until(lambda: counted(registry, "acknowledged"))
-    value = registry.core.metrics.registry.get_sample_value
+    value = registry.server.metrics.get_sample_value
     assert value("rollbook_udp_push_seconds_count") == 1
     assert value("rollbook_udp_subscriptions") == 1
     assert 'rollbook_udp_pushes_total{outcome="sent"} 1.0' in await registry.text("/metrics")

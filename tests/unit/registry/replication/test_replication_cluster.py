@@ -372,7 +372,7 @@ async def test_unauthenticated_clients_cannot_send_large_messages(three):
             await ws.send_bytes(b"x" * peer_handshake.MAX_HANDSHAKE_BYTES)
         message = await ws.receive(timeout=10)
         assert message.type in {aiohttp.WSMsgType.ERROR, aiohttp.WSMsgType.CLOSED}
-    closed = three[0].server.registry.metrics.connections_closed.labels("too_much")
+    closed = three[0].server.connection_monitor._metrics.connections_closed.labels("too_much")
     assert closed._value.get() == 1
 
 

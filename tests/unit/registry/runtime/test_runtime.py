@@ -17,7 +17,6 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 from tests.support.registry.servers import until
 
-from rollbook_registry.metrics import RuntimeMetrics
 from rollbook_registry.runtime.garbage_collection import (
     MAX_DEFERRED_INTERVALS,
     FullCollectionSchedule,
@@ -25,6 +24,7 @@ from rollbook_registry.runtime.garbage_collection import (
 )
 from rollbook_registry.runtime.loop_monitor import EventLoopMonitor
 from rollbook_registry.runtime.memory_compaction import MemoryCompaction
+from rollbook_registry.runtime.metrics import RuntimeMetrics
 
 
 class Clock:
@@ -148,7 +148,7 @@ def test_a_blocking_step_is_counted_and_logged_with_its_function():
         sys.path[:0] = {sys.path!r}
         from prometheus_client import CollectorRegistry
         from rollbook_common.program import logs
-        from rollbook_registry.metrics import RuntimeMetrics
+        from rollbook_registry.runtime.metrics import RuntimeMetrics
         from rollbook_registry.runtime import loop_monitor
         from test_runtime import hold
 

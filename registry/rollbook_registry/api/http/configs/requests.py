@@ -33,7 +33,7 @@ from rollbook.model.configs import (
 from rollbook.model.identifiers import DEFAULT_GROUP
 from rollbook.model.records import KUBERNETES_NAMESPACE_HEADER
 from rollbook_registry.api.http import parameters, schemas
-from rollbook_registry.api.http.requests import REGISTRY_KEY, authenticate_request, read_request_body
+from rollbook_registry.api.http.requests import CONTEXT_KEY, authenticate_request, read_request_body
 from rollbook_registry.api.http.routes import TEXT, HttpReply, RequestBody, ResponseSpec, RouteParameter
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import WRITE
@@ -290,7 +290,7 @@ async def authorize_author(
     kubernetes_namespace = request.headers.get(KUBERNETES_NAMESPACE_HEADER)
     if kubernetes_namespace is not None:
         # A ConfigMap is subject to the same namespace rules as other resources in its Kubernetes namespace.
-        request.app[REGISTRY_KEY].namespace_rules.check_publication(kubernetes_namespace, key)
+        request.app[CONTEXT_KEY].settings.namespace_rules.check_publication(kubernetes_namespace, key)
     source = request.headers.get(SOURCE_HEADER, "")
     if source.startswith(BRIDGE_SOURCE_PREFIX):
         permissions.check_can_bridge(identity, "import configurations as read-only copies")

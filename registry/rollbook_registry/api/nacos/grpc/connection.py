@@ -42,9 +42,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from rollbook.model import Entry
+    from rollbook.patterns import Pattern
     from rollbook_registry.api.nacos.common import NacosContext
     from rollbook_registry.api.nacos.grpc.config_watches import ConfigWatcher
-    from rollbook_registry.api.nacos.grpc.service_watches import ServiceWatcher
+    from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher
     from rollbook_registry.api.nacos.service_info import ServiceInfoCache
     from rollbook_registry.configs.core.catalog import ConfigClient
     from rollbook_registry.naming.service_filter import ServiceFilter
@@ -224,7 +225,7 @@ class NacosConnection:
         self._last_renewed_at = now
         self._unpublished_services: dict[ServiceKey, None] = {}
         self.config_watcher: ConfigWatcher | None = None
-        self.service_watcher: ServiceWatcher | None = None
+        self.service_watcher: FuzzyWatcher[ServiceKey, Pattern] | None = None
         self.config_listener = GrpcConfigListener(
             context.configs,
             peer.config_client,
@@ -395,7 +396,7 @@ class NacosConnection:
             del self.published_entries[key]
 
     def check_entry_limit(self, key: ServiceKey, count: int) -> None:
-        limit = self._context.registry.settings.max_entries
+        limit = self._context.settings.max_entries
         if self._entry_count - len(self.published_entries.get(key, ())) + count > limit:
             raise Problem(
                 "limit_reached",
@@ -436,7 +437,7 @@ class NacosConnection:
     ) -> None:
         check_cluster_filter(clusters)
         registry = self._context.registry
-        limit = registry.settings.max_subscriptions
+        limit = self._context.settings.max_subscriptions
         subscriber = self._subscribers.get(clusters)
         is_subscribed = subscriber is not None and key in subscriber.subscriptions
         if not is_subscribed and sum(len(s.subscriptions) for s in self._subscribers.values()) >= limit:

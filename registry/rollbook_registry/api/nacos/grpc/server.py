@@ -39,7 +39,7 @@ from rollbook_registry.api.nacos.grpc.shared_connections import (
 )
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role
 from rollbook_registry.configs.center import make_configs_disabled_error
-from rollbook_registry.metrics import StaticCounter
+from rollbook_registry.runtime.metrics import StaticCounter
 from rollbook_registry.runtime.pacing import run_paced
 from rollbook_registry.transport.grpc.methods import GrpcMethods
 from rollbook_registry.transport.grpc.port import GrpcPort
@@ -240,13 +240,13 @@ class NacosGrpcServer:
     ) -> None:
         self._context = context
         self._count_refusal = count_refusal
-        self._record_rejection = context.registry.metrics.rejections.record_rejection
+        self._record_rejection = context.metrics.rejections.record_rejection
         self._identify = identify
         self._clock = time.monotonic
         self._setup_timeout = SETUP_TIMEOUT
         self._request_handlers = NamingRequestHandlers(context).handlers
         if context.configs.enabled:
-            settings = context.registry.settings
+            settings = context.settings
             self._request_handlers |= ConfigRequestHandlers(
                 context.configs,
                 max_subscriptions=settings.max_subscriptions,
@@ -258,7 +258,7 @@ class NacosGrpcServer:
             ("type", "result"),
             product((*self._request_handlers, OTHER_REQUEST_TYPE), REQUEST_RESULTS),
         )
-        context.registry.metrics.registry.register(self._request_counter)
+        context.metrics.registry.register(self._request_counter)
         self._last_check_at = self._clock()
         self._stall_ended_at = self._last_check_at - STALL_THRESHOLD
         self._port = GrpcPort(
@@ -267,7 +267,7 @@ class NacosGrpcServer:
                 streaming={"/BiRequestStream/requestBiStream": self._start_stream},
             ),
             monitor,
-            context.registry.settings,
+            context.settings,
             count_refusal,
             modules=(PROTO_MODULE,),
         )
@@ -368,7 +368,7 @@ class NacosGrpcServer:
         if now - self._last_check_at >= STALL_THRESHOLD:
             self._stall_ended_at = now
         self._last_check_at = now
-        settings = self._context.registry.settings
+        settings = self._context.settings
         silent_since = now - settings.nacos_detect_after
         previous, self._detections_sent_at = self._detections_sent_at, {}
         for transport, stream in list(self._streams.items()):
@@ -550,7 +550,7 @@ class NacosGrpcServer:
             return False
         setup, client_ip = found
         peer = _read_grpc_peer(transport, setup, client_ip)
-        limit = self._context.registry.settings.max_nacos_connections
+        limit = self._context.settings.max_nacos_connections
         if len(self._streams) + self._secondary_count >= limit:
             self._count_refusal("registry_full")
             log.warning("nacos_connections_full", connections=limit, setting="--max-nacos-connections")

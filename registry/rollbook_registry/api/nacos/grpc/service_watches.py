@@ -32,7 +32,7 @@ ServiceWatcher = FuzzyWatcher[ServiceKey, Pattern]
 class ServiceWatches(FuzzyWatches[ServiceKey, Pattern]):
     def __init__(self, context: NacosContext) -> None:
         registry = self._registry = context.registry
-        super().__init__(max_patterns=registry.settings.max_patterns)
+        super().__init__(max_patterns=context.settings.max_patterns)
         self._access = context.configs.access.services
         self._access.change_listeners.append(self.recheck_names)
         self._removed_during_sync: set[ServiceKey] = set()

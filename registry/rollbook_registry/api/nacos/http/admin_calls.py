@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from rollbook.model.identifiers import DEFAULT_CLUSTER
-from rollbook_registry.api.nacos.http.call_table import NacosCall
+from rollbook_registry.api.nacos.http.call_types import NacosCall
 from rollbook_registry.api.nacos.http.configs.pages import make_page, read_page
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.services import HEALTH_CHECK_TYPES, NO_SELECTOR, ServiceHandlers
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.nacos.common import NacosContext
-    from rollbook_registry.api.nacos.http.call_table import Handler
+    from rollbook_registry.api.nacos.http.call_types import Handler
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.api.nacos.service_info import HostInfo
     from rollbook_registry.naming.services import Service

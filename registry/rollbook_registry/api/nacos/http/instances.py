@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from rollbook.model import Entry, Instance
     from rollbook.model.identifiers import LeaseId
     from rollbook_registry.api.nacos.common import NacosContext
-    from rollbook_registry.api.nacos.http.call_table import PreparedCall
+    from rollbook_registry.api.nacos.http.call_types import PreparedCall
     from rollbook_registry.api.nacos.http.codecs import RequestContext, V1Codec
     from rollbook_registry.api.nacos.http.instance_overrides import InstanceOverrides
     from rollbook_registry.api.nacos.http.parameters import Parameters
@@ -108,6 +108,7 @@ class InstanceHandlers:
         udp_subscribers: NacosUdpSubscribers,
     ) -> None:
         self._registry = context.registry
+        self._default_check_type = context.settings.check_type
         self._service_info_cache = context.service_info_cache
         self._service_persistence = context.service_persistence
         self._record_writer = context.record_writer
@@ -115,7 +116,7 @@ class InstanceHandlers:
         self._access = context.configs.access.services
         self._switches = switches
         self._udp_subscribers = udp_subscribers
-        self._heartbeat_counts = context.registry.metrics.heartbeats.counts
+        self._heartbeat_counts = context.metrics.heartbeats.counts
         self._heartbeat_replies: dict[tuple[int, bool, bool], HttpReply] = {}
 
     # --- registration ----------------------------------------------------------------------------------
@@ -453,7 +454,7 @@ class InstanceHandlers:
         check = (definition.check if definition is not None else None) or (
             settings.check if settings is not None else None
         )
-        check_type = check.type if check is not None else self._registry.settings.check_type
+        check_type = check.type if check is not None else self._default_check_type
         if check_type != "none":
             service = grouped_service_name(ref.service_key)
             raise NacosError(f"health check is still working, service: {service}, cluster: {ref.cluster}")

@@ -23,7 +23,7 @@ from rollbook.model.identifiers import format_url_host
 from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
 from rollbook_registry.api.http.multipart_forms import MULTIPART, read_multipart_form
-from rollbook_registry.api.http.requests import REGISTRY_KEY, read_request_body, record_http_rejection
+from rollbook_registry.api.http.requests import CONTEXT_KEY, read_request_body, record_http_rejection
 from rollbook_registry.api.http.routes import JSON, HttpReply
 from rollbook_registry.api.nacos.http.admin_calls import make_admin_calls, make_unsupported_error
 from rollbook_registry.api.nacos.http.call_table import make_call_table
@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.long_polls import LongPolls
     from rollbook_registry.api.http.routes import FastPathReply
     from rollbook_registry.api.nacos.common import NacosContext
-    from rollbook_registry.api.nacos.http.call_table import FormHandler, NacosCall, PreparedCall
+    from rollbook_registry.api.nacos.http.call_types import FormHandler, NacosCall, PreparedCall
     from rollbook_registry.api.nacos.http.codecs import V1Codec
     from rollbook_registry.api.nacos.udp import NacosUdpSubscribers
     from rollbook_registry.auth.core.identity import ClientIdentity
@@ -100,8 +100,8 @@ class NacosHttpApi:
         roles: RoleService,
         is_healthy: Callable[[], bool],
     ) -> None:
-        settings = context.registry.settings
-        self._refusals = context.registry.metrics.refusals
+        settings = context.settings
+        self._refusals = context.metrics.refusals
         self._logins = logins if logins.login_required else None
         self._namespace_rules = settings.namespace_rules if settings.needs_identity else NO_NAMESPACE_RULES
         self._access = context.configs.access.services
@@ -111,7 +111,7 @@ class NacosHttpApi:
         )
         context.subscription_sources.append(udp_subscribers.iter_subscriptions)
         self.instance_overrides = InstanceOverrides(context, max_overrides=settings.max_nacos_updates)
-        switches = NacosSwitches(settings)
+        switches = NacosSwitches(settings, heartbeat_interval=context.registry.settings.heartbeat_interval)
         clients = ClientHandlers(context, wall=time.time)
         table = make_call_table(
             instances=InstanceHandlers(context, self.instance_overrides, switches, udp_subscribers),
@@ -211,7 +211,7 @@ class NacosHttpApi:
     def _unknown_call_response(self, request: web.Request, path: str) -> web.Response:
         if path in CONSOLE_PATHS and request.method in {"GET", "HEAD"}:
             return web.Response(status=302, headers={"Location": "/console"})
-        if "/cs/" in path and not request.app[REGISTRY_KEY].settings.configs:
+        if "/cs/" in path and not request.app[CONTEXT_KEY].settings.configs:
             record_http_rejection(request, make_configs_disabled_error())
         if path.startswith("/v1/"):
             text = f"no such api:{request.method}:{request.path}"
@@ -451,7 +451,7 @@ async def _read_multipart_parameters(request: web.Request, call: NacosCall) -> d
     fields = await read_multipart_form(
         request,
         max_bytes=call.max_form_bytes or MAX_BODY_BYTES,
-        timeout=request.app[REGISTRY_KEY].settings.request_timeout,
+        timeout=request.app[CONTEXT_KEY].settings.request_timeout,
     )
     parameters = {}
     for name, content in fields.items():

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.common import NacosContext
     from rollbook_registry.api.nacos.http.clients import ClientHandlers
     from rollbook_registry.api.nacos.http.codecs import RequestContext
-    from rollbook_registry.app.settings import RegistrySettings
+    from rollbook_registry.api.settings import ApiSettings
 
 NACOS_VERSION: Final = "2.5.1"
 """The Nacos version that the registry emulates. Tools use it to decide which endpoints to call."""
@@ -45,8 +45,9 @@ class NacosSwitches:
         auto_change_checks: Stored and reported, but has no effect.
     """
 
-    def __init__(self, settings: RegistrySettings) -> None:
+    def __init__(self, settings: ApiSettings, *, heartbeat_interval: float) -> None:
         self._settings = settings
+        self._heartbeat_interval = heartbeat_interval
         self.light_beat_enabled = True
         self.auto_change_checks = True
 
@@ -70,7 +71,7 @@ class NacosSwitches:
             "masters": None,
             "adWeightMap": {},
             "defaultPushCacheMillis": 10_000,
-            "clientBeatInterval": round(settings.heartbeat_interval * 1000),
+            "clientBeatInterval": round(self._heartbeat_interval * 1000),
             "defaultCacheMillis": 3000,
             "distroThreshold": 0.7,
             "healthCheckEnabled": True,
@@ -122,6 +123,7 @@ class ServerStateHandlers:
         is_healthy: Callable[[], bool],
     ) -> None:
         self._registry = context.registry
+        self._settings = context.settings
         self._has_configs = context.configs.enabled
         self._clients = clients
         self._switches = switches
@@ -167,17 +169,17 @@ class ServerStateHandlers:
             "version": NACOS_VERSION,
             "startup_mode": "standalone",
             "function_mode": None if self._has_configs else "naming",
-            "auth_enabled": str(self._registry.settings.needs_login).lower(),
+            "auth_enabled": str(self._settings.needs_login).lower(),
             "auth_system_type": "nacos",
             "auth_admin_request": "false",
             "login_page_enabled": "false",
             "console_ui_enabled": "false",
-            "server_port": str(self._registry.settings.http_port),
+            "server_port": str(self._settings.http_port),
         }
 
     def list_nodes(self, request: RequestContext) -> list[dict[str, Any]]:
         """List the replicas by their peer host names, assuming that all use the same HTTP port."""
-        settings, replicas = self._registry.settings, self._registry.other_replicas
+        settings, replicas = self._settings, self._registry.other_replicas
         own_host, _, own_port = request.server_address.rpartition(":")
         hosts = {ordinal: peer.host for ordinal, peer in settings.peer_addresses.items()}
         port = settings.http_port if hosts or not own_port else int(own_port)

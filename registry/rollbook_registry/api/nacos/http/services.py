@@ -180,7 +180,7 @@ class ServiceHandlers:
             )
         path = f"/{checker.path.removeprefix('/')}" if check_type == "http" else "/"
         check = msgspec.structs.replace(
-            self._registry.settings.default_check, type=check_type, path=path, port=port
+            self._context.settings.default_check, type=check_type, path=path, port=port
         )
         return validate_health_check(check, "healthChecker")
 
@@ -271,7 +271,7 @@ class ServiceHandlers:
 
     def _find_check(self, settings: ServiceSettings, cluster: str) -> Check:
         own = settings.clusters.get(cluster, ClusterSettings()).check
-        return own or settings.check or self._registry.settings.default_check
+        return own or settings.check or self._context.settings.default_check
 
     def _service_settings(self, key: ServiceKey) -> ServiceSettings:
         return self._registry.catalog.durable_records.service_settings.get(key) or ServiceSettings()

@@ -26,7 +26,7 @@ from rollbook_registry.configs.core.subscriptions import ConfigListener
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook_registry.api.sessions.core.messages import SessionTransport
+    from rollbook_registry.api.sessions.core.transport import SessionTransport
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig

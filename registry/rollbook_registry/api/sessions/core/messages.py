@@ -43,10 +43,9 @@ from rollbook_registry.discovery.bulk_writes import (
     register_in_steps,
     split_into_steps,
 )
-from rollbook_registry.discovery.subscriptions.subscriptions import KnownList, Subscriber
+from rollbook_registry.discovery.subscriptions.subscriptions import KnownList
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.leases import LeaseKind, is_client_lease_id
-from rollbook_registry.runtime.steps import finish_steps
 
 if TYPE_CHECKING:
     import asyncio
@@ -54,10 +53,11 @@ if TYPE_CHECKING:
 
     from rollbook.model import Entry, EntryRef
     from rollbook.patterns import Pattern
+    from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.sessions.core.configs import ConfigServices
+    from rollbook_registry.api.sessions.core.transport import SessionTransport
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.leases import Lease
     from rollbook_registry.runtime.steps import Steps
@@ -69,32 +69,6 @@ MAX_BARRIER_TIMEOUT: Final = 60.0
 MAX_LEASE_TERM: Final = 2**53
 """Larger integers lose precision in JSON parsers that use double-precision floats."""
 _NOTHING_DOWN: Final[frozenset[EntryRef]] = frozenset()
-
-
-class SessionTransport(Subscriber):
-    """A subscriber that can also send responses to its client."""
-
-    __slots__ = ()
-
-    @property
-    def client_ip(self) -> str:
-        return ""
-
-    def send_response(self, frame: protocol.RegistryFrame) -> None:
-        raise NotImplementedError
-
-    def record_rejection(self, problem: Problem) -> None:
-        """Report an error that is sent to the client, in case a setting caused it."""
-
-    def pause_reading(self) -> None:
-        """Stop reading from the client until :attr:`RegistrySession.can_read_more` is true again."""
-
-    def run_steps(self, steps: Steps[None]) -> None:
-        """Run steps to their end, and do not read from the client in the meantime."""
-        finish_steps(steps)
-
-    def call_later(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
-        raise NotImplementedError
 
 
 class _PendingBarrier:
@@ -122,6 +96,7 @@ class RegistrySession:
         "_codec",
         "_config_services",
         "_configs",
+        "_context",
         "_ended_pods_sent",
         "_heartbeat_counts",
         "_held",
@@ -136,7 +111,7 @@ class RegistrySession:
 
     def __init__(
         self,
-        registry: Registry,
+        context: ApiContext,
         identity: ClientIdentity,
         *,
         codec: protocol.FrameCodec,
@@ -148,7 +123,8 @@ class RegistrySession:
         self._access = access
         if access is not None:
             transport.can_read = access.make_live_filter(identity)
-        self._registry = registry
+        self._context = context
+        self._registry = context.registry
         self._identity = identity
         self._codec = codec
         self._transport = transport
@@ -162,7 +138,7 @@ class RegistrySession:
         self._backlog: deque[bytes | str] | None = None
         self._is_ending = False
         self.lease: LeaseId | None = None
-        self._heartbeat_counts = registry.metrics.heartbeats.counts
+        self._heartbeat_counts = context.metrics.heartbeats.counts
 
     @property
     def client_identity(self) -> ClientIdentity:
@@ -289,7 +265,7 @@ class RegistrySession:
             self._refuse(frame_id, problem)
 
     def _refuse(self, frame_id: int, problem: Problem) -> None:
-        self._registry.metrics.refusals.labels(problem.code).inc()
+        self._context.metrics.count_refusal(problem.code)
         self._transport.record_rejection(problem)
         self._transport.send_response(protocol.Refused(id=frame_id, problem=problem.details()))
 
@@ -342,7 +318,7 @@ class RegistrySession:
                 self._require_operator("fence pods")
                 pods = [_check_gone_pod(pod, f"pods[{n}].") for n, pod in enumerate(frame.pods)]
                 self._apply_and_confirm(frame.id, lambda c, now: c.fence_pods(pods, now))
-                self._registry.metrics.fenced.inc(len(pods))
+                self._context.metrics.fenced.inc(len(pods))
             case protocol.Synced():
                 lease = self._require_operator("mark the pod list as synced")
                 self._apply_and_confirm(frame.id, lambda c, now: c.complete_operator_sync(lease, now))
@@ -499,7 +475,7 @@ class RegistrySession:
                     self._identity,
                     entry,
                     operator=self._is_operator,
-                    namespace_rules=self._registry.namespace_rules,
+                    namespace_rules=self._context.settings.namespace_rules,
                 )
                 or (
                     self._access is not None
@@ -511,7 +487,7 @@ class RegistrySession:
             self._registry.apply(lambda c, now: c.deregister_entries(lease, forbidden, now))
 
     def _check_max_entries(self, lease: Lease, entries: list[Entry]) -> None:
-        limit = self._registry.settings.max_entries
+        limit = self._context.settings.max_entries
         # Check the cheap upper bound first, to avoid building the set in the common case.
         if (
             len(lease.entries) + len(entries) > limit
@@ -609,7 +585,7 @@ class RegistrySession:
             self._identity,
             checked,
             operator=self._is_operator,
-            namespace_rules=self._registry.namespace_rules,
+            namespace_rules=self._context.settings.namespace_rules,
         )
         if self._access is not None:
             for entry in checked:
@@ -697,7 +673,7 @@ class RegistrySession:
                 field="services",
                 accepted=f"a list of at most {MAX_SERVICES_PER_BARRIER} services",
             )
-        limit = self._registry.settings.max_barriers
+        limit = self._context.settings.max_barriers
         barriers = self._barriers = self._barriers or set()
         if len(barriers) >= limit:
             raise Problem(

@@ -64,7 +64,7 @@ async def test_a_grpc_query_returns_a_large_list(registry):
 
 
 async def test_a_large_list_is_consistent_and_cached_only_while_it_is_current(registry):
-    lists = list_cache.ServiceListCache(registry.core)
+    lists = list_cache.ServiceListCache(registry.server.api)
     loading = asyncio.create_task(lists.load_large_list(ORDERS, NO_FILTER))
     await asyncio.sleep(0)
     register(registry, 601)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 from tests.support.registry.catalog import ORDERS, an_entry, key_of
+from tests.support.registry.servers import make_api_context
 
 from rollbook import selector
 from rollbook.filters import NO_FILTER, InstanceFilter
@@ -26,7 +27,7 @@ def registry():
 
 @pytest.fixture
 def lists(registry):
-    return ServiceListCache(registry)
+    return ServiceListCache(make_api_context(registry))
 
 
 def enter(registry, port, *, service="orders", **metadata):
@@ -87,7 +88,7 @@ def test_cached_queries_are_limited_and_the_unfiltered_list_stays(registry, list
 
 def test_cached_bytes_are_limited():
     registry = make_registry(max_list_cache=20_000)
-    lists = ServiceListCache(registry)
+    lists = ServiceListCache(make_api_context(registry))
     for n in range(100):
         lists.get_encoded_list(key_of(f"nobody-{n}"), NO_FILTER)
         assert lists.cached_bytes <= 20_000
@@ -103,7 +104,7 @@ def test_cached_bytes_are_limited():
 
 def test_list_over_the_limit_is_answered():
     registry = make_registry(max_list_cache=100)
-    lists = ServiceListCache(registry)
+    lists = ServiceListCache(make_api_context(registry))
     enter(registry, 1)
     assert ports(lists.get_encoded_list(ORDERS, NO_FILTER)) == [1]
     assert (lists.cached_bytes, len(lists._cached)) == (0, 0)

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
+from tests.support.registry.servers import make_api_context
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import ServiceKey
@@ -193,7 +194,7 @@ def test_last_ref_time_of_a_new_service_is_later():
 
 
 def the_lists(registry):
-    return ServiceInfoCache(registry, LastRefTimes(lambda: int(time.time() * 1000)))
+    return ServiceInfoCache(make_api_context(registry), LastRefTimes(lambda: int(time.time() * 1000)))
 
 
 def test_service_name_by_transport():

@@ -73,7 +73,7 @@ async def follow(registry, client, *, agent=JAVA, **query):
 
 
 def counted(registry, outcome):
-    return registry.core.metrics.registry.get_sample_value("rollbook_udp_pushes_total", {"outcome": outcome})
+    return registry.server.metrics.get_sample_value("rollbook_udp_pushes_total", {"outcome": outcome})
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -166,7 +166,7 @@ async def test_over_the_subscription_limit_requests_are_answered(start, listen):
         await follow(registry, await listen())
     found = await Nacos(registry).ok("GET", "/ns/service/subscribers", serviceName="orders")
     assert found["count"] == 1
-    value = registry.core.metrics.registry.get_sample_value
+    value = registry.server.metrics.get_sample_value
     assert value("rollbook_refusals_total", {"code": "limit_reached"}) == 1
 
 

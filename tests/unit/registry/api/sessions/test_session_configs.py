@@ -8,13 +8,15 @@ import time
 
 import pytest
 from tests.support.configs.config_center import ALICE, KEY, open_config_center
+from tests.support.registry.servers import make_api_context
 
 from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_registry.api.sessions.config_requests import ConfigRequestQueue
 from rollbook_registry.api.sessions.core.configs import ConfigFrames, ConfigServices
-from rollbook_registry.api.sessions.core.messages import RegistrySession, SessionTransport
+from rollbook_registry.api.sessions.core.messages import RegistrySession
+from rollbook_registry.api.sessions.core.transport import SessionTransport
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, ClientIdentity, Role
 from rollbook_registry.auth.core.role_records import RoleChange, RoleRecord
@@ -44,7 +46,11 @@ class Client(SessionTransport):
         self.ip = ip
         self.received = []
         self.session = RegistrySession(
-            harness.registry, identity, codec=CODEC, transport=self, config_services=harness.services
+            make_api_context(harness.registry),
+            identity,
+            codec=CODEC,
+            transport=self,
+            config_services=harness.services,
         )
 
     @property

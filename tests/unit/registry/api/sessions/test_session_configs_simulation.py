@@ -9,6 +9,7 @@ from collections import deque
 
 import pytest
 from tests.support.configs.config_center import ALICE, open_config_center
+from tests.support.registry.servers import make_api_context
 
 from rollbook import events, protocol
 from rollbook._session.core.state import SessionState
@@ -17,7 +18,8 @@ from rollbook.model.configs import make_config_key
 from rollbook.model.identifiers import LeaseId
 from rollbook_registry.api.sessions.config_requests import ConfigRequestQueue
 from rollbook_registry.api.sessions.core.configs import ConfigFrames, ConfigServices
-from rollbook_registry.api.sessions.core.messages import RegistrySession, SessionTransport
+from rollbook_registry.api.sessions.core.messages import RegistrySession
+from rollbook_registry.api.sessions.core.transport import SessionTransport
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.discovery.registry import Registry
@@ -34,7 +36,7 @@ class Connection(SessionTransport):
         super().__init__(CODEC)
         self.on_their_way = deque()
         self.session = RegistrySession(
-            simulation.registry,
+            make_api_context(simulation.registry),
             UNRESTRICTED_CLIENT,
             codec=CODEC,
             transport=self,

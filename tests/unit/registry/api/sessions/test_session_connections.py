@@ -8,6 +8,7 @@ import pytest
 import structlog
 from tests.support.network.websocket_frames import Connection, Transport, said
 from tests.support.registry.catalog import an_entry
+from tests.support.registry.servers import make_api_context
 
 from rollbook import protocol
 from rollbook_registry.api.sessions import connections
@@ -29,7 +30,7 @@ class SessionsHarness:
             RegistrySettings(data_dir=directory, auth="none"),
             clock=lambda: self.now, wall=lambda: self.now,
         )  # fmt: skip
-        self.sessions = SessionServer(self.registry)
+        self.sessions = SessionServer(make_api_context(self.registry))
 
 
 class End:

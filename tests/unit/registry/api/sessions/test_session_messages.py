@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
+from tests.support.registry.servers import make_api_context
 
 from rollbook import protocol
 from rollbook_registry.api.sessions.core.messages import RegistrySession
@@ -31,7 +32,9 @@ class Talk(Subscriber):
         self.harness = harness
         self.received = []
         self.timers = []
-        self.session = RegistrySession(harness.registry, UNRESTRICTED_CLIENT, codec=CODEC, transport=self)
+        self.session = RegistrySession(
+            make_api_context(harness.registry), UNRESTRICTED_CLIENT, codec=CODEC, transport=self
+        )
 
     def send_frame(self, data):
         self.received.append(CODEC.decode_registry_frame(data))

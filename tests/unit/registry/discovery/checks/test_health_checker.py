@@ -24,8 +24,8 @@ from rollbook_registry.discovery.checks.core.verdict import (
     ProbeTarget,
     VerdictReason,
 )
+from rollbook_registry.discovery.checks.metrics import CheckMetrics
 from rollbook_registry.discovery.checks.probes import Prober
-from rollbook_registry.metrics import CheckMetrics
 
 PASSED = ProbeResult(ProbeOutcome.PASSED)
 REFUSED = ProbeResult(ProbeOutcome.REFUSED, "refused")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from rollbook_registry.api.http.routes import HttpReply
-from rollbook_registry.api.nacos.http.call_table import Handler, NacosCall
+from rollbook_registry.api.nacos.http.call_types import Handler, NacosCall
 from rollbook_registry.api.nacos.http.codecs import TEXT
 from rollbook_registry.api.nacos.http.configs.admin import ConfigAdminHandlers
 from rollbook_registry.api.nacos.http.configs.content import MAX_PUBLISH_BYTES, ConfigHandlers

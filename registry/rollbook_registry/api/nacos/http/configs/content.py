@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Mapping
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.api.nacos.http.call_table import PreparedCall
+    from rollbook_registry.api.nacos.http.call_types import PreparedCall
     from rollbook_registry.api.nacos.http.codecs import RequestContext, V1Codec
     from rollbook_registry.api.nacos.http.parameters import Parameters
     from rollbook_registry.auth.core.identity import ClientIdentity

@@ -637,7 +637,7 @@ async def test_server_lists_subscriptions(registry, connect):
 
 async def test_connections_subscriptions_and_requests_are_counted(registry, connect):
     def counted(name, **labels):
-        return registry.core.metrics.registry.get_sample_value(name, labels)
+        return registry.server.metrics.get_sample_value(name, labels)
 
     raw = await connect()
     await raw.subscribe()

@@ -44,7 +44,7 @@ async def test_a_second_clients_stream_is_rejected(registry, first, second, seco
             await raw.set_up(client_ip=second_ip, clientVersion=second)
         raw.call = stream
         assert ports((await raw.subscribe())[1]["serviceInfo"]) == [1]
-    assert [r.setting for r in registry.core.metrics.rejections.list_rejections()] == ["--grpc-port"]
+    assert [r.setting for r in registry.server.api.metrics.rejections.list_rejections()] == ["--grpc-port"]
 
 
 async def test_requests_from_another_host_are_rejected(registry):
@@ -93,4 +93,4 @@ async def test_python_clients_in_one_process_can_share_a_connection(registry, ve
             assert (await raw.send(wire("ServerCheckRequest", "10.0.0.1")))[0] == "ServerCheckResponse"
             assert (await raw.set_up(**client, labels={"module": module}))[0] == "SetupAckRequest"
             streams.append(raw.call)
-    assert registry.core.metrics.rejections.list_rejections() == []
+    assert registry.server.api.metrics.rejections.list_rejections() == []

@@ -284,7 +284,7 @@ async def test_light_heartbeat_renews_known_instances_only(registry, nacos):
     assert await nacos.ok("PUT", "/ns/instance/beat", **HERE) == heartbeat_response(20404)
     await nacos.ok("POST", "/ns/instance", **HERE)
     assert await nacos.ok("PUT", "/ns/instance/beat", **HERE) == heartbeat_response(10200)
-    counts = registry.core.metrics.heartbeats.counts
+    counts = registry.server.api.metrics.heartbeats.counts
     assert (counts["nacos", "unknown"], counts["nacos", "heard"]) == (1, 1)
 
 
@@ -303,7 +303,7 @@ async def test_full_heartbeat_right_after_deregistration_is_ignored(start):
     await nacos.ok("DELETE", "/ns/instance", **HERE)
     assert await nacos.ok("PUT", "/ns/instance/beat", **HERE, beat=full()) == heartbeat_response(10200, 200)
     assert not registry.catalog.get_service(ORDERS).instances
-    assert registry.core.metrics.heartbeats.counts["nacos", "late"] == 1
+    assert registry.server.api.metrics.heartbeats.counts["nacos", "late"] == 1
     later = registry.core.now() + 1
     registry.core._stall_free_clock.read_clock = lambda _: later
     assert await nacos.ok("PUT", "/ns/instance/beat", **HERE, beat=full()) == heartbeat_response(10200, 200)

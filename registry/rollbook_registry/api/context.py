@@ -1,0 +1,18 @@
+"""What every API needs in order to handle a request."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from rollbook_registry.api.metrics import ApiMetrics
+    from rollbook_registry.api.settings import ApiSettings
+    from rollbook_registry.discovery.registry import Registry
+
+
+@dataclass(kw_only=True, eq=False)
+class ApiContext:
+    registry: Registry
+    settings: ApiSettings
+    metrics: ApiMetrics

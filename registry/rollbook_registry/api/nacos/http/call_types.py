@@ -1,0 +1,78 @@
+"""The types of the handlers in the Nacos routing table.
+
+Frequent requests, such as heartbeats and lookups, also have fast-path handlers that bypass aiohttp. A
+fast-path handler can return ``None`` to pass a request on to the regular handler.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from rollbook_registry.api.http.routes import HttpReply
+from rollbook_registry.api.nacos.http.codecs import RequestContext, V1Codec
+from rollbook_registry.auth.core.identity import ClientIdentity
+
+if TYPE_CHECKING:
+    from rollbook.model import Entry
+    from rollbook_registry.api.http.routes import FastPathReply
+    from rollbook_registry.api.nacos.http.parameters import Parameters
+
+Handler = Callable[[RequestContext], Any]
+"""A regular handler, which can be synchronous or asynchronous.
+
+The result is encoded as JSON, except that ``None`` becomes "ok" and an ``HttpReply`` is sent unchanged.
+"""
+
+PreparedCall = Callable[[str, str, ClientIdentity], HttpReply | None]
+"""A handler whose parameters have already been parsed.
+
+It takes the client's address, user agent, and identity, and returns a response or ``None`` to fall back to
+the regular handler.
+"""
+
+
+FormHandler = Callable[["Parameters", V1Codec, str, ClientIdentity], Awaitable[HttpReply] | None]
+"""A fast-path handler for form submissions.
+
+It takes the parameters, the codec, and the client's address and identity. It returns an awaitable response,
+or ``None`` to fall back to the regular handler.
+"""
+
+
+@dataclass(frozen=True)
+class NacosCall:
+    """The handlers and options for one method and path.
+
+    Attributes:
+        prepare: Parses the parameters once, so that the fast path can reuse the result for identical
+            requests.
+        prepare_entry: A faster variant of ``prepare`` that takes an entry from `read_instance_query`.
+        handle_entry: Handles an entry from `read_instance_query` directly, for requests that rarely repeat.
+            Returns ``None`` to fall back to the regular handler.
+        handle_form: A fast-path variant of ``handler`` for requests without Nacos-specific headers.
+        is_public: Whether the endpoint is available without logging in. Such an endpoint must reveal
+            nothing that users have stored.
+        admin_only: Whether the endpoint is restricted to administrators when login is required.
+        handles_refused_logins: Whether a request without a valid login still reaches the handler, with the
+            identity `REFUSED_NACOS_CLIENT`.
+        max_form_bytes: The size limit for a form, if it differs from the general limit on request bodies.
+        reads_upload: Decides from the query parameters whether the handler reads a multipart body itself.
+            Otherwise, the router converts the parts to parameters.
+    """
+
+    handler: Handler | None = None
+    prepare: Callable[[Parameters, V1Codec], PreparedCall] | None = None
+    prepare_entry: Callable[[Entry], PreparedCall] | None = None
+    handle_entry: Callable[[Entry, V1Codec], FastPathReply] | None = None
+    handle_form: FormHandler | None = None
+    is_public: bool = False
+    admin_only: bool = False
+    handles_refused_logins: bool = False
+    max_form_bytes: int | None = None
+    reads_upload: Callable[[Parameters], bool] | None = None
+
+    @property
+    def has_fast_path(self) -> bool:
+        return any((self.prepare, self.handle_entry, self.handle_form))

@@ -1,0 +1,111 @@
+"""Settings for the Nacos APIs, including UDP pushes to Nacos 1.x clients."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from rollbook_common.settings.declarations import setting
+from rollbook_registry.runtime.settings_group import SettingsGroup
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class NacosSettings(SettingsGroup):
+    nacos: bool = setting(
+        default=True,
+        help="Whether to serve Nacos clients over HTTP, gRPC, and UDP. To disable only one API, use "
+        "--nacos-http or --nacos-grpc.",
+        danger="Without --nacos-auth, any client can register instances that do not belong to a pod, except "
+        "in services that --kubernetes-namespaces restricts.",
+    )
+    nacos_grpc: bool = setting(default=True, help="Whether to serve the Nacos gRPC API on --grpc-port.")
+    nacos_detect_after: float = setting(
+        10.0,
+        "How long a Nacos gRPC client can be idle before the registry pings it.",
+        unit="s",
+        minimum=0.1,
+        maximum=3600.0,
+        formula="Use more than 5s, which is how often the clients send their own pings, and less than "
+        "--unhealthy-after, so that idle clients stay healthy.",
+    )
+    nacos_detect_timeout: float = setting(
+        5.0,
+        "How long the registry waits for an idle Nacos gRPC client to respond to a ping. After a timeout, "
+        "it closes the connection, and the client's instances expire unless the client reconnects.",
+        unit="s",
+        minimum=0.1,
+        maximum=3600.0,
+    )
+    nacos_http: bool = setting(
+        default=True,
+        help="Whether to serve the Nacos HTTP API under /nacos on --http-port, and to push changes to Nacos "
+        "1.x clients over UDP.",
+        danger="Without --nacos-auth, any client can register instances that do not belong to a pod.",
+    )
+    max_nacos_updates: int = setting(
+        10_000,
+        "Maximum number of overrides created by updating an instance's weight, metadata, or enabled flag "
+        "through the Nacos API. Each such override is deleted one minute after its instance is removed.",
+        minimum=0,
+        maximum=1_000_000,
+        formula="Set this to the number of instances that Nacos clients register.",
+        danger="Each override is a durable record, and any client that can register instances can create "
+        "them.",
+    )
+    udp_port: int = setting(
+        0,
+        "UDP port on which the registry sends pushes to Nacos 1.x clients and receives their "
+        "acknowledgments. Use 0 to pick a free port.",
+        minimum=0,
+        maximum=65535,
+        formula="Choose a fixed port if you need to allow it in a firewall.",
+    )
+    udp_time_to_live: float = setting(
+        30.0,
+        "How long a Nacos 1.x client receives UDP pushes for a service after it last requested the instance "
+        "list.",
+        unit="s",
+        minimum=1.0,
+        maximum=3600.0,
+        formula="Use three times the polling interval of the clients, which is 10s for Nacos clients.",
+    )
+    udp_retry: float = setting(
+        1.0,
+        "How long the registry waits for a UDP push to be acknowledged before it sends the current instance "
+        "list again.",
+        unit="s",
+        minimum=0.01,
+        maximum=60.0,
+        formula="Use more than the garbage collection pauses of your clients.",
+        danger="If this is shorter than the typical round-trip time, every list is sent several times.",
+    )
+    udp_tries: int = setting(
+        3,
+        "Number of consecutive unacknowledged UDP pushes after which the registry stops pushing to a "
+        "client. Pushes resume when the client requests the instance list again.",
+        minimum=1,
+        maximum=100,
+    )
+    max_udp_subscriptions: int = setting(
+        20_000,
+        "Maximum total number of UDP subscriptions. Clients beyond this limit see changes only when they "
+        "poll.",
+        minimum=1,
+        maximum=1_000_000,
+        formula="Multiply the number of Nacos 1.x clients by the number of services that each one "
+        "subscribes to.",
+    )
+    max_udp_per_address: int = setting(
+        1000,
+        "Maximum number of UDP subscriptions from one client IP address.",
+        minimum=1,
+        maximum=1_000_000,
+        danger="Many clients can share one IP address behind a node's NAT.",
+    )
+
+    @property
+    def serves_nacos_http(self) -> bool:
+        return self.nacos and self.nacos_http
+
+    @property
+    def serves_nacos_grpc(self) -> bool:
+        return self.nacos and self.nacos_grpc

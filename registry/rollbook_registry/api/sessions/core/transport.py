@@ -1,0 +1,42 @@
+"""The interface through which a session sends responses and pushes to its client."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook_registry.discovery.subscriptions.subscriptions import Subscriber
+from rollbook_registry.runtime.steps import finish_steps
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable
+
+    from rollbook import protocol
+    from rollbook.errors import Problem
+    from rollbook_registry.runtime.steps import Steps
+
+
+class SessionTransport(Subscriber):
+    """A subscriber that can also send responses to its client."""
+
+    __slots__ = ()
+
+    @property
+    def client_ip(self) -> str:
+        return ""
+
+    def send_response(self, frame: protocol.RegistryFrame) -> None:
+        raise NotImplementedError
+
+    def record_rejection(self, problem: Problem) -> None:
+        """Report an error that is sent to the client, in case a setting caused it."""
+
+    def pause_reading(self) -> None:
+        """Stop reading from the client until :attr:`RegistrySession.can_read_more` is true again."""
+
+    def run_steps(self, steps: Steps[None]) -> None:
+        """Run steps to their end, and do not read from the client in the meantime."""
+        finish_steps(steps)
+
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
+        raise NotImplementedError

@@ -1,0 +1,119 @@
+"""Building blocks for the Prometheus metrics that each layer declares, and the metrics of the runtime.
+
+To keep cardinality bounded, no metric is labeled by instance or pod. The help texts also appear in
+``docs/reference/metrics.md``.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Final
+
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+from prometheus_client.registry import Collector
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping
+
+    from prometheus_client.core import Metric
+
+
+LATENCY_BUCKETS: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10)
+
+
+class StaticCounter(Collector):
+    """A counter for hot paths whose label values are known in advance.
+
+    Incrementing a plain dictionary is ten times faster than incrementing a ``prometheus_client`` counter.
+    """
+
+    def __init__(
+        self, name: str, help_text: str, labels: tuple[str, ...], values: Iterable[tuple[str, ...]]
+    ) -> None:
+        self._name = name
+        self._help_text = help_text
+        self._labels = labels
+        self._created = time.time()
+        self.counts = dict.fromkeys(values, 0)
+
+    def collect(self) -> Iterable[Metric]:
+        family = CounterMetricFamily(self._name, self._help_text, labels=self._labels)
+        for values, count in self.counts.items():
+            family.add_metric(values, count, created=self._created)
+        yield family
+
+
+class ScrapedGauge(Collector):
+    """A labeled gauge whose values are computed at scrape time."""
+
+    def __init__(
+        self,
+        name: str,
+        help_text: str,
+        labels: tuple[str, ...],
+        read_values: Callable[[], Mapping[tuple[str, ...], float]],
+    ) -> None:
+        self._name = name
+        self._help_text = help_text
+        self._labels = labels
+        self._read_values = read_values
+
+    def collect(self) -> Iterable[Metric]:
+        family = GaugeMetricFamily(self._name, self._help_text, labels=self._labels)
+        for values, value in self._read_values().items():
+            family.add_metric(values, value)
+        yield family
+
+
+class MetricsRegistry(CollectorRegistry):
+    """Everything that ``/metrics`` exports."""
+
+    def add_counter(self, name: str, help_text: str, *labels: str) -> Counter:
+        return Counter(name, help_text, labels, registry=self)
+
+    def add_gauge(self, name: str, help_text: str, read_value: Callable[[], float]) -> None:
+        Gauge(name, help_text, registry=self).set_function(read_value)
+
+    def add_labelled_gauge(
+        self, name: str, help_text: str, label: str, read_values: Callable[[], Mapping[str, float]]
+    ) -> None:
+        self.register(
+            ScrapedGauge(name, help_text, (label,), lambda: {(k,): v for k, v in read_values().items()})
+        )
+
+
+class RuntimeMetrics:
+    def __init__(self, registry: CollectorRegistry) -> None:
+        pauses = Histogram(
+            "rollbook_collector_pause_seconds",
+            "Duration of Python garbage collection pauses, by generation",
+            ("generation",),
+            buckets=LATENCY_BUCKETS,
+            registry=registry,
+        )
+        self._pauses = [pauses.labels(str(generation)) for generation in range(3)]
+        self._found = Counter(
+            "rollbook_collector_found_total",
+            "Number of unreachable objects freed by the Python garbage collector",
+            registry=registry,
+        )
+        self._lateness = Histogram(
+            "rollbook_loop_lateness_seconds",
+            "Event loop lag, sampled 20 times per second",
+            buckets=LATENCY_BUCKETS,
+            registry=registry,
+        )
+        self.slow_callbacks = Counter(
+            "rollbook_loop_held_total",
+            "Number of times that the event loop was blocked for longer than --slow-callback",
+            registry=registry,
+        )
+
+    def record_collection(self, generation: int, seconds: float, objects: int) -> None:
+        self._pauses[generation].observe(seconds)
+        if objects:
+            self._found.inc(objects)
+
+    def record_loop_lag(self, seconds: float) -> None:
+        self._lateness.observe(seconds)
