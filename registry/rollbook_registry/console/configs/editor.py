@@ -35,13 +35,13 @@ from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKe
 from rollbook_registry.configs.core.write_request import MAX_NOTE_LENGTH, check_note
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.console.api_calls import ApiCall, make_config_call
-from rollbook_registry.console.configs.highlighting import MAX_HIGHLIGHTED_BYTES, highlight_lines
-from rollbook_registry.console.configs.masking import MASK, guess_format
 from rollbook_registry.console.configs.pages import CONFIG_PATH, find_write_refusal, get_config_key
 from rollbook_registry.console.configs.summaries import make_variant_url
 from rollbook_registry.console.forms import FormValues, read_form
+from rollbook_registry.console.highlighting import MAX_HIGHLIGHTED_BYTES, highlight_lines
 from rollbook_registry.console.page import Page
 from rollbook_registry.console.rendering import SECURITY_HEADERS, make_config_url
+from rollbook_registry.console.secret_masking import MASK, guess_format
 from rollbook_registry.console.sessions import FORM_TOKEN_FIELD, get_scheme
 from rollbook_registry.console.views.config_text import (
     can_be_typed,

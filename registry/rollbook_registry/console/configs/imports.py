@@ -33,10 +33,10 @@ from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
 from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.configs.core.write_request import MAX_WRITES, ConfigDetails, check_details
 from rollbook_registry.console.api_calls import ApiCall
-from rollbook_registry.console.configs.masking import guess_format
 from rollbook_registry.console.configs.pages import CONFIGS_PATH, reveals_secrets
 from rollbook_registry.console.page import Page
 from rollbook_registry.console.rendering import make_query_url
+from rollbook_registry.console.secret_masking import guess_format
 from rollbook_registry.console.sessions import FORM_TOKEN_FIELD
 from rollbook_registry.console.views.config_text import compare_texts
 

@@ -27,9 +27,9 @@ from rollbook_registry.configs.core.records import FORMAL, VersionKey, check_gra
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
 from rollbook_registry.configs.gray_releases import search_gray_releases
 from rollbook_registry.console.api_calls import make_config_call
-from rollbook_registry.console.configs.masking import guess_format
 from rollbook_registry.console.page import Page
 from rollbook_registry.console.rendering import SECURITY_HEADERS
+from rollbook_registry.console.secret_masking import guess_format
 from rollbook_registry.console.views.config_text import (
     DiffLine,
     Listing,

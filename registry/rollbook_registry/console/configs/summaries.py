@@ -11,8 +11,8 @@ from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
 from rollbook_registry.configs.gray_releases import search_gray_releases
-from rollbook_registry.console.configs.masking import guess_format, mask_secrets
 from rollbook_registry.console.rendering import make_config_url, make_query_url
+from rollbook_registry.console.secret_masking import guess_format, mask_secrets
 from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:

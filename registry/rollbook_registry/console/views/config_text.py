@@ -15,8 +15,8 @@ from markupsafe import Markup, escape
 
 from rollbook_common.configs.text_diff import make_unified_diff, match_lines
 from rollbook_common.program.wording import format_count
-from rollbook_registry.console.configs.highlighting import highlight_lines
-from rollbook_registry.console.configs.masking import find_secrets, mask_secrets, mask_spans
+from rollbook_registry.console.highlighting import highlight_lines
+from rollbook_registry.console.secret_masking import find_secrets, mask_secrets, mask_spans
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

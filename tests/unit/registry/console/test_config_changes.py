@@ -9,7 +9,7 @@ from tests.support.console.html_client import visitor
 
 from rollbook.model.configs import make_config_key
 from rollbook_registry.configs.core.records import Annotation, ConfigRecord
-from rollbook_registry.console.configs.masking import MASK
+from rollbook_registry.console.secret_masking import MASK
 
 APP = "/console/configs/public/DEFAULT_GROUP/app.yaml"
 
