@@ -27,7 +27,7 @@ async def until(condition, timeout=10.0):
 
 
 def make_api_context(registry):
-    """Return the API context for a registry core that was created from `RegistrySettings` without a server."""
+    """Return the API context for a registry core that has `RegistrySettings` but no server."""
     return ApiContext(registry=registry, settings=registry.settings, metrics=ApiMetrics(MetricsRegistry()))
 
 
