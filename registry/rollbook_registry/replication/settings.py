@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import socket
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rollbook.errors import bad_value, missing_value
@@ -20,7 +21,6 @@ from rollbook_registry.runtime.settings_group import SettingsGroup
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
-    from pathlib import Path
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

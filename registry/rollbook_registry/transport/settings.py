@@ -5,15 +5,12 @@ from __future__ import annotations
 import dataclasses
 import os
 import socket
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from rollbook.errors import bad_value, missing_value
 from rollbook.model.identifiers import is_loopback_host
 from rollbook_common.settings.declarations import setting
 from rollbook_registry.runtime.settings_group import SettingsGroup
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

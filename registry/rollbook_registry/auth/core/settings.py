@@ -6,7 +6,7 @@ import dataclasses
 import functools
 import os
 import re
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from rollbook.errors import bad_value, missing_value
 from rollbook.model.identifiers import check_namespace
@@ -14,9 +14,6 @@ from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_common.settings.declarations import setting
 from rollbook_registry.auth.core.identity import PrivilegedAccounts
 from rollbook_registry.runtime.settings_group import SettingsGroup
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 _ACCOUNT_PATTERN = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9.-]{1,253}")
 

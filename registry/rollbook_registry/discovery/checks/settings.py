@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from rollbook.model.records import MAX_CHECK_INTERVAL, MAX_CHECK_THRESHOLD, MIN_CHECK_INTERVAL, Check
 from rollbook_common.settings.declarations import setting
 from rollbook_registry.runtime.settings_group import SettingsGroup
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
