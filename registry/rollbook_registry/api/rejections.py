@@ -4,6 +4,8 @@ Nacos clients often swallow errors or retry forever, so a rejection can go unnot
 protocol therefore passes its errors to :meth:`RejectionLog.record_rejection` when it sends them. An error
 that a setting causes already names the flag for the client's benefit, and that name is what identifies it
 here. Only one entry per setting is kept, and successful requests never reach this module.
+
+When you add a limit, put ``(--flag)`` in its error message and add an entry to `SETTINGS`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """A minimal Kubernetes API client.
 
 The registry only fetches the token issuer's keys and creates TokenReviews, which does not justify a
-dependency on the ``kubernetes`` package.
+dependency on the ``kubernetes`` package. That package alone needs more memory than a registry with 10,000
+instances.
 """
 
 from __future__ import annotations

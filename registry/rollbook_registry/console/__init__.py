@@ -6,4 +6,6 @@ and the API share the same validation and permissions.
 
 Every page works without JavaScript. The scripts in ``static`` add conveniences such as live updates, which
 re-fetch the page when the registry reports a change (see ``live``).
+
+There is no build step, and all pages have a strict Content Security Policy.
 """

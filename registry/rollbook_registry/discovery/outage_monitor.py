@@ -1,4 +1,7 @@
-"""Periodically counts the subscribers of unavailable services, and shares outages with the other replicas."""
+"""Periodically counts the subscribers of unavailable services, and shares outages with the other replicas.
+
+Counting in the background keeps this work off the registration and subscription paths.
+"""
 
 from __future__ import annotations
 

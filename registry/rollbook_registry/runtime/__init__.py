@@ -1,5 +1,9 @@
-"""Tuning and monitoring of the Python runtime for a server with many long-lived objects.
+"""Mechanisms that every layer uses, and tuning of the Python runtime.
 
-These modules change process-wide state, such as the garbage collector, signal handlers, and imports. The
-command-line entry point activates them, rather than ``RegistryServer``.
+A request should not block the event loop for more than 100 ms or allocate more than 64 MiB. Work that grows
+with the amount of data therefore pauses regularly (`pacing` and `steps`), and other requests can change the
+state during a pause.
+
+The modules that change process-wide state, such as the garbage collector and imports, are activated by the
+command-line entry point rather than by ``RegistryServer``.
 """

@@ -3,6 +3,9 @@
 Each connection first tries to serve a request on the fast path, which bypasses aiohttp, and hands all other
 requests over to aiohttp. In both cases, it reports its progress to the connection monitor, which enforces
 limits and timeouts.
+
+Within an event loop iteration, the registry handles all requests first, then writes the responses, and then
+pushes changes to subscribers.
 """
 
 from __future__ import annotations

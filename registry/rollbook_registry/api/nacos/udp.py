@@ -3,6 +3,8 @@
 A client subscribes by including its UDP port in an HTTP request for an instance list. Each such request
 renews the subscription, which expires when the client stops polling. This module implements the Nacos packet
 format, while :mod:`rollbook_registry.discovery.subscriptions.udp_push` handles delivery.
+
+Datagrams are sent only to the source address of the client's HTTP request.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 To keep sessions cheap, they have no tasks of their own. Messages are handled synchronously as they are
 parsed, and a single periodic task checks the timeouts of all sessions.
+
+A session closes when its token expires. The client then reconnects with a fresh token and keeps its lease.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Role-based access control for services, which applies only with ``--service-roles``."""
+"""Role-based access control for services, which applies only with ``--service-roles``.
+
+Checks use this replica's own copy of the roles, so service discovery never waits for etcd. Because a role can
+change at any time, subscriptions stop and resume as access changes, and long polls are authorized again
+before they respond.
+"""
 
 from __future__ import annotations
 

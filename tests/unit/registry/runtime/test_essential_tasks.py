@@ -23,7 +23,7 @@ FLAGS = ("--auth", "none", "--http-port", "0", "--session-port", "0", "--grpc-po
 
 BREAK_TASK = """
 import asyncio, signal, sys
-from rollbook_registry import cli
+from rollbook_registry.app import cli
 
 def fail(task):
     # Canceling the future that a task is waiting for raises an error inside the task.

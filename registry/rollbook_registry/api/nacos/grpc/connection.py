@@ -5,6 +5,9 @@ This module performs no I/O. The server delivers the client's messages and provi
 A client receives a lease when it first registers an instance. If the client closes the connection, its
 instances are removed immediately. If the connection ends in any other way, they remain until they expire or
 the client registers them again over a new connection.
+
+Every push contains the full instance list. The client echoes the push's ``requestId``, which identifies the
+version of the list that it acknowledges.
 """
 
 from __future__ import annotations
