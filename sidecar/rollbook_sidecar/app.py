@@ -21,7 +21,6 @@ from rollbook.model.identifiers import is_loopback_host
 from rollbook_common.files.text_files import read_token_file
 from rollbook_common.net.application_health import HealthState
 from rollbook_common.net.tls import make_tls_context_factory
-from rollbook_sidecar.api import http_server
 from rollbook_sidecar.api.kubelet_hooks import HookApi
 from rollbook_sidecar.api.lookups import LookupApi
 from rollbook_sidecar.discovery.cache import ServiceCache
@@ -32,6 +31,7 @@ from rollbook_sidecar.lifecycle.drain import Drain
 from rollbook_sidecar.lifecycle.registration import Registrar
 from rollbook_sidecar.metrics import SidecarMetrics
 from rollbook_sidecar.proxy import Proxy
+from rollbook_sidecar.transport import http_server
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
@@ -39,8 +39,8 @@ if TYPE_CHECKING:
 
     from rollbook.events import Event
     from rollbook.model import Entry
-    from rollbook_sidecar.configs.files import ConfigFiles
-    from rollbook_sidecar.configs.service import ConfigService
+    from rollbook_sidecar.configs.assembly import ConfigService
+    from rollbook_sidecar.configs.mounted_files import ConfigFiles
     from rollbook_sidecar.settings import SidecarSettings
 
 log = structlog.get_logger("rollbook.sidecar")
@@ -220,7 +220,7 @@ class Sidecar:
     def open_configs(self) -> ConfigService:
         """Return the configuration service, importing and creating it on the first call."""
         if self.configs is None:
-            from rollbook_sidecar.configs.service import ConfigService  # noqa: PLC0415  # saves memory
+            from rollbook_sidecar.configs.assembly import ConfigService  # noqa: PLC0415  # saves memory
 
             self.configs = ConfigService(self.settings, self.client, self.metrics)
             self._configs_opened.set()

@@ -17,9 +17,9 @@ from rollbook import __version__
 from rollbook_common.program import logs
 from rollbook_common.program.system_resources import raise_descriptor_limit
 from rollbook_common.settings.declarations import OptionGroup, settings_command
-from rollbook_sidecar.api.http_server import ListenError
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
+from rollbook_sidecar.transport.http_server import ListenError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -11,7 +11,7 @@ from itertools import accumulate
 from typing import TYPE_CHECKING
 
 from rollbook_common.program.metrics_format import encode_metrics
-from rollbook_sidecar.http_responses import SidecarResponse
+from rollbook_sidecar.transport.http_responses import SidecarResponse
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -13,11 +13,11 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
+from rollbook_bridge.services.bridged_service import BridgedService
 from rollbook_bridge.services.local_side import LocalSide, find_invalid_value
 from rollbook_bridge.services.planner import RemoteList
 from rollbook_bridge.services.publication import name_reason
 from rollbook_bridge.services.remote_side import RemoteSide, measure_metadata
-from rollbook_bridge.services.service import BridgedService
 from rollbook_bridge.status import Planned, Skipped
 
 if TYPE_CHECKING:

@@ -20,12 +20,12 @@ from rollbook_sidecar.api.lookups import (
     format_age_headers,
     parse_poll_timeout,
 )
-from rollbook_sidecar.http_responses import SidecarResponse, await_response, respond_with_problem
+from rollbook_sidecar.transport.http_responses import SidecarResponse, await_response, respond_with_problem
 
 if TYPE_CHECKING:
     from rollbook.configs import ConfigRef, ConfigVersion
     from rollbook_sidecar.configs.cache import CachedConfig, ConfigCache
-    from rollbook_sidecar.http_responses import PendingResponse
+    from rollbook_sidecar.transport.http_responses import PendingResponse
 
 _PARAMETERS: Final = ("namespace", "group", "tag", "wait", "md5")
 

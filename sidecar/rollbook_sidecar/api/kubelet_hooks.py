@@ -11,7 +11,7 @@ import hmac
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
-from rollbook_sidecar.http_responses import (
+from rollbook_sidecar.transport.http_responses import (
     SidecarResponse,
     await_response,
     respond_unknown_route,
@@ -22,8 +22,8 @@ from rollbook_sidecar.http_responses import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook_sidecar.http_responses import PendingResponse
     from rollbook_sidecar.lifecycle.drain import Drain
+    from rollbook_sidecar.transport.http_responses import PendingResponse
 
 DRAIN_SECRET_HEADER: Final = "X-Rollbook-Drain"  # noqa: S105  # a header name, not a secret
 

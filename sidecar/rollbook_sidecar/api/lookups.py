@@ -40,7 +40,7 @@ from rollbook_common.settings.parsing import (
     parse_integer,
     parse_number,
 )
-from rollbook_sidecar.http_responses import (
+from rollbook_sidecar.transport.http_responses import (
     JSON_HEADER,
     SidecarResponse,
     await_response,
@@ -54,11 +54,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_sidecar.configs.service import ConfigService
+    from rollbook_sidecar.configs.assembly import ConfigService
     from rollbook_sidecar.discovery.cache import CachedService, ListSnapshot, ServiceCache
-    from rollbook_sidecar.http_responses import PendingResponse
     from rollbook_sidecar.lifecycle.registration import Registrar
     from rollbook_sidecar.metrics import SidecarMetrics
+    from rollbook_sidecar.transport.http_responses import PendingResponse
 
 N = TypeVar("N", bool, int, float)
 

@@ -15,7 +15,7 @@ from aiohttp.base_protocol import BaseProtocol
 from aiohttp.http import HttpResponseParser
 from aiohttp.http_exceptions import HttpProcessingError
 
-from rollbook_sidecar.api.aiohttp_server import MAX_PROXY_HEADER_BYTES
+from rollbook_sidecar.transport.aiohttp_server import MAX_PROXY_HEADER_BYTES
 
 if TYPE_CHECKING:
     import asyncio

@@ -12,9 +12,9 @@ from rollbook.model.identifiers import format_url_host, strip_zone
 from rollbook.selector import parse_selector
 from rollbook_common.net.browser_origin import check_browser_origin
 from rollbook_common.settings.parsing import parse_boolean, parse_duration
-from rollbook_sidecar.api.aiohttp_server import MalformedBodyError
 from rollbook_sidecar.proxy.core import headers, request_target
 from rollbook_sidecar.proxy.upstream_connection import UpstreamError
+from rollbook_sidecar.transport.aiohttp_server import MalformedBodyError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection

@@ -15,7 +15,7 @@ from rollbook_common.grpc.framing import (
 )
 from rollbook_common.grpc.status import GrpcStatus
 from rollbook_common.grpc.xds_bootstrap import XDS_HOST
-from rollbook_sidecar.api.http_server import open_listener
+from rollbook_sidecar.transport.http_server import open_listener
 from rollbook_sidecar.xds.core.messages import decode_request
 from rollbook_sidecar.xds.core.stream import DiscoveryStream
 

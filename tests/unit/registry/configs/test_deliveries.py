@@ -26,7 +26,7 @@ from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.configs.core import deliveries
 from rollbook_registry.configs.core.deliveries import LATE_AFTER, Deliveries, FileStatus
 from rollbook_registry.configs.core.write_request import Author
-from rollbook_sidecar.configs.directory import ConfigDirectory
+from rollbook_sidecar.configs.atomic_directory import ConfigDirectory
 
 
 @pytest.fixture

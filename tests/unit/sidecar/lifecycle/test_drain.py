@@ -9,10 +9,10 @@ import pytest
 from rollbook.errors import Problem
 from rollbook.events import Connected, Disconnected
 from rollbook.model.identifiers import ServiceKey
-from rollbook_sidecar.api import http_server
 from rollbook_sidecar.api.kubelet_hooks import HookApi
 from rollbook_sidecar.lifecycle.drain import RECONNECT_WINDOW, Drain
 from rollbook_sidecar.metrics import SidecarMetrics
+from rollbook_sidecar.transport import http_server
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
 

@@ -14,8 +14,8 @@ from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model.balancing_settings import Balancing
 from rollbook.model.identifiers import ServiceKey
-from rollbook_sidecar.api.http_server import ListenError
 from rollbook_sidecar.settings import SidecarSettings
+from rollbook_sidecar.transport.http_server import ListenError
 from rollbook_sidecar.xds import server, watches
 
 

@@ -9,8 +9,8 @@ import sys
 
 import pytest
 
-from rollbook_sidecar.api import http_server
-from rollbook_sidecar.api.http_server import SidecarConnection
+from rollbook_sidecar.transport import http_server
+from rollbook_sidecar.transport.http_server import SidecarConnection
 
 PLAIN = "GET {} HTTP/1.1\r\nHost: localhost\r\n\r\n"
 ODD = "GET {} HTTP/1.1\r\nHost: localhost\r\nX-Odd: \u00fc\r\n\r\n"

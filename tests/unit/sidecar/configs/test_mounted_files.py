@@ -7,10 +7,10 @@ import contextlib
 
 from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook_common.configs.mount_options import parse_config_files
-from rollbook_sidecar.configs import files as files_module
+from rollbook_sidecar.configs import mounted_files as files_module
+from rollbook_sidecar.configs.atomic_directory import ConfigDirectory
 from rollbook_sidecar.configs.cache import CachedConfig
-from rollbook_sidecar.configs.directory import ConfigDirectory
-from rollbook_sidecar.configs.files import ConfigFiles
+from rollbook_sidecar.configs.mounted_files import ConfigFiles
 
 
 class FakeCache:

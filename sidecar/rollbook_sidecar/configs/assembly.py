@@ -10,12 +10,12 @@ from urllib.parse import unquote
 
 from rollbook_common.configs.mount_options import parse_reload_target
 from rollbook_sidecar.api.config_lookups import ConfigLookupApi
+from rollbook_sidecar.configs.atomic_directory import ConfigDirectory
 from rollbook_sidecar.configs.cache import ConfigCache
-from rollbook_sidecar.configs.copies import ConfigCopies
-from rollbook_sidecar.configs.directory import ConfigDirectory
-from rollbook_sidecar.configs.files import ConfigFiles
+from rollbook_sidecar.configs.delivery_status import StatusReporter
+from rollbook_sidecar.configs.mounted_files import ConfigFiles
 from rollbook_sidecar.configs.reload import ApplicationReloader, make_reload_function
-from rollbook_sidecar.configs.status import StatusReporter
+from rollbook_sidecar.configs.saved_copies import ConfigCopies
 
 if TYPE_CHECKING:
     from pathlib import Path

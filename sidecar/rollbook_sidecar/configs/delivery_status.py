@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from rollbook_common.configs.mount_options import ConfigFile
     from rollbook_sidecar.configs.cache import CachedConfig, ConfigCache
-    from rollbook_sidecar.configs.files import ConfigFiles
+    from rollbook_sidecar.configs.mounted_files import ConfigFiles
     from rollbook_sidecar.configs.reload import ApplicationReloader
 
 

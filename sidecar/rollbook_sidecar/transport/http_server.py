@@ -17,7 +17,7 @@ from rollbook.errors import Problem
 from rollbook_common.net.browser_origin import check_browser_origin
 from rollbook_common.net.http_fast_path import FastPathConnection, FastPathParser, ResponseEncoder
 from rollbook_sidecar.api.kubelet_hooks import DRAIN_SECRET_HEADER
-from rollbook_sidecar.http_responses import SidecarResponse, respond_with_problem
+from rollbook_sidecar.transport.http_responses import SidecarResponse, respond_with_problem
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_sidecar.api.aiohttp_server import AiohttpServer, SidecarAiohttpConnection
     from rollbook_sidecar.api.kubelet_hooks import HookApi
     from rollbook_sidecar.api.lookups import LookupApi
-    from rollbook_sidecar.http_responses import PendingResponse
     from rollbook_sidecar.proxy import Proxy
+    from rollbook_sidecar.transport.aiohttp_server import AiohttpServer, SidecarAiohttpConnection
+    from rollbook_sidecar.transport.http_responses import PendingResponse
 
 MAX_FAST_BODY_BYTES: Final = 4096
 
@@ -249,8 +249,8 @@ async def open_listener(
 
 
 async def _start_aiohttp_server(server: SidecarHttpServer) -> AiohttpServer:
-    await asyncio.to_thread(importlib.import_module, "rollbook_sidecar.api.aiohttp_server")
-    from rollbook_sidecar.api.aiohttp_server import start_aiohttp_server  # noqa: PLC0415  # loads aiohttp
+    await asyncio.to_thread(importlib.import_module, "rollbook_sidecar.transport.aiohttp_server")
+    from rollbook_sidecar.transport.aiohttp_server import start_aiohttp_server  # noqa: PLC0415  # loads aiohttp
 
     return await start_aiohttp_server(server)
 

@@ -12,12 +12,12 @@ from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook_common.net.aiohttp_connection import AiohttpConnection, shorten_parser_error
-from rollbook_sidecar.api.http_server import SERVER_SHUTDOWN_TIMEOUT
 from rollbook_sidecar.api.lookups import MAX_REPORT_BYTES
-from rollbook_sidecar.http_responses import SidecarResponse, respond_with_problem
+from rollbook_sidecar.transport.http_responses import SidecarResponse, respond_with_problem
+from rollbook_sidecar.transport.http_server import SERVER_SHUTDOWN_TIMEOUT
 
 if TYPE_CHECKING:
-    from rollbook_sidecar.api.http_server import SidecarHttpServer
+    from rollbook_sidecar.transport.http_server import SidecarHttpServer
 
 MAX_PROXY_HEADER_BYTES: Final = 32 * 1024
 """Maximum size of the start line and of each header in a proxied message.
