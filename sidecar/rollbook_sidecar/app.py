@@ -17,21 +17,22 @@ import structlog
 
 from rollbook import Client
 from rollbook.errors import Problem
-from rollbook.model.identifiers import is_loopback_host
+from rollbook.model.identifiers import is_loopback_host, make_service_key
 from rollbook_common.files.text_files import read_token_file
 from rollbook_common.net.application_health import HealthState
 from rollbook_common.net.tls import make_tls_context_factory
+from rollbook_sidecar.api import ports
 from rollbook_sidecar.api.kubelet_hooks import HookApi
 from rollbook_sidecar.api.lookups import LookupApi
 from rollbook_sidecar.discovery.cache import ServiceCache
 from rollbook_sidecar.discovery.cache_file import CacheFile
-from rollbook_sidecar.discovery.picker import InstancePicker, ZoneDetector
+from rollbook_sidecar.discovery.own_zone import ZoneDetector
+from rollbook_sidecar.discovery.picker import InstancePicker
 from rollbook_sidecar.lifecycle import health_checks, own_address, registration
 from rollbook_sidecar.lifecycle.drain import Drain
 from rollbook_sidecar.lifecycle.registration import Registrar
 from rollbook_sidecar.metrics import SidecarMetrics
 from rollbook_sidecar.proxy import Proxy
-from rollbook_sidecar.transport import http_server
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 
     from rollbook.events import Event
     from rollbook.model import Entry
+    from rollbook_sidecar.api.config_lookups import ConfigLookupApi
     from rollbook_sidecar.configs.assembly import ConfigService
     from rollbook_sidecar.configs.mounted_files import ConfigFiles
     from rollbook_sidecar.settings import SidecarSettings
@@ -96,9 +98,15 @@ class Sidecar:
         )
         self.configs: ConfigService | None = None
         """Created on first use by :meth:`open_configs`."""
+        self._config_lookups: ConfigLookupApi | None = None
         self._configs_opened = asyncio.Event()
         self._rng = rng
-        self._zone_detector = ZoneDetector(settings)
+        own_service = (
+            make_service_key(settings.service, namespace=settings.namespace, group=settings.group)
+            if settings.service
+            else None
+        )
+        self._zone_detector = ZoneDetector(own_service, cluster=settings.cluster, owner=settings.owner)
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -141,9 +149,10 @@ class Sidecar:
         from rollbook_sidecar.xds.watches import TargetWatches  # noqa: PLC0415
 
         watches = TargetWatches(
-            self.settings,
             client=self.client,
             cache=self.cache,
+            home_namespace=self.settings.home_namespace,
+            default_balancing=self.settings.default_balancing,
             detect_zone=lambda: self._zone_detector.detect_zone(self.cache),
         )
         # The watches read from the cache, so this listener must run after the one that updates it.
@@ -168,7 +177,7 @@ class Sidecar:
         proxy = Proxy(settings, self.cache, self.metrics) if settings.proxy else None
         if proxy is not None:
             stack.callback(proxy.close)
-        server = await http_server.serve_lookups(
+        server = await ports.serve_lookups(
             lookup_api,
             proxy,
             host=settings.lookup_host,
@@ -180,7 +189,7 @@ class Sidecar:
 
     async def _open_hooks_port(self, stack: contextlib.AsyncExitStack) -> int:
         settings = self.settings
-        server = await http_server.serve_hooks(
+        server = await ports.serve_hooks(
             HookApi(
                 self.drain,
                 is_serving=lambda: self.lookup_port > 0,
@@ -238,7 +247,7 @@ class Sidecar:
     def _config_files(self) -> ConfigFiles | None:
         return self.configs.files if self.configs is not None else None
 
-    def open_configs_for_lookups(self) -> ConfigService:
+    def open_configs_for_lookups(self) -> ConfigLookupApi:
         if not is_loopback_host(self.settings.lookup_host):
             raise Problem(
                 "forbidden",
@@ -247,7 +256,11 @@ class Sidecar:
                 field="--lookup-host",
                 accepted="a loopback address",
             )
-        return self.open_configs()
+        if self._config_lookups is None:
+            from rollbook_sidecar.api.config_lookups import ConfigLookupApi  # noqa: PLC0415  # saves memory
+
+            self._config_lookups = ConfigLookupApi(self.open_configs().cache)
+        return self._config_lookups
 
     async def _follow_configs(self) -> None:
         await self._configs_opened.wait()
@@ -289,7 +302,7 @@ class Sidecar:
         settings = self.settings
         while True:
             ip = settings.ip or await self._wait_for_local_address()
-            entries = registration.make_registration_entries(settings, ip=ip, host=socket.gethostname())
+            entries = settings.make_entries(ip=ip, host=socket.gethostname())
             self.registrar.register_application(entries)
             async with asyncio.TaskGroup() as tasks:
                 monitor_task = tasks.create_task(self._monitor_application(entries), name="rollbook-health")

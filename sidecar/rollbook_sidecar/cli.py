@@ -1,40 +1,33 @@
-"""Entry point of the ``rollbook-sidecar`` command, with support for systemd notifications (sd_notify)."""
+"""Entry point of the ``rollbook-sidecar`` command."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
-import os
 import signal
-import socket
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final
 
 import click
-import structlog
 
 from rollbook import __version__
 from rollbook_common.program import logs
 from rollbook_common.program.system_resources import raise_descriptor_limit
 from rollbook_common.settings.declarations import OptionGroup, settings_command
 from rollbook_sidecar.app import Sidecar
+from rollbook_sidecar.lifecycle.systemd_notifier import SystemdNotifier
 from rollbook_sidecar.settings import SidecarSettings
 from rollbook_sidecar.transport.http_server import ListenError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
 
-log = structlog.get_logger("rollbook.sidecar")
 
 PROXY_CONNECTIONS: Final = 65_536
 """Number of connections to reserve file descriptors for when the proxy or xDS is enabled.
 
 Many systems default to a soft limit of 1024, but allow a process to raise it.
 """
-
-SOCKET_VARIABLE: Final = "NOTIFY_SOCKET"
-WATCHDOG_INTERVAL_VARIABLE: Final = "WATCHDOG_USEC"
-WATCHDOG_PID_VARIABLE: Final = "WATCHDOG_PID"
 
 
 OPTION_GROUPS: Final = (
@@ -124,34 +117,3 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     except ImportError:
         return None
     return uvloop.new_event_loop
-
-
-class SystemdNotifier:
-    def __init__(self, environment: Mapping[str, str] = os.environ) -> None:
-        path = environment.get(SOCKET_VARIABLE, "")
-        # A leading "@" denotes an abstract socket, whose real name starts with a NUL byte.
-        self._address = f"\0{path[1:]}" if path.startswith("@") else path
-        is_watched = environment.get(WATCHDOG_PID_VARIABLE, str(os.getpid())) == str(os.getpid())
-        microseconds = environment.get(WATCHDOG_INTERVAL_VARIABLE, "")
-        self._watchdog_interval = int(microseconds) / 1e6 if is_watched and microseconds.isdecimal() else 0.0
-
-    def notify_ready(self) -> None:
-        self._send_notification("READY=1")
-
-    def notify_stopping(self) -> None:
-        self._send_notification("STOPPING=1")
-
-    async def feed_watchdog(self) -> None:
-        while self._address and self._watchdog_interval:
-            self._send_notification("WATCHDOG=1")
-            await asyncio.sleep(self._watchdog_interval / 2)
-
-    def _send_notification(self, message: str) -> None:
-        if not self._address:
-            return
-        try:
-            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as connection:
-                connection.settimeout(0)
-                connection.sendto(message.encode(), self._address)
-        except OSError as error:
-            log.warning("systemd_not_notified", message=message, reason=error.strerror or str(error))

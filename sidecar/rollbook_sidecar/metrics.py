@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from itertools import accumulate
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from rollbook_common.program.metrics_format import encode_metrics
 from rollbook_sidecar.transport.http_responses import SidecarResponse
@@ -19,11 +19,21 @@ if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
     from prometheus_client.metrics_core import Metric
 
-    from rollbook_sidecar.discovery.cache import ServiceCache
-    from rollbook_sidecar.lifecycle.registration import Registrar
-
 _LOOKUP_SECONDS_BUCKETS = (0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.05, 0.25, 1.0, 2.5)
 _DRAIN_SECONDS_BUCKETS = (0.1, 0.5, 1.0, 2.0, 2.5, 3.0, 5.0, 7.5, 10.0, 15.0, 30.0)
+
+
+class _CacheState(Protocol):
+    @property
+    def connected(self) -> bool: ...
+    @property
+    def cache_age(self) -> float: ...
+    def __len__(self) -> int: ...
+
+
+class _RegistrarState(Protocol):
+    @property
+    def state(self) -> str: ...
 
 
 class StaticHistogram:
@@ -73,7 +83,7 @@ class SidecarMetrics:
         self._counters: list[tuple[str, str, Callable[[], float]]] = []
         self._collector_registry: CollectorRegistry | None = None
 
-    def track_state(self, cache: ServiceCache, registrar: Registrar) -> None:
+    def track_state(self, cache: _CacheState, registrar: _RegistrarState) -> None:
         self._gauges += [
             ("connected", "1 if the sidecar is connected to a registry.", lambda: float(cache.connected)),
             (

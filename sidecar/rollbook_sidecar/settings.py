@@ -14,13 +14,22 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.balance import DEFAULT_STRATEGY, STRATEGIES, Rules, check_strategy
 from rollbook.errors import bad_size, bad_value, missing_value
-from rollbook.model import MAX_TIMING_MS, identifiers
+from rollbook.model import (
+    HEARTBEAT_INTERVAL_KEY,
+    MAX_TIMING_MS,
+    REMOVE_AFTER_KEY,
+    UNHEALTHY_AFTER_KEY,
+    Entry,
+    check_entry,
+    identifiers,
+)
 from rollbook.model.balancing_settings import MAX_SLOW_START_SECONDS, Balancing
 from rollbook.model.identifiers import (
     DEFAULT_CLUSTER,
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,
     MAX_PORT,
+    PORT_NAME_KEY,
     ServiceKey,
 )
 from rollbook.model.limits import MAX_WEIGHT
@@ -30,7 +39,6 @@ from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG
 from rollbook_common.settings.declarations import setting
 from rollbook_common.settings.toml_values import TomlForm, format_file_mode, format_list, format_string_table
 from rollbook_sidecar import settings_formats
-from rollbook_sidecar.lifecycle import registration
 
 if TYPE_CHECKING:
     from rollbook_common.configs.mount_options import ConfigFile
@@ -104,7 +112,7 @@ class SidecarSettings:
         ),
     )
     instance_id: str = setting(
-        registration.DEFAULT_INSTANCE_ID,
+        "{service}:{port}:{host}",
         "Template for the human-readable instance ID. It can contain the placeholders "
         + ", ".join(f"{{{name}}}" for name in settings_formats.ID_TEMPLATE_PLACEHOLDERS)
         + ".",
@@ -494,6 +502,45 @@ class SidecarSettings:
             return "127.0.0.1"
         return "::" if ":" in self.ip else "0.0.0.0"  # noqa: S104  # protected by the drain secret
 
+    def make_entries(self, *, ip: str, host: str, field: str = "") -> tuple[Entry, ...]:
+        """Return the entries that register the application, one for each of its ports."""
+        if not self.service:
+            return ()
+        metadata = settings_formats.parse_metadata(self.metadata)
+        for key, seconds in (
+            (HEARTBEAT_INTERVAL_KEY, self.heartbeat_interval),
+            (UNHEALTHY_AFTER_KEY, self.unhealthy_after),
+            (REMOVE_AFTER_KEY, self.remove_after),
+        ):
+            if seconds:
+                metadata[key] = str(round(seconds * 1000))
+        has_no_check = settings_formats.parse_health_check(self.health_check).kind == "none"
+        entries = []
+        for name, port in settings_formats.parse_ports(self.ports):
+            instance_id = self.instance_id.format(
+                service=self.service,
+                port=port,
+                host=self.pod_name or host,
+                pod=self.pod_name or host,
+                node=self.node_name or host,
+                namespace=self.namespace,
+            )
+            entry = Entry(
+                service=self.service,
+                namespace=self.namespace,
+                group=self.group,
+                cluster=self.cluster,
+                ip=ip,
+                port=port,
+                weight=self.weight,
+                metadata={**metadata, PORT_NAME_KEY: name} if name else metadata,
+                instance_id=instance_id,
+                owner=self.owner,
+                alive=True if has_no_check else None,
+            )
+            entries.append(check_entry(entry, field))
+        return tuple(entries)
+
     def _check_listen_addresses(self) -> None:
         identifiers.check_ip(self.lookup_host, "--lookup-host")
         if self.hooks_host:
@@ -578,9 +625,7 @@ class SidecarSettings:
             )
         if self.service:
             # Build the entries now, so that invalid names or oversized metadata are reported at startup.
-            registration.make_registration_entries(
-                self, ip=self.ip or "127.0.0.1", host=socket.gethostname(), field="--"
-            )
+            self.make_entries(ip=self.ip or "127.0.0.1", host=socket.gethostname(), field="--")
 
 
 def _is_wildcard_address(address: str) -> bool:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 from urllib.parse import parse_qsl, unquote
 
 import msgspec
@@ -49,13 +49,14 @@ from rollbook_sidecar.transport.http_responses import (
     respond_with_json,
     respond_with_problem,
 )
+from rollbook_sidecar.transport.http_server import MAX_BODY_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_sidecar.configs.assembly import ConfigService
-    from rollbook_sidecar.discovery.cache import CachedService, ListSnapshot, ServiceCache
+    from rollbook_sidecar.discovery.cache import CachedService, ServiceCache
+    from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
     from rollbook_sidecar.lifecycle.registration import Registrar
     from rollbook_sidecar.metrics import SidecarMetrics
     from rollbook_sidecar.transport.http_responses import PendingResponse
@@ -67,7 +68,6 @@ MAX_SERVICES_PER_PAGE: Final = 1000
 
 MAX_CACHED_URLS: Final = 4096
 
-MAX_REPORT_BYTES: Final = 4096
 MAX_REPORTED_SECONDS: Final = 24 * 3600.0
 
 MAX_POLL_TIMEOUT: Final = 60.0
@@ -105,6 +105,14 @@ class RequestReport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     failed: bool = False
 
 
+class ConfigLookups(Protocol):
+    """Handles requests for ``/configs/{dataId}``. The implementation is imported on first use."""
+
+    def handle_lookup(
+        self, data_id: str, pairs: list[tuple[str, str]], if_none_match: str
+    ) -> PendingResponse: ...
+
+
 class LookupApi:
     def __init__(
         self,
@@ -113,11 +121,11 @@ class LookupApi:
         metrics: SidecarMetrics,
         *,
         home_namespace: str,
-        open_configs: Callable[[], ConfigService],
+        open_configs: Callable[[], ConfigLookups],
         describe_configs: Callable[[], dict[str, Any]],
         xds_bootstrap: str = "",
     ) -> None:
-        """``open_configs`` returns the configuration service, loading it on the first call."""
+        """``open_configs`` returns the handler for configurations, loading it on the first call."""
         self._cache = cache
         self._open_configs = open_configs
         self._describe_configs = describe_configs
@@ -156,8 +164,7 @@ class LookupApi:
             case "POST", ["services", name, "report"] if name:
                 response = self._accept_report(unquote(name), pairs, body)
             case "GET" | "HEAD", ["configs", data_id] if data_id:
-                configs = self._open_configs().lookup_api
-                response = configs.handle_lookup(unquote(data_id), pairs, if_none_match)
+                response = self._open_configs().handle_lookup(unquote(data_id), pairs, if_none_match)
             case "GET" | "HEAD", ["services"]:
                 response = self._list_followed_services(pairs)
             case "GET" | "HEAD", ["metrics"]:
@@ -301,8 +308,8 @@ def format_age_headers(staleness: float | None) -> str:
 
 
 def _decode_report(body: bytes) -> RequestReport:
-    if len(body) > MAX_REPORT_BYTES:
-        accepted = f"at most {MAX_REPORT_BYTES} bytes"
+    if len(body) > MAX_BODY_BYTES:
+        accepted = f"at most {MAX_BODY_BYTES} bytes"
         raise Problem("too_large", f"the report is too large: must be {accepted}")
     try:
         report = msgspec.json.decode(body, type=RequestReport)

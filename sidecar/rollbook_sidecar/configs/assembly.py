@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 from rollbook_common.configs.mount_options import parse_reload_target
-from rollbook_sidecar.api.config_lookups import ConfigLookupApi
 from rollbook_sidecar.configs.atomic_directory import ConfigDirectory
 from rollbook_sidecar.configs.cache import ConfigCache
 from rollbook_sidecar.configs.delivery_status import StatusReporter
@@ -45,7 +44,6 @@ class ConfigService:
             default_tag=settings.configs_tag,
         )
         client.listen(self.cache.handle_client_event)
-        self.lookup_api = ConfigLookupApi(self.cache)
         self._copies = self._open_copies(settings.copies_dir, settings) if settings.copies_dir else None
         self._reloader: ApplicationReloader | None = None
         self.files: ConfigFiles | None = None

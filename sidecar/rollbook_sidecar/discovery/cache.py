@@ -1,8 +1,8 @@
 """An in-memory cache of the instance lists that the sidecar subscribes to.
 
 The first lookup of a service subscribes to it, and events from the registry client then keep it up to date.
-Every change creates a new :class:`ListSnapshot`. A snapshot's instances never change, so it can memoize its
-JSON encoding, which makes repeated lookups cheap.
+Every change creates a new :class:`ListSnapshot`. Lookups, picks, the proxy and the xDS server all read from
+this cache.
 """
 
 from __future__ import annotations
@@ -10,105 +10,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING
 
-import msgspec
-
-from rollbook import balance, events
+from rollbook import events
 from rollbook.errors import Problem, copy_problem
-from rollbook.filters import NO_FILTER, InstanceFilter
-from rollbook.model import ServiceCount, ServiceList
 from rollbook_sidecar.discovery.cache_file import SavedList
+from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
 from rollbook_sidecar.discovery.picker import InstancePicker
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from rollbook.client import Client
-    from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
     from rollbook.service_view import ServiceView
-
-MAX_CACHED_FILTERS: Final = 64
-"""Maximum number of filtered variants to cache per instance list."""
-
-K = TypeVar("K")
-V = TypeVar("V")
-
-
-class InstanceCandidates(NamedTuple):
-    """The instances that match a filter, and the subset of them that is eligible for traffic."""
-
-    eligible: tuple[Instance, ...]
-    matching: tuple[Instance, ...]
-
-
-class ListSnapshot:
-    """An instance list at one point in time. Its revision is assigned by the sidecar, not the registry."""
-
-    def __init__(self, view: ServiceView, revision: str) -> None:
-        self.service = view.service
-        self.revision = revision
-        self.settled = view.settled
-        self.instances = view.instances
-        self.protect_threshold = view.protect_threshold
-        self.balancing = view.balancing
-        self._json_by_filter: dict[InstanceFilter, bytes] = {}
-        self._candidates_by_filter: dict[InstanceFilter, InstanceCandidates] = {}
-
-    def list_json(self, instance_filter: InstanceFilter = NO_FILTER) -> bytes:
-        body = self._json_by_filter.get(instance_filter)
-        if body is None:
-            body = self._encode_service_list(instance_filter)
-            _store_bounded(self._json_by_filter, instance_filter, body)
-        return body
-
-    def select_candidates(self, instance_filter: InstanceFilter = NO_FILTER) -> InstanceCandidates:
-        candidates = self._candidates_by_filter.get(instance_filter)
-        if candidates is None:
-            matching = (
-                self.instances
-                if instance_filter == NO_FILTER
-                else tuple(instance_filter.filter_instances(self.instances))
-            )
-            candidates = InstanceCandidates(balance.eligible(matching, self.protect_threshold), matching)
-            _store_bounded(self._candidates_by_filter, instance_filter, candidates)
-        return candidates
-
-    def eligible_instances(self) -> tuple[Instance, ...]:
-        return self.select_candidates().eligible
-
-    def count_instances(self) -> ServiceCount:
-        namespace, group, name = self.service
-        return ServiceCount(
-            namespace=namespace,
-            group=group,
-            service=name,
-            instances=len(self.instances),
-            healthy=sum(i.healthy for i in self.instances),
-            offline=sum(not i.enabled for i in self.instances),
-        )
-
-    def _encode_service_list(self, instance_filter: InstanceFilter) -> bytes:
-        namespace, group, name = self.service
-        return msgspec.json.encode(
-            ServiceList(
-                namespace=namespace,
-                group=group,
-                service=name,
-                revision=self.revision,
-                settled=self.settled,
-                instances=instance_filter.filter_instances(self.instances),
-                protect_threshold=self.protect_threshold,
-                protected=instance_filter.is_protection_reached(self.instances, self.protect_threshold),
-            )
-        )
-
-
-def _store_bounded(entries: dict[K, V], key: K, value: V) -> None:
-    if len(entries) >= MAX_CACHED_FILTERS:
-        del entries[next(iter(entries))]
-    entries[key] = value
 
 
 class CachedService:

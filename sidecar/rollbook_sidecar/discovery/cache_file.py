@@ -16,7 +16,7 @@ import os
 import struct
 import threading
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgspec
 import structlog
@@ -30,8 +30,6 @@ from rollbook.model.unknown_fields import TolerantDecoder
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from pathlib import Path
-
-    from rollbook_sidecar.discovery.cache import ServiceCache
 
 log = structlog.get_logger("rollbook.sidecar")
 
@@ -89,6 +87,15 @@ class RestoredLists(NamedTuple):
     last_contact: float
 
 
+class ListSource(Protocol):
+    """The cache whose lists are saved."""
+
+    @property
+    def cache_age(self) -> float: ...
+    def get_save_marker(self) -> object: ...
+    def export_lists(self, now: float) -> list[SavedList]: ...
+
+
 class CacheFile:
     def __init__(
         self,
@@ -131,13 +138,13 @@ class CacheFile:
             [msgspec.structs.replace(each, heard=each.heard or last_contact) for each in lists], last_contact
         )
 
-    async def save_lists_periodically(self, cache: ServiceCache) -> None:
+    async def save_lists_periodically(self, cache: ListSource) -> None:
         while True:
             await asyncio.sleep(SAVE_CHECK_INTERVAL)
             if self._clock() >= self._next_save:
                 await self.save_lists(cache)
 
-    async def save_lists(self, cache: ServiceCache) -> None:
+    async def save_lists(self, cache: ListSource) -> None:
         marker, now = cache.get_save_marker(), self._unix_time()
         last_contact = now - cache.cache_age
         if marker != self._saved_marker:

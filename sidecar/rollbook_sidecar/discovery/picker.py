@@ -1,23 +1,20 @@
 """Picks instances for the lookup API and the proxy.
 
 The strategies themselves are in :mod:`rollbook.balance`. This module holds the per-service state that they
-need, tracks requests whose outcome the application has promised to report, and detects the local zone.
+need, and tracks requests whose outcome the application has promised to report.
 """
 
 from __future__ import annotations
 
 import collections
-import contextlib
 import random
 import time
 from typing import TYPE_CHECKING, Final
 
 from rollbook.balance import Balancer, Feedback, Outliers, Surroundings
 from rollbook.balance.outlier_detection import DEFAULT_OUTLIER_RULES
-from rollbook.errors import Problem
 from rollbook.filters import NO_FILTER
 from rollbook.model.balancing_settings import DEFAULT_BALANCING
-from rollbook.model.identifiers import DEFAULT_CLUSTER, make_service_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -26,9 +23,8 @@ if TYPE_CHECKING:
     from rollbook.filters import InstanceFilter
     from rollbook.model import Instance
     from rollbook.model.balancing_settings import Balancing
-    from rollbook.model.identifiers import InstanceKey, ServiceKey
-    from rollbook_sidecar.discovery.cache import ListSnapshot, ServiceCache
-    from rollbook_sidecar.settings import SidecarSettings
+    from rollbook.model.identifiers import InstanceKey
+    from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
 
 MAX_CACHED_BALANCERS: Final = 64
 """Maximum number of balancers to cache per service."""
@@ -127,36 +123,3 @@ class InstancePicker:
         balancer.apply_service_settings(snapshot.balancing)
         eligible, matching = snapshot.select_candidates(instance_filter)
         return balancer.pick(eligible, matching, key, tried=tried)
-
-
-class ZoneDetector:
-    """Determines the sidecar's zone, which is the instance cluster of its application.
-
-    In Kubernetes, only the operator knows the node's zone, so the sidecar looks up its own pod in the
-    registry.
-    """
-
-    def __init__(self, settings: SidecarSettings) -> None:
-        self._owner = settings.owner
-        self._service: ServiceKey | None = None
-        self._zone: str | None = settings.cluster
-        if settings.owner and settings.cluster == DEFAULT_CLUSTER:
-            self._zone = None if settings.service else ""
-        if settings.service:
-            self._service = make_service_key(
-                settings.service, namespace=settings.namespace, group=settings.group
-            )
-
-    def detect_zone(self, cache: ServiceCache) -> str | None:
-        """Return the zone, an empty string if there is no zone, or ``None`` if it is not known yet."""
-        if self._zone is None and self._service is not None:
-            with contextlib.suppress(Problem):
-                # If the cache is full, this fails and picks proceed without zone preference.
-                cache.pin_services((self._service,))
-            cached = cache.get_cached_service(self._service)
-            if cached is not None:
-                # Ignore the default cluster, which means that the operator has not reported this pod's zone
-                # yet.
-                clusters = (i.cluster for i in cached.current_snapshot.instances if i.owner == self._owner)
-                self._zone = next((cluster for cluster in clusters if cluster != DEFAULT_CLUSTER), None)
-        return self._zone

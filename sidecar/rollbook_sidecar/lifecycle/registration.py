@@ -1,4 +1,4 @@
-"""Builds the application's entries from the settings and keeps them registered.
+"""Keeps the application's entries registered.
 
 The registry client already handles reconnecting, heartbeats and re-registration. :class:`Registrar` adds the
 rest: it applies health check results, retries rejected entries with backoff, and deregisters the application
@@ -14,9 +14,7 @@ import msgspec
 import structlog
 
 from rollbook import events
-from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY, Entry, check_entry
-from rollbook.model.identifiers import PORT_NAME_KEY, ServiceKey
-from rollbook_sidecar import settings_formats
+from rollbook.model.identifiers import ServiceKey
 
 if TYPE_CHECKING:
     import random
@@ -24,7 +22,7 @@ if TYPE_CHECKING:
 
     from rollbook.client import Client
     from rollbook.errors import Problem
-    from rollbook.model import EntryRef
+    from rollbook.model import Entry, EntryRef
     from rollbook_sidecar.settings import SidecarSettings
 
 log = structlog.get_logger("rollbook.sidecar")
@@ -35,49 +33,6 @@ MAX_REGISTRATION_DELAY: Final = 60.0
 RegistrationState = Literal["idle", "registering", "registered", "refused", "left", "dismissed"]
 
 _FINAL_STATES: Final = ("left", "dismissed")
-
-DEFAULT_INSTANCE_ID: Final = "{service}:{port}:{host}"
-
-
-def make_registration_entries(
-    settings: SidecarSettings, *, ip: str, host: str, field: str = ""
-) -> tuple[Entry, ...]:
-    if not settings.service:
-        return ()
-    metadata = settings_formats.parse_metadata(settings.metadata)
-    for key, seconds in (
-        (HEARTBEAT_INTERVAL_KEY, settings.heartbeat_interval),
-        (UNHEALTHY_AFTER_KEY, settings.unhealthy_after),
-        (REMOVE_AFTER_KEY, settings.remove_after),
-    ):
-        if seconds:
-            metadata[key] = str(round(seconds * 1000))
-    has_no_check = settings_formats.parse_health_check(settings.health_check).kind == "none"
-    entries = []
-    for name, port in settings_formats.parse_ports(settings.ports):
-        instance_id = settings.instance_id.format(
-            service=settings.service,
-            port=port,
-            host=settings.pod_name or host,
-            pod=settings.pod_name or host,
-            node=settings.node_name or host,
-            namespace=settings.namespace,
-        )
-        entry = Entry(
-            service=settings.service,
-            namespace=settings.namespace,
-            group=settings.group,
-            cluster=settings.cluster,
-            ip=ip,
-            port=port,
-            weight=settings.weight,
-            metadata={**metadata, PORT_NAME_KEY: name} if name else metadata,
-            instance_id=instance_id,
-            owner=settings.owner,
-            alive=True if has_no_check else None,
-        )
-        entries.append(check_entry(entry, field))
-    return tuple(entries)
 
 
 def list_registered_services(settings: SidecarSettings) -> tuple[ServiceKey, ...]:

@@ -6,18 +6,18 @@ This module imports aiohttp, so ``http_server`` loads it only when the first suc
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook_common.net.aiohttp_connection import AiohttpConnection, shorten_parser_error
-from rollbook_sidecar.api.lookups import MAX_REPORT_BYTES
 from rollbook_sidecar.transport.http_responses import SidecarResponse, respond_with_problem
-from rollbook_sidecar.transport.http_server import SERVER_SHUTDOWN_TIMEOUT
 
 if TYPE_CHECKING:
-    from rollbook_sidecar.transport.http_server import SidecarHttpServer
+    from collections.abc import Awaitable, Callable
+
+    from rollbook_sidecar.transport.http_responses import PendingResponse
 
 MAX_PROXY_HEADER_BYTES: Final = 32 * 1024
 """Maximum size of the start line and of each header in a proxied message.
@@ -28,6 +28,13 @@ applies.
 
 _HTTP2_PARSER_ERROR: Final = "Pause on PRI/Upgrade"
 """The error that aiohttp's parser reports for HTTP/2 with prior knowledge, which gRPC clients use."""
+
+
+class RequestProxy(Protocol):
+    """Recognizes the requests that are addressed to other services, and forwards them."""
+
+    def is_proxy_request(self, target: str, /) -> bool: ...
+    def __call__(self, request: web.BaseRequest, /) -> Awaitable[web.StreamResponse]: ...
 
 
 class MalformedBodyError(Problem):
@@ -95,24 +102,29 @@ class AiohttpServer:
         await self._runner.cleanup()
 
 
-async def start_aiohttp_server(server: SidecarHttpServer) -> AiohttpServer:
-    handler, proxy = server.handler, server.handler.proxy
-
+async def start_aiohttp_server(
+    handle_request: Callable[[web.BaseRequest, bytes], PendingResponse],
+    proxy: RequestProxy | None,
+    *,
+    reject_headers: Callable[[dict[bytes, bytes]], SidecarResponse | None],
+    max_body_bytes: int,
+    shutdown_timeout: float,
+) -> AiohttpServer:
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
         if proxy is not None and proxy.is_proxy_request(request.raw_path):
             return await proxy(request)
         try:
-            body = await _read_limited_body(request)
+            body = await _read_limited_body(request, max_body_bytes)
         except MalformedBodyError as problem:
             return to_aiohttp_problem(problem, close_connection=True)
         headers = {name.lower(): value for name, value in request.raw_headers}
-        response = server.reject_headers(headers) or handler.handle_aiohttp_request(request, body)
+        response = reject_headers(headers) or handle_request(request, body)
         return to_aiohttp_response(response if isinstance(response, SidecarResponse) else await response)
 
     # Cancel the handler when its client disconnects.
     runner = web.ServerRunner(
         web.Server(handle, handler_cancellation=True, access_log=None),
-        shutdown_timeout=SERVER_SHUTDOWN_TIMEOUT,
+        shutdown_timeout=shutdown_timeout,
     )
     await runner.setup()
     # Disable decompression, because the proxy must forward bodies unchanged.
@@ -122,12 +134,12 @@ async def start_aiohttp_server(server: SidecarHttpServer) -> AiohttpServer:
     return AiohttpServer(runner, options)
 
 
-async def _read_limited_body(request: web.BaseRequest) -> bytes:
+async def _read_limited_body(request: web.BaseRequest, max_bytes: int) -> bytes:
     """Read the request body, stopping as soon as it exceeds the size limit."""
     if not request.can_read_body:
         return b""
     body = b""
-    while len(body) <= MAX_REPORT_BYTES and (part := await request.content.readany()):
+    while len(body) <= max_bytes and (part := await request.content.readany()):
         body += part
     return body
 

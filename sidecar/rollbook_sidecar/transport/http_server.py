@@ -1,4 +1,4 @@
-"""The sidecar's two HTTP servers: the lookup API on loopback, and the kubelet hooks on the pod IP.
+"""The HTTP server behind the lookup port and the hooks port.
 
 Almost all requests are served by the fast path (:mod:`rollbook_common.net.http_fast_path`). aiohttp is
 imported only when a request needs it, because it increases memory use by a third. The import takes a few
@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Final, Protocol
 from rollbook.errors import Problem
 from rollbook_common.net.browser_origin import check_browser_origin
 from rollbook_common.net.http_fast_path import FastPathConnection, FastPathParser, ResponseEncoder
-from rollbook_sidecar.api.kubelet_hooks import DRAIN_SECRET_HEADER
 from rollbook_sidecar.transport.http_responses import SidecarResponse, respond_with_problem
 
 if TYPE_CHECKING:
@@ -25,16 +24,15 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_sidecar.api.kubelet_hooks import HookApi
-    from rollbook_sidecar.api.lookups import LookupApi
-    from rollbook_sidecar.proxy import Proxy
-    from rollbook_sidecar.transport.aiohttp_server import AiohttpServer, SidecarAiohttpConnection
+    from rollbook_sidecar.transport.aiohttp_server import (
+        AiohttpServer,
+        RequestProxy,
+        SidecarAiohttpConnection,
+    )
     from rollbook_sidecar.transport.http_responses import PendingResponse
 
-MAX_FAST_BODY_BYTES: Final = 4096
-
-MAX_HOOKS_CONNECTIONS: Final = 100
-"""Connection limit for the hooks port, which any pod in the Kubernetes cluster may be able to reach."""
+MAX_BODY_BYTES: Final = 4096
+"""Maximum size of the body of a request that is not proxied."""
 
 SERVER_SHUTDOWN_TIMEOUT: Final = 2.0
 
@@ -46,57 +44,13 @@ class ListenError(Exception):
 class RequestHandler(Protocol):
     """Handles the requests for one server, whether they arrive through the fast path or through aiohttp."""
 
-    proxy: Proxy | None
+    proxy: RequestProxy | None
     """The handler for proxied requests, which always go through aiohttp."""
 
     def handle_fast_request(
         self, method: str, target: str, request: FastPathRequest, /
     ) -> PendingResponse: ...
     def handle_aiohttp_request(self, request: web.BaseRequest, body: bytes, /) -> PendingResponse: ...
-
-
-class _LookupRequestHandler:
-    def __init__(self, lookup_api: LookupApi, proxy: Proxy | None) -> None:
-        self._lookup_api = lookup_api
-        self.proxy = proxy
-
-    def handle_fast_request(self, method: str, target: str, request: FastPathRequest, /) -> PendingResponse:
-        head = request.head
-        return self._lookup_api.handle_lookup(
-            method, target, if_none_match=head.if_none_match, accept=head.accept, body=request.body
-        )
-
-    def handle_aiohttp_request(self, request: web.BaseRequest, body: bytes, /) -> PendingResponse:
-        return self._lookup_api.handle_lookup(
-            request.method,
-            request.raw_path,
-            if_none_match=request.headers.get("If-None-Match", ""),
-            accept=_join_accept_headers(request),
-            body=body,
-        )
-
-
-class _HookRequestHandler:
-    proxy: Proxy | None = None
-
-    def __init__(self, hook_api: HookApi) -> None:
-        self._hook_api = hook_api
-
-    def handle_fast_request(self, method: str, target: str, request: FastPathRequest, /) -> PendingResponse:
-        head = request.head
-        return self._hook_api.handle_hook(method, target, secret=head.extra_header, accept=head.accept)
-
-    def handle_aiohttp_request(self, request: web.BaseRequest, _: bytes, /) -> PendingResponse:
-        return self._hook_api.handle_hook(
-            request.method,
-            request.raw_path,
-            secret=request.headers.get(DRAIN_SECRET_HEADER, ""),
-            accept=_join_accept_headers(request),
-        )
-
-
-def _join_accept_headers(request: web.BaseRequest) -> str:
-    return ",".join(request.headers.getall("Accept", ()))
 
 
 class SidecarConnection(FastPathConnection):
@@ -165,7 +119,7 @@ class SidecarHttpServer:
         self.connections: dict[SidecarConnection, None] = {}
         """Open connections, ordered from oldest to newest."""
         self.parser = FastPathParser(
-            max_body=MAX_FAST_BODY_BYTES,
+            max_body=MAX_BODY_BYTES,
             allow_close=True,
             extra_header=extra_header.lower().encode(),
             accepts_headers=lambda headers: self.reject_headers(headers) is None,
@@ -252,28 +206,10 @@ async def _start_aiohttp_server(server: SidecarHttpServer) -> AiohttpServer:
     await asyncio.to_thread(importlib.import_module, "rollbook_sidecar.transport.aiohttp_server")
     from rollbook_sidecar.transport.aiohttp_server import start_aiohttp_server  # noqa: PLC0415  # loads aiohttp
 
-    return await start_aiohttp_server(server)
-
-
-async def serve_lookups(
-    lookup_api: LookupApi, proxy: Proxy | None, *, host: str, port: int, allowed_hosts: Collection[str] = ()
-) -> SidecarHttpServer:
-    """Start the server for the lookup API and, if it is enabled, the proxy."""
-    server = SidecarHttpServer(_LookupRequestHandler(lookup_api, proxy), allowed_hosts)
-    await server.listen_on(host, port, "--lookup-port")
-    return server
-
-
-async def serve_hooks(
-    hook_api: HookApi, *, host: str, port: int, allowed_hosts: Collection[str] = ()
-) -> SidecarHttpServer:
-    """Start the server for the startup probe and the drain hooks."""
-    server = SidecarHttpServer(
-        _HookRequestHandler(hook_api),
-        # Browser checks are unnecessary when a secret is required, because no web page knows it.
-        allowed_hosts if hook_api.is_unauthenticated else None,
-        extra_header=DRAIN_SECRET_HEADER,
-        max_connections=MAX_HOOKS_CONNECTIONS,
+    return await start_aiohttp_server(
+        server.handler.handle_aiohttp_request,
+        server.handler.proxy,
+        reject_headers=server.reject_headers,
+        max_body_bytes=MAX_BODY_BYTES,
+        shutdown_timeout=SERVER_SHUTDOWN_TIMEOUT,
     )
-    await server.listen_on(host, port, "--hooks-port")
-    return server

@@ -19,7 +19,7 @@ from rollbook.errors import Problem
 from rollbook.events import ListChanged, NotListed
 from rollbook_common.net.browser_origin import SERVICE_HOST_SUFFIX
 from rollbook_common.program.log_throttle import LogThrottle
-from rollbook_sidecar.proxy.core.request_target import parse_service_host
+from rollbook_sidecar.discovery.service_hosts import parse_service_host
 from rollbook_sidecar.xds.core.endpoints import find_grpc_instances, group_into_localities
 from rollbook_sidecar.xds.core.messages import encode_endpoints
 
@@ -28,10 +28,11 @@ if TYPE_CHECKING:
 
     from rollbook.client import Client
     from rollbook.events import Event
+    from rollbook.model.balancing_settings import Balancing
     from rollbook.model.identifiers import InstanceKey, ServiceKey
     from rollbook.protocol import Ack
-    from rollbook_sidecar.discovery.cache import CachedService, ListSnapshot, ServiceCache
-    from rollbook_sidecar.settings import SidecarSettings
+    from rollbook_sidecar.discovery.cache import CachedService, ServiceCache
+    from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
     from rollbook_sidecar.xds.core.endpoints import Locality
     from rollbook_sidecar.xds.core.stream import DiscoveryStream
 
@@ -70,15 +71,17 @@ class TargetWatches:
 
     def __init__(
         self,
-        settings: SidecarSettings,
         *,
         client: Client,
         cache: ServiceCache,
+        home_namespace: str,
+        default_balancing: Balancing,
         detect_zone: Callable[[], str | None],
     ) -> None:
         self.by_name: dict[str, TargetWatch] = {}
         self.update_count = self.rejection_count = self.timeout_count = 0
-        self._settings = settings
+        self._home_namespace = home_namespace
+        self._default_balancing = default_balancing
         self._cache = cache
         self._detect_zone = detect_zone
         self._send_ack = client._send_ack  # noqa: SLF001  # not part of the SDK's public API
@@ -98,7 +101,7 @@ class TargetWatches:
             watch = self.by_name[name] = TargetWatch(name)
             host = name if name.lower().endswith(SERVICE_HOST_SUFFIX) else name + SERVICE_HOST_SUFFIX
             try:
-                watch.service = parse_service_host(host, self._settings.home_namespace)
+                watch.service = parse_service_host(host, self._home_namespace)
             except Problem as problem:
                 self._fail_calls(watch, problem)
             else:
@@ -154,7 +157,7 @@ class TargetWatches:
                 "xds_instances_skipped", target=watch.name, count=len(skipped), first=key, reason=skipped[key]
             )
         watch.skipped = skipped
-        prefer_zone = snapshot.balancing.over(self._settings.default_balancing).prefer_zone or 0.0
+        prefer_zone = snapshot.balancing.over(self._default_balancing).prefer_zone or 0.0
         zone = self._detect_zone() if prefer_zone else ""
         if zone is None:
             self._awaiting_zone.add(watch)

@@ -9,7 +9,7 @@ import socket
 
 import pytest
 
-from rollbook_sidecar.cli import SystemdNotifier
+from rollbook_sidecar.lifecycle.systemd_notifier import SystemdNotifier
 
 
 @pytest.fixture(params=["path", "abstract"])
@@ -39,7 +39,7 @@ async def test_watchdog_is_notified_at_half_its_interval(systemd, monkeypatch):
         if len(pauses) == 3:
             raise asyncio.CancelledError
 
-    monkeypatch.setattr("rollbook_sidecar.cli.asyncio.sleep", sleep)
+    monkeypatch.setattr("rollbook_sidecar.lifecycle.systemd_notifier.asyncio.sleep", sleep)
     environment = {"NOTIFY_SOCKET": name, "WATCHDOG_USEC": "30000000", "WATCHDOG_PID": str(os.getpid())}
     with pytest.raises(asyncio.CancelledError):
         await SystemdNotifier(environment).feed_watchdog()

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import unquote
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model import identifiers
 from rollbook_common.net.browser_origin import SERVICE_HOST_SUFFIX
 from rollbook_sidecar import settings_formats
+from rollbook_sidecar.discovery.service_hosts import parse_service_host
 
 if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
@@ -97,19 +97,3 @@ def _parse_host_service(authority: str, home_namespace: str) -> ServiceKey:
             "host", authority, "a host without a port, because the proxy uses the instance's port"
         )
     return parse_service_host(host, home_namespace)
-
-
-def parse_service_host(host: str, home_namespace: str) -> ServiceKey:
-    """Return the service for a host name that ends with ``.rollbook``."""
-    name = host[: -len(SERVICE_HOST_SUFFIX)]
-    name, namespace = _split_host_suffix(name, "ns", home_namespace)
-    name, group = _split_host_suffix(name, "group", identifiers.DEFAULT_GROUP)
-    return identifiers.make_service_key(name, namespace=namespace, group=group)
-
-
-def _split_host_suffix(name: str, suffix: str, default: str) -> tuple[str, str]:
-    # For example, splitting "orders.eu.ns" with the suffix "ns" returns ("orders", "eu").
-    parts = name.rsplit(".", 2)
-    if len(parts) == 3 and parts[2].lower() == suffix:  # noqa: PLR2004  # name, value, suffix
-        return parts[0], parts[1]
-    return name, default

@@ -7,17 +7,40 @@ cluster never change and are served even for invalid names, so a bad target cann
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from rollbook_sidecar.xds.core import messages
 from rollbook_sidecar.xds.core.messages import CLUSTER_TYPE, ENDPOINTS_TYPE, LISTENER_TYPE
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_common.grpc.framing import GrpcCall
     from rollbook_sidecar.xds.core.messages import DiscoveryRequest
-    from rollbook_sidecar.xds.watches import TargetWatches
 
 _STATIC_ENCODERS: Final = {LISTENER_TYPE: messages.encode_listener, CLUSTER_TYPE: messages.encode_cluster}
+
+
+class Watch(Protocol):
+    """A target's service, and its encoded endpoints if they are known."""
+
+    service: ServiceKey | None
+    resource: bytes | None
+
+
+class Watches(Protocol):
+    """The targets that all streams share, and the counters that the streams update."""
+
+    update_count: int
+    rejection_count: int
+
+    @property
+    def by_name(self) -> Mapping[str, Watch]: ...
+    def add_stream(self, name: str, stream: DiscoveryStream) -> None: ...
+    def remove_stream(self, name: str, stream: DiscoveryStream) -> None: ...
+    def release_ack(self, service: ServiceKey | None) -> None: ...
+    def warn(self, event: str, **fields: str | int) -> None: ...
 
 
 class DiscoveryStream:
@@ -31,7 +54,7 @@ class DiscoveryStream:
         is_stalled: Whether the client failed to answer in time and has not caught up since.
     """
 
-    def __init__(self, call: GrpcCall, watches: TargetWatches) -> None:
+    def __init__(self, call: GrpcCall, watches: Watches) -> None:
         self.unanswered: dict[str, float] = {}
         self.is_stalled = False
         self._call = call

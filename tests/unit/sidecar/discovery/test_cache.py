@@ -11,7 +11,8 @@ from rollbook.filters import InstanceFilter
 from rollbook.model import ServiceList
 from rollbook.model.digest import compute_list_digest, format_digest
 from rollbook.service_view import InstanceChanges, ServiceView
-from rollbook_sidecar.discovery.cache import MAX_CACHED_FILTERS, ServiceCache
+from rollbook_sidecar.discovery.cache import ServiceCache
+from rollbook_sidecar.discovery.list_snapshot import MAX_CACHED_FILTERS
 from rollbook_sidecar.discovery.picker import MAX_CACHED_BALANCERS
 
 

@@ -13,7 +13,7 @@ from rollbook.model.balancing_settings import Balancing
 from rollbook.model.identifiers import format_instance_key
 from rollbook.service_view import ServiceView
 from rollbook_sidecar.discovery import picker as picker_module
-from rollbook_sidecar.discovery.cache import ListSnapshot
+from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
 from rollbook_sidecar.discovery.picker import InstancePicker, PendingReports
 
 

@@ -11,7 +11,7 @@ from aiohttp import web
 from tests.support.programs.file_descriptors import no_descriptors
 
 from rollbook_common.net.application_health import HealthState, check_http_health, check_tcp_health
-from rollbook_sidecar.lifecycle import health_checks, registration
+from rollbook_sidecar.lifecycle import health_checks
 from rollbook_sidecar.settings import SidecarSettings
 
 
@@ -237,7 +237,7 @@ async def test_http_check_reports_a_non_http_response(response, fault):
 
 def targets(**fields):
     settings = SidecarSettings(registry=("r",), service="orders", **fields)
-    entries = registration.make_registration_entries(settings, ip=settings.ip, host="h")
+    entries = settings.make_entries(ip=settings.ip, host="h")
     return [
         (t.description, [ref.port for ref in t.refs])
         for t in health_checks.list_check_targets(settings, entries)

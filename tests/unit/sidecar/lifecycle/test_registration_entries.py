@@ -12,12 +12,12 @@ def make(**fields):
 
 
 def entries(**fields):
-    return registration.make_registration_entries(make(**fields), ip="10.0.0.7", host="machine")
+    return make(**fields).make_entries(ip="10.0.0.7", host="machine")
 
 
 def test_no_entries_without_a_service():
     settings = SidecarSettings(registry=("r",))
-    assert registration.make_registration_entries(settings, ip="10.0.0.7", host="machine") == ()
+    assert settings.make_entries(ip="10.0.0.7", host="machine") == ()
     assert registration.list_registered_services(settings) == ()
 
 

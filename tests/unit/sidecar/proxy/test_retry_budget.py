@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from rollbook_sidecar.proxy.upstream_service import DECAY_TIME, RETRY_RESERVE, RetryBudget
+from rollbook_sidecar.proxy.core.retry_budget import DECAY_TIME, RETRY_RESERVE, RetryBudget
 
 
 def spent(budget, now, most=1000):
