@@ -1,4 +1,7 @@
-"""Wires the synchronizers together, supervises them, and serves the health and status endpoints."""
+"""Wires the synchronizers together, supervises them, and serves the health and status endpoints.
+
+A replica becomes ready after its first complete synchronization.
+"""
 
 from __future__ import annotations
 

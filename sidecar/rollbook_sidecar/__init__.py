@@ -2,16 +2,18 @@
 
 The sidecar keeps one session open to a registry and serves the application from memory, so lookups continue
 to work during a registry outage. Because a copy runs in every pod, memory use matters: aiohttp, the proxy,
-the configuration code and prometheus_client are all imported on first use.
+the configuration code and prometheus_client are all imported on first use, and the xDS server is imported
+only if it is enabled.
 
-``app`` wires together the following parts:
+``cli`` is the entry point, and ``app`` wires the following packages together. Each package imports only from
+those below it:
 
-- ``registration``, ``health`` and ``drain`` manage the lifecycle of the application's own instances.
-- ``cache``, ``cache_file``, ``lookups`` and ``picker`` serve lookups of other services.
-- ``proxy`` forwards HTTP requests to other services, with load balancing and retries.
-- ``xds`` sends instance lists to gRPC clients, which balance their calls themselves.
-- ``configs`` provides configurations on localhost and as files.
-- ``http_server`` listens on the lookup and hooks ports, and ``kubelet_hooks`` implements the hooks.
+- ``api`` serves lookups and the kubelet hooks, ``proxy`` forwards HTTP requests to other services, and
+  ``xds`` sends instance lists to gRPC clients. They do not import one another.
+- ``configs`` caches configurations and writes them to files, and ``lifecycle`` registers, checks and drains
+  the application.
+- ``discovery`` caches the instance lists of other services and picks from them.
+- ``transport`` is the HTTP server.
 """
 
 from rollbook_common.program.extras import check_extra_packages

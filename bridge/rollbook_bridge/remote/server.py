@@ -1,4 +1,9 @@
-"""The remote side as a whole: opens connections to it, and lists its services and configurations."""
+"""The remote side as a whole: opens connections to it, and lists its services and configurations.
+
+The bridge polls these listings over HTTP to discover new services and configurations. An incomplete listing
+would look like a deletion, so each listing is checked against the server's total, and fails instead of
+returning a partial result.
+"""
 
 from __future__ import annotations
 

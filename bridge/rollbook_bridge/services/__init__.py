@@ -1,5 +1,6 @@
-"""Synchronization of services.
+"""Copies the instances of services between the two sides.
 
-``core`` decides what each side should list, ``service`` sends the difference for one service, and ``sync``
-schedules that work. ``local_side`` and ``remote_side`` manage the connections.
+``planner`` decides what each side should list, without performing I/O. ``bridged_service`` sends the
+difference for one service, and ``sync`` schedules that work. ``local_side`` and ``remote_side`` manage the
+connections.
 """

@@ -1,9 +1,9 @@
-"""Turns both sides' instances of one service into the copies that each side should list.
+"""Turns both sides' instances of one service into the copies that each side should list, without I/O.
 
-A copy names its origin in the metadata, and a bridge never copies another bridge's copy. Every instance
-therefore crosses at most one bridge, which rules out loops in any topology, however the bridges are named.
-Copies that nacos-sync has brought to the remote side are imported, because applications that move to Rollbook
-would otherwise lose them. nacos-sync does not forward the result.
+A copy names its origin in the metadata key ``sourceClusterId``, and a bridge never copies another bridge's
+copy. Every instance therefore crosses at most one bridge, which rules out loops in any topology, however the
+bridges are named. Copies that nacos-sync has brought to the remote side are imported, because applications
+that move to Rollbook would otherwise lose them. nacos-sync does not forward the result.
 
 An address is listed once on each side. An instance that registered there takes precedence, followed by a copy
 from nacos-sync, and then by the copy whose origin sorts first. Copies contain nothing that is specific to a

@@ -2,6 +2,9 @@
 
 An event on either side only queues its service for a worker, so the work is proportional to the services that
 change. Apart from the list of remote names, nothing is read for all services at once.
+
+To extend draining to remote callers, the bridge defers its acknowledgment of a change until the remote side
+has accepted it, for at most :data:`MAX_ACK_DELAY` seconds.
 """
 
 from __future__ import annotations

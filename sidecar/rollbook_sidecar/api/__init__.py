@@ -1,1 +1,1 @@
-"""The sidecar's HTTP servers: the lookup API on loopback, and the kubelet hooks on the pod IP."""
+"""The sidecar's HTTP APIs: the lookup API on loopback, and the kubelet hooks on the pod IP."""

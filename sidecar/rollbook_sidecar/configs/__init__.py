@@ -1,10 +1,13 @@
 """Provides configurations to the application, through the lookup API and as files.
 
-``cache`` holds the watched configurations in memory, and ``copies`` persists them across restarts.
-``lookups`` serves them over HTTP. ``files`` keeps the mounted files in sync, using ``file_plan`` to decide
-what to write, ``directory`` to write it atomically, and ``reload`` to notify the application. For a signal,
-``processes`` finds the application and ``signal_plan`` decides which of its processes can receive it.
-``service`` wires these parts together.
+``cache`` holds the watched configurations in memory, and ``saved_copies`` persists them across restarts.
+``assembly`` wires the modules together. A change reaches a mounted file in these steps:
+
+- The registry pushes the content, and the client acknowledges it on receipt.
+- ``mounted_files`` asks ``core.file_plan`` what to write, and ``atomic_directory`` replaces the files.
+- ``reload`` notifies the application. For a signal, ``processes`` finds the application, and
+  ``core.signal_plan`` decides which of its processes can receive it.
+- After each step, ``delivery_status`` reports the progress to the registry.
 
 The package is imported on first use, so sidecars that do not use configurations pay no memory cost.
 """

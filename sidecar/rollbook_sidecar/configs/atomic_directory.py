@@ -15,6 +15,9 @@ exists, as it does in a pod. Otherwise, it is kept next to the files::
     ..waiting       why the application cannot start yet; empty once it can
     ..reload        exists until the application is notified of the last change
 
+The ``..reload`` marker ensures that a sidecar that is killed during a write still reloads the application
+after it restarts.
+
 A subdirectory is normally a single symlink. If it is a real directory, because it contains a mount point or
 someone has replaced the symlink, its entries are linked individually and everything else in it is left alone.
 """

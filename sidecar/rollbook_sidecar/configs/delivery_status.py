@@ -1,7 +1,8 @@
 """Tells the registry whether each mounted configuration has reached the application.
 
 The client acknowledges content as soon as it arrives, which is before the file is written and the application
-is reloaded. The status that is computed here covers those two steps. It is sent only when it changes.
+is reloaded. The status that is computed here covers those two steps. It is sent in a ``configstatus`` message
+when it changes, and the client repeats it on every new connection.
 """
 
 from __future__ import annotations

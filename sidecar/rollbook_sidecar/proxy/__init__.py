@@ -1,6 +1,6 @@
 """An HTTP/1.1 proxy that forwards the application's requests to instances of other services.
 
-``request_target`` determines the service, and ``forwarding`` sends the request with retries and hedging.
+``core.request_target`` determines the service, and ``forwarding`` sends the request with retries and hedging.
 ``upstream_request`` and ``response_relay`` carry the messages in each direction, over connections from
 ``connection_pool``.
 

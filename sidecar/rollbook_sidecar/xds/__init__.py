@@ -1,8 +1,8 @@
 """An xDS server that lets gRPC clients dial ``xds:///orders`` and call the instances directly.
 
-``server`` accepts connections, and ``stream`` implements the aggregated discovery service for one client.
-``watches`` connects the streams to the cache, ``endpoints`` turns instances into weighted endpoints, and
-``messages`` encodes them.
+``server`` accepts connections, and ``core.stream`` implements the aggregated discovery service for one
+client. ``watches`` connects the streams to the cache that also serves lookups, ``core.endpoints`` turns
+instances into weighted endpoints, and ``core.messages`` encodes them.
 
 This package is imported only if ``--xds-port`` is set.
 """

@@ -1,7 +1,8 @@
 """The protobuf encoding of the xDS messages that gRPC clients need.
 
 The protobuf runtime and Envoy's generated classes would take more memory than the rest of the xDS server, so
-these few messages are encoded by hand. The tests decode them with the generated classes.
+these few messages are encoded and decoded by hand. The tests check the encoding against the generated classes
+from ``xds-protos``, which is only a development dependency.
 """
 
 from __future__ import annotations
