@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Final
 from rollbook.errors import Problem
 from rollbook_common.program.heap import trim_heap
 from rollbook_registry.auth.core.config_access import READ, ConfigAccess
-from rollbook_registry.configs.core.catalog import ANY_CLIENT, ConfigCatalog, StoredConfig
+from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
 from rollbook_registry.configs.core.deliveries import Deliveries
+from rollbook_registry.configs.core.gray_releases import ANY_CLIENT
 from rollbook_registry.configs.core.listener_reports import describe_listeners, list_client_configs
 from rollbook_registry.configs.core.records import FORMAL, ConfigTextChange, find_unreadable_configs
 from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.core.catalog import ConfigClient
+    from rollbook_registry.configs.core.gray_releases import ConfigClient
     from rollbook_registry.configs.core.listener_reports import ListenedConfig, ListeningReport
     from rollbook_registry.configs.core.search import ConfigFilter
     from rollbook_registry.configs.settings import ConfigSettings
@@ -88,7 +89,9 @@ class ConfigCenter:
             max_bytes=settings.max_config_bytes,
         )
         if metrics is not None:
-            metrics.register(ConfigCollector(self))
+            metrics.register(
+                ConfigCollector(self.catalog, self.subscriptions, self.deliveries, self.writer.change_counts)
+            )
         self.change_listeners: list[Callable[[Sequence[ConfigKey]], None]] = []
         self._readable_counts = ReadableCounts(self.catalog, self.access)
         self._record_service = record_service

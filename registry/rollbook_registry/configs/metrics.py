@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 
     from prometheus_client import CollectorRegistry, Metric
 
-    from rollbook_registry.configs.center import ConfigCenter
+    from rollbook_registry.configs.core.catalog import ConfigCatalog
+    from rollbook_registry.configs.core.deliveries import Deliveries
+    from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
 
 PROTOCOLS: Final = ("session", "grpc", "http")
 _ROLLOUT_BUCKETS: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 30, 60)
@@ -36,11 +38,20 @@ def make_rollout_histogram(registry: CollectorRegistry) -> Histogram:
 class ConfigCollector(Collector):
     """Collects the configuration center's counters at scrape time."""
 
-    def __init__(self, center: ConfigCenter) -> None:
-        self._center = center
+    def __init__(
+        self,
+        catalog: ConfigCatalog,
+        subscriptions: ConfigSubscriptions,
+        deliveries: Deliveries,
+        change_counts: Mapping[str, int],
+    ) -> None:
+        self._catalog = catalog
+        self._subscriptions = subscriptions
+        self._deliveries = deliveries
+        self._change_counts = change_counts
 
     def collect(self) -> Iterable[Metric]:
-        catalog, subscriptions = self._center.catalog, self._center.subscriptions
+        catalog, subscriptions = self._catalog, self._subscriptions
         yield GaugeMetricFamily("rollbook_configs", "Number of configurations", value=len(catalog))
         yield GaugeMetricFamily(
             "rollbook_config_bytes",
@@ -57,7 +68,7 @@ class ConfigCollector(Collector):
             "Number of connected sidecars with a failed or late file update or reload, by most urgent state",
             labels=("state",),
         )
-        _add_counts(problems, self._center.deliveries.count_problems(), UNDELIVERED_STATES)
+        _add_counts(problems, self._deliveries.count_problems(), UNDELIVERED_STATES)
         yield problems
         pushes = CounterMetricFamily(
             "rollbook_config_pushes",
@@ -71,7 +82,7 @@ class ConfigCollector(Collector):
             "Number of configuration versions published or deleted through this replica",
             labels=("change",),
         )
-        _add_counts(changes, self._center.writer.change_counts, ("published", "deleted"))
+        _add_counts(changes, self._change_counts, ("published", "deleted"))
         yield changes
 
 

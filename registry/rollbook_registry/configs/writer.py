@@ -24,6 +24,7 @@ import structlog
 from rollbook.errors import Problem, bad_value
 from rollbook.model.configs import check_config_content
 from rollbook_registry.configs.core.catalog import CatalogGrowth
+from rollbook_registry.configs.core.history_retention import find_expired_deletions
 from rollbook_registry.configs.core.planner import ConfigPlanner, NoRoom, WritePlan
 from rollbook_registry.configs.core.records import (
     FORMAL,
@@ -66,8 +67,6 @@ MAX_ATTEMPTS: Final = 20
 """Maximum attempts when a write conflicts with another replica."""
 
 CLEANUP_INTERVAL: Final = 3600.0
-DELETED_KEPT: Final = 30 * 86_400.0
-"""Seconds for which the history of a deleted configuration is retained."""
 
 
 class ConfigWriter:
@@ -239,8 +238,7 @@ class ConfigWriter:
                 log.warning("configs_not_cleaned_up", detail=problem.detail)
 
     async def clean_up(self) -> None:
-        before = self._wall() - DELETED_KEPT
-        for key, record in [item for item in self._catalog.iter_deleted() if item[1].changed_at < before]:
+        for key, record in find_expired_deletions(self._catalog.iter_deleted(), self._wall()):
             await self._remove_deleted(key, record)
         # A single publish prunes the configuration's history, but a batch write does not.
         expired = [

@@ -8,8 +8,8 @@ import time
 from rollbook.model.configs import make_config_key
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.configs.center import ConfigCenter
-from rollbook_registry.configs.core.catalog import ANY_CLIENT
-from rollbook_registry.configs.core.subscriptions import ConfigListener
+from rollbook_registry.configs.core.gray_releases import ANY_CLIENT
+from rollbook_registry.configs.core.listener import ConfigListener
 from rollbook_registry.configs.core.write_request import Author
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.etcd.core.access import EtcdAccess

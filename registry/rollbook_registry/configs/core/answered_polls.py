@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.core.catalog import ConfigClient
-    from rollbook_registry.configs.core.subscriptions import ConfigListener, ListenerState
+    from rollbook_registry.configs.core.gray_releases import ConfigClient
+    from rollbook_registry.configs.core.listener import ConfigListener, ListenerState
 
 RETURN_TIME: Final = 30.0
 """Seconds after which a client that has not polled again is considered gone."""

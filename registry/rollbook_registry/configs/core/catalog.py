@@ -16,7 +16,9 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
-from rollbook.model.configs import BETA, compute_md5
+from rollbook.model.configs import compute_md5
+from rollbook_registry.configs.core.gray_releases import ANY_CLIENT, select_gray_release, sort_by_precedence
+from rollbook_registry.configs.core.history_retention import find_expired_entries, select_deleted_to_purge
 from rollbook_registry.configs.core.records import (
     FORMAL,
     ConfigChange,
@@ -33,31 +35,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from rollbook.model.configs import ConfigKey
+    from rollbook_registry.configs.core.gray_releases import ConfigClient
     from rollbook_registry.configs.core.records import HistoryRecord
     from rollbook_registry.storage.core.record_kind import RecordChange
-
-MIN_HISTORY_VERSIONS: Final = 30
-MIN_HISTORY_AGE: Final = 30 * 86_400.0
-"""Retention in seconds. The newest `MIN_HISTORY_VERSIONS` versions do not expire with age."""
-MAX_HISTORY_BYTES: Final = 2 * 1024 * 1024
-"""Limit on the stored size of one history. The oldest versions are dropped first, but three always remain."""
-ALWAYS_KEPT_VERSIONS: Final = 3
-
-
-class ConfigClient(NamedTuple):
-    """The client attributes that gray release rules match on: an IP address and a tag.
-
-    Attributes:
-        only_gray: Whether to return nothing, instead of the regular version, if no gray release matches.
-    """
-
-    ip: str = ""
-    tag: str = ""
-    only_gray: bool = False
-
-
-ANY_CLIENT: Final = ConfigClient()
-"""A client that matches no gray release."""
 
 
 class StoredConfig(NamedTuple):
@@ -105,6 +85,10 @@ class _Version:
 
 
 _NO_VERSION: Final = _Version()
+
+
+def _list_gray_releases(versions: Mapping[str, _Version]) -> list[StoredConfig]:
+    return [v.served for name, v in versions.items() if name != FORMAL and v.served is not None]
 
 
 class ConfigCatalog:
@@ -256,19 +240,12 @@ class ConfigCatalog:
         if versions is None:
             return None
         if len(versions) > 1 or FORMAL not in versions:
-            for gray in self._grays_by_priority(versions):
-                rule = gray.record.rule
-                if rule is not None and ((rule.tag and rule.tag == client.tag) or client.ip in rule.ips):
-                    return self.find_version(gray.key)
+            gray = select_gray_release(_list_gray_releases(versions), client)
+            if gray is not None:
+                return self.find_version(gray.key)
         if client.only_gray or FORMAL not in versions:
             return None
         return self._require_text(key, versions[FORMAL])
-
-    @staticmethod
-    def _grays_by_priority(versions: Mapping[str, _Version]) -> list[StoredConfig]:
-        """Return the gray releases in order of precedence. As in Nacos, IP rules come before tag rules."""
-        grays = [v.served for name, v in versions.items() if name != FORMAL and v.served is not None]
-        return sorted(grays, key=lambda gray: (gray.key.gray != BETA, gray.key.gray))
 
     def find_version(self, key: VersionKey) -> StoredConfig | None:
         """Return a specific version, ignoring gray release rules. Raises the same errors as `find_config`."""
@@ -324,7 +301,7 @@ class ConfigCatalog:
     def gray_versions(self, key: ConfigKey) -> list[StoredConfig]:
         """Return the gray releases in order of precedence. A client receives the first that matches."""
         self._check_loaded(key)
-        return self._grays_by_priority(self._configs.get(key, {}))
+        return sort_by_precedence(_list_gray_releases(self._configs.get(key, {})))
 
     def version_keys(self, key: ConfigKey) -> list[VersionKey]:
         """Return the keys of a configuration's versions, including deleted versions that are retained."""
@@ -356,17 +333,11 @@ class ConfigCatalog:
                     yield VersionKey(key, gray), version.record
 
     def find_removable(self, size: int) -> list[tuple[VersionKey, ConfigRecord]]:
-        """Choose deleted versions, oldest first, whose removal would free at least ``size`` bytes.
+        """Return the deleted versions to purge to free ``size`` bytes. See `select_deleted_to_purge`."""
+        return select_deleted_to_purge(self.iter_deleted(), size, measure=self._measure_deleted)
 
-        Return an empty list if removing every deleted version would not free enough.
-        """
-        removable = []
-        for key, record in sorted(self.iter_deleted(), key=lambda item: item[1].changed_at):
-            removable.append((key, record))
-            size -= self._configs[key.config][key.gray].history_bytes + measure_record(key.config, record)
-            if size <= 0:
-                return removable
-        return []
+    def _measure_deleted(self, key: VersionKey, record: ConfigRecord) -> int:
+        return self._configs[key.config][key.gray].history_bytes + measure_record(key.config, record)
 
     # --- history ---------------------------------------------------------------------------------------
 
@@ -414,13 +385,4 @@ class ConfigCatalog:
         version = self._configs.get(key.config, {}).get(key.gray)
         if version is None:
             return []
-        expired = []
-        left, size = len(version.history), version.history_bytes
-        for number, entry in version.history.items():
-            is_old = left > MIN_HISTORY_VERSIONS and now - entry.replaced_at > MIN_HISTORY_AGE
-            if left <= ALWAYS_KEPT_VERSIONS or not (is_old or size > MAX_HISTORY_BYTES):
-                break
-            expired.append(HistoryKey(key.config, key.gray, number))
-            left -= 1
-            size -= measure_entry(key.config, entry)
-        return expired
+        return find_expired_entries(key, version.history, size=version.history_bytes, now=now)

@@ -1,7 +1,11 @@
 """Tracks whether configurations have reached the applications behind this replica's sidecars.
 
+A sidecar acknowledges content on receipt, and reports a status after it writes the file and after it reloads
+the application. Until a status names the acknowledged content, that content is treated as unwritten, so a
+client never appears up to date too early.
+
 A status lasts as long as the session that reported it. Nothing is stored or replicated, because a sidecar
-repeats its status on each new connection, before it subscribes.
+repeats its status on each new connection, before it subscribes, and queries collect it from all replicas.
 """
 
 from __future__ import annotations
@@ -11,26 +15,18 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model.config_responses import DeliveryProblem, PodDeliveries
 from rollbook_common.api import config_delivery
-from rollbook_registry.configs.core.subscriptions import ListenerState
+from rollbook_registry.configs.core.listener import ListenerState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.core.subscriptions import ConfigListener
+    from rollbook_registry.configs.core.listener import ConfigListener, FileStatus
 
 LATE_AFTER: Final = 30.0
 """Seconds after which a pending write or reload counts as a problem."""
 
 MAX_LISTED_PROBLEMS: Final = 1000
-
-
-class FileStatus(NamedTuple):
-    """How far the content with the hash ``md5`` has progressed."""
-
-    md5: str
-    state: str
-    reason: str
 
 
 class _SessionStatus(NamedTuple):

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rollbook_registry.configs.core.catalog import ConfigCatalog
-    from rollbook_registry.configs.core.subscriptions import ConfigListener, ListenerState
+    from rollbook_registry.configs.core.listener import ConfigListener, ListenerState
 
 
 class ConfigClientState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

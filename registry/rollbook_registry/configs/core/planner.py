@@ -14,9 +14,9 @@ import msgspec
 from rollbook.errors import Problem
 from rollbook.model.configs import DEFAULT_CONFIG_TYPE, guess_config_type
 from rollbook_registry.configs.core.catalog import StoredConfig
+from rollbook_registry.configs.core.gray_releases import MAX_GRAY_VERSIONS
 from rollbook_registry.configs.core.records import (
     FORMAL,
-    MAX_GRAY_VERSIONS,
     ConfigChange,
     ConfigHistoryChange,
     ConfigRecord,

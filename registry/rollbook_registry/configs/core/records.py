@@ -1,7 +1,7 @@
 """The stored form of configurations.
 
-A configuration has a regular version, named ``formal``, and up to `MAX_GRAY_VERSIONS` gray releases for
-subsets of its clients. Each of these is stored as three kinds of records, which are written together:
+A configuration has a regular version, named ``formal``, and can have gray releases for subsets of its
+clients. Each of these is stored as three kinds of records, which are written together:
 
 - ``config/...`` holds the metadata. It is small enough to serve as the precondition for compare-and-swap.
   After a deletion, it remains for a while as a tombstone so that version numbers keep increasing.
@@ -35,9 +35,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 FORMAL: Final = "formal"
-
-MAX_GRAY_VERSIONS: Final = 10
-"""Maximum number of gray releases per configuration. Nacos has the same limit."""
 
 MAX_PLAIN_TEXT: Final = 64 * 1024
 """Content above this many bytes is stored compressed, as is content that JSON escaping would inflate."""

@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.core.subscriptions import ConfigListener
+    from rollbook_registry.configs.core.listener import ConfigListener
 
 
 class _Rollout:

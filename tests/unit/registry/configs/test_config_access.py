@@ -21,7 +21,7 @@ from rollbook_registry.auth.core.identity import (
 )
 from rollbook_registry.auth.core.role_records import Grant, RoleChange
 from rollbook_registry.auth.core.user_records import ScryptHash, User, UserChange
-from rollbook_registry.configs.core.subscriptions import ConfigListener
+from rollbook_registry.configs.core.listener import ConfigListener
 
 POD = ClientIdentity(Role.POD, "shop/orders (orders-1)", "uid-1")
 ACCOUNT = ClientIdentity(Role.ACCOUNT, "shop/deployer")

@@ -15,7 +15,8 @@ from rollbook import protocol
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_registry.configs.core.answered_polls import RETURN_TIME
 from rollbook_registry.configs.core.catalog import ConfigCatalog
-from rollbook_registry.configs.core.subscriptions import ConfigListener, ConfigSubscriptions
+from rollbook_registry.configs.core.listener import ConfigListener
+from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
 
 APP = "/configs/app.yaml"
 KEY = make_config_key("app.yaml")

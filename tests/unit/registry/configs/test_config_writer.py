@@ -15,8 +15,9 @@ from tests.support.configs.config_center import ALICE, KEY, RecordingListener, o
 from rollbook.errors import Problem
 from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5
 from rollbook_registry.api.http.configs.requests import make_config_reply
-from rollbook_registry.configs.core import catalog
-from rollbook_registry.configs.core.catalog import MIN_HISTORY_AGE, ConfigClient
+from rollbook_registry.configs.core import history_retention
+from rollbook_registry.configs.core.gray_releases import ConfigClient
+from rollbook_registry.configs.core.history_retention import MIN_HISTORY_AGE
 from rollbook_registry.configs.core.records import (
     BETA,
     ConfigChange,
@@ -312,7 +313,7 @@ async def test_quick_changes_reach_a_listener_as_one_and_an_error_ends_no_notifi
 
 
 async def test_old_versions_of_configurations_written_together_leave_the_history(center, monkeypatch):
-    monkeypatch.setattr(catalog, "MAX_HISTORY_BYTES", 5000)
+    monkeypatch.setattr(history_retention, "MAX_HISTORY_BYTES", 5000)
     keys = [KEY._replace(data_id=f"{n}") for n in range(MAX_WRITES)]
     for text in range(9):
         await center.writer.write_all([ConfigWrite(key, b"%d" % text) for key in keys], author=ALICE)

@@ -24,7 +24,8 @@ from rollbook_registry.api.http.configs import clients
 from rollbook_registry.api.sessions.core.configs import ConfigServices, SessionConfigs
 from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.configs.core import deliveries
-from rollbook_registry.configs.core.deliveries import LATE_AFTER, Deliveries, FileStatus
+from rollbook_registry.configs.core.deliveries import LATE_AFTER, Deliveries
+from rollbook_registry.configs.core.listener import FileStatus
 from rollbook_registry.configs.core.write_request import Author
 from rollbook_sidecar.configs.atomic_directory import ConfigDirectory
 

@@ -17,7 +17,7 @@ from rollbook_registry.api.nacos.grpc import config_listener
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord
 from rollbook_registry.auth.password_check import PasswordHasher
-from rollbook_registry.configs.core.catalog import ANY_CLIENT
+from rollbook_registry.configs.core.gray_releases import ANY_CLIENT
 from rollbook_registry.configs.core.write_request import Author, ConfigDetails
 from rollbook_registry.storage.core.interface import KeyChange
 

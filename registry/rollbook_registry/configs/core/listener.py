@@ -1,0 +1,93 @@
+"""The base class for clients that watch configurations, and the state that is kept for each subscription."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, ClassVar, NamedTuple
+
+from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.configs.core.gray_releases import ANY_CLIENT
+
+if TYPE_CHECKING:
+    from rollbook.model.configs import ConfigKey
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.core.gray_releases import ConfigClient
+
+
+class ConfigListener:
+    """A connection or request that watches configurations. Each protocol provides a subclass.
+
+    Attributes:
+        client: Determines which gray release the client receives.
+        identity: Determines which configurations the client can read. The default has only anonymous access.
+        name: A display name for lists of listeners, such as a pod or user with its address.
+        protocol: ``session``, ``grpc``, or ``http``.
+        configs: The state of each subscription.
+        is_poll: Whether this is a long poll, which ends at the first change and is then replaced by a new
+            listener.
+    """
+
+    is_poll: ClassVar[bool] = False
+
+    __slots__ = ("client", "configs", "identity", "name", "protocol")
+
+    def __init__(
+        self,
+        client: ConfigClient = ANY_CLIENT,
+        *,
+        identity: ClientIdentity = UNRESTRICTED_CLIENT,
+        name: str = "",
+        protocol: str = "",
+    ) -> None:
+        self.client = client
+        self.identity = identity
+        self.name = name
+        self.protocol = protocol
+        self.configs: dict[ConfigKey, ListenerState] = {}
+
+    def describe_client(self) -> str:
+        """Return the name to display in lists of listeners."""
+        return self.name
+
+    def find_file_status(self, key: ConfigKey) -> FileStatus | None:  # noqa: ARG002  # used by sessions
+        """Return the status of the file that the client writes this configuration to, if there is one."""
+        return None
+
+    def notify_config(self, key: ConfigKey, config: StoredConfig | None) -> None:
+        """Notify the client of its current version, or of a deletion if ``config`` is ``None``.
+
+        During this call, ``configs`` still reflects the previous notification. Implementations must not raise
+        or block, and must not change subscriptions except to remove this listener.
+        """
+        raise NotImplementedError
+
+    def notify_details(self, key: ConfigKey, config: StoredConfig) -> None:
+        """Notify the client that the same content was republished, possibly with a different type."""
+
+    def notify_forbidden(self, key: ConfigKey) -> None:
+        """Handle a loss of read permission. This is called instead of `notify_config`, possibly repeatedly.
+
+        A listener that stays subscribed receives notifications again once its permission is restored.
+        """
+
+
+class ListenerState(NamedTuple):
+    """The state of one subscription.
+
+    Attributes:
+        confirmed: The MD5 hash of the content that the client has confirmed.
+        notified: The MD5 hash in the most recent notification.
+        since: The Unix time of the confirmation.
+    """
+
+    confirmed: str
+    notified: str
+    since: float
+
+
+class FileStatus(NamedTuple):
+    """How far the content with the hash ``md5`` has progressed."""
+
+    md5: str
+    state: str
+    reason: str
