@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
-from rollbook_registry.configs.core.listening import ListenedConfig
+from rollbook_registry.configs.core.listener_reports import ListenedConfig
 from rollbook_registry.discovery.subscriptions.progress import ClientSubscription
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from rollbook.model.config_responses import PodDeliveries
 from rollbook_common.api.cluster_view import ClusterView, MemberView, StreamView
 from rollbook_common.api.rejections import Rejection, RejectionReport
 from rollbook_common.program.log_throttle import LogThrottle
-from rollbook_registry.configs.core.listening import ListeningReport
+from rollbook_registry.configs.core.listener_reports import ListeningReport
 from rollbook_registry.discovery.subscriptions.progress import SubscriberReport
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded
 from rollbook_registry.replication.client_reports import ClientReport

@@ -25,7 +25,7 @@ from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
 from rollbook_registry.configs.core.records import FORMAL, VersionKey, check_gray_name
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
-from rollbook_registry.configs.gray_releases import search_gray_releases
+from rollbook_registry.configs.unlisted_configs import search_gray_releases
 from rollbook_registry.console.api_calls import make_config_call
 from rollbook_registry.console.page import Page
 from rollbook_registry.console.rendering import SECURITY_HEADERS

@@ -10,7 +10,7 @@ from rollbook.patterns import compile_wildcards
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
-from rollbook_registry.configs.gray_releases import search_gray_releases
+from rollbook_registry.configs.unlisted_configs import search_gray_releases
 from rollbook_registry.console.rendering import make_config_url, make_query_url
 from rollbook_registry.console.secret_masking import guess_format, mask_secrets
 from rollbook_registry.runtime.pacing import paced

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.configs.core.catalog import ConfigCatalog
-    from rollbook_registry.configs.core.listening import ConfigClientState
+    from rollbook_registry.configs.core.listener_reports import ConfigClientState
     from rollbook_registry.discovery.subscriptions.progress import ClientSubscription
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.state import CatalogState

@@ -17,7 +17,7 @@ from rollbook.model.config_responses import PodDeliveries
 from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook.model.unknown_fields import TolerantDecoder
 from rollbook_common.api.rejections import RejectionReport
-from rollbook_registry.configs.core.listening import ListeningReport
+from rollbook_registry.configs.core.listener_reports import ListeningReport
 from rollbook_registry.discovery.subscriptions.progress import SubscriberReport
 from rollbook_registry.naming.leases import LeaseWrite, PodRecord
 from rollbook_registry.naming.outages import OutageState

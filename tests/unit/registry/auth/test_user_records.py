@@ -20,8 +20,8 @@ from rollbook_registry.auth.core.user_records import (
     check_username,
 )
 from rollbook_registry.storage.core import codec as records
-from rollbook_registry.storage.core.codec import UnreadableReason
 from rollbook_registry.storage.core.interface import KeyChange
+from rollbook_registry.storage.core.record_kind import UnreadableReason
 
 CHEAP = ScryptCost(2, 1, 1)
 PASSWORD = "correct horse"

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.api.http.routes import ParameterValues
     from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.configs.core.listening import ListeningReport
+    from rollbook_registry.configs.core.listener_reports import ListeningReport
     from rollbook_registry.replication.replicator import Replication
 
 REPLICA_TIMEOUT: Final = 2.0

@@ -66,10 +66,10 @@ from rollbook_registry.api.http.routes import HttpReply, RequestBody, ResponseSp
 from rollbook_registry.api.json_size import MAX_UNCHECKED_BYTES, check_json_size
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
-from rollbook_registry.configs.core.catalog import ConfigClient
+from rollbook_registry.configs.core.gray_releases import ConfigClient
+from rollbook_registry.configs.core.listener import ConfigListener
 from rollbook_registry.configs.core.records import MAX_ENCRYPTED_DATA_KEY
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
-from rollbook_registry.configs.core.subscriptions import ConfigListener
 from rollbook_registry.configs.core.write_request import (
     FORCED,
     MAX_SEARCH_TAG_LENGTH,
@@ -80,7 +80,7 @@ from rollbook_registry.configs.core.write_request import (
     ConfigWrite,
     require_md5,
 )
-from rollbook_registry.configs.gray_releases import check_not_corrupted, search_gray_releases
+from rollbook_registry.configs.unlisted_configs import check_not_corrupted, search_gray_releases
 from rollbook_registry.runtime.pacing import run_paced
 
 if TYPE_CHECKING:

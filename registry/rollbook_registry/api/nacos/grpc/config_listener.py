@@ -20,13 +20,14 @@ from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_common.nacos.messages import ConfigChangeNotify, encode_message
-from rollbook_registry.configs.core.subscriptions import ConfigListener
+from rollbook_registry.configs.core.listener import ConfigListener
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import ConfigClient, StoredConfig
+    from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.core.gray_releases import ConfigClient
 
 PUSH_TIMEOUT: Final = 10.0
 """Seconds to wait for an acknowledgment before dropping the subscription.

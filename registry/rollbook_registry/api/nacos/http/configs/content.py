@@ -33,7 +33,8 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.parameters import Parameters
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import ConfigClient, StoredConfig
+    from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.core.gray_releases import ConfigClient
     from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.configs.core.write_request import Author, ConfigDetails
 

@@ -26,7 +26,7 @@ from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.http.configs.archives import find_import_obstacle
 from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
 from rollbook_registry.configs.core.write_request import get_details
-from rollbook_registry.configs.gray_releases import check_not_corrupted, search_gray_releases
+from rollbook_registry.configs.unlisted_configs import check_not_corrupted, search_gray_releases
 from rollbook_registry.runtime.pacing import SLICE_SECONDS, paced
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from rollbook_registry.api.nacos.http.configs.content import NOT_CACHED, find_co
 from rollbook_registry.api.nacos.http.configs.pages import EMPTY_REPLY
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.auth.core.identity import REFUSED_NACOS_CLIENT
-from rollbook_registry.configs.core.subscriptions import ConfigListener
+from rollbook_registry.configs.core.listener import ConfigListener
 from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import ConfigClient, StoredConfig
+    from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.core.gray_releases import ConfigClient
 
 LISTENED_CONFIGS: Final = "Listening-Configs"
 TIMEOUT_HEADER: Final = "Long-Pulling-Timeout"

@@ -40,7 +40,7 @@ from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.content_work import RequestQueue
 from rollbook_registry.configs.core.search import ConfigFilter
 from rollbook_registry.configs.core.write_request import ConfigDetails, get_details
-from rollbook_registry.configs.gray_releases import search_gray_releases
+from rollbook_registry.configs.unlisted_configs import search_gray_releases
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
