@@ -10,7 +10,7 @@ import pytest
 from tests.support.storage.chart_etcd import Members, write_with_retries
 
 from rollbook_registry.storage.core.interface import KeyChange
-from rollbook_registry.storage.etcd.monitored_store import MonitoredEtcdStore
+from rollbook_registry.storage.etcd.space_monitor import MonitoredEtcdStore
 
 MIB = 1024 * 1024
 

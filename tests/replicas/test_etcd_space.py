@@ -26,7 +26,7 @@ from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.etcd.client import EtcdClient
 from rollbook_registry.storage.etcd.core.access import EtcdAccess, EtcdEndpoints
 from rollbook_registry.storage.etcd.maintenance_api import EtcdMaintenanceApi
-from rollbook_registry.storage.etcd.monitored_store import MonitoredEtcdStore
+from rollbook_registry.storage.etcd.space_monitor import MonitoredEtcdStore
 from rollbook_registry.storage.etcd.store import EtcdStore
 from rollbook_registry.storage.move_state import digest_value
 from rollbook_registry.tools.records.digests import IndexedStore

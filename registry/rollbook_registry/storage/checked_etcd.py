@@ -10,7 +10,7 @@ import structlog
 
 from rollbook_registry.storage.core.interface import StoreState
 from rollbook_registry.storage.etcd.local_copy import ETCD_COPY_FILE
-from rollbook_registry.storage.etcd.monitored_store import MonitoredEtcdStore
+from rollbook_registry.storage.etcd.space_monitor import MonitoredEtcdStore
 from rollbook_registry.storage.etcd.store import EtcdStore
 from rollbook_registry.storage.generated_records import is_generated
 from rollbook_registry.storage.location_checks import check_start_with_etcd
