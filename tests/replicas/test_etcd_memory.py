@@ -10,7 +10,7 @@ import pytest
 from tests.support.storage.chart_etcd import Members, write_with_retries
 
 from rollbook_registry.storage.core.interface import KeyChange
-from rollbook_registry.storage.etcd.space_monitor import MonitoredEtcdStore
+from rollbook_registry.storage.etcd.space_monitor import SpacePolicy
 
 MIB = 1024 * 1024
 
@@ -43,7 +43,7 @@ async def test_rewriting_a_large_record_fits_the_smallest_memory_limit_even_afte
     async with Members(tmp_path, 1, environment={"GOMEMLIMIT": str(limit * 3 // 4)}) as members:
         await members.start(0)
         await members.ready(0)
-        async with members.store(MonitoredEtcdStore, maintains=True) as (store, _):
+        async with members.store(space_policy=SpacePolicy(maintains=True)) as (store, _):
             async with sample_memory(members) as samples:
                 for _ in range(320):
                     await write_with_retries(store, KeyChange("large", os.urandom(MIB)))
@@ -63,7 +63,7 @@ async def test_scans_and_defragmentation_stay_within_the_charts_allowance(tmp_pa
     async with Members(tmp_path, 1, settings=settings, environment={"GOMEMLIMIT": "48MiB"}) as members:
         await members.start(0)
         await members.ready(0)
-        async with members.store(MonitoredEtcdStore, maintains=False) as (store, _):
+        async with members.store(space_policy=SpacePolicy(maintains=False)) as (store, _):
             for number in range(96):
                 await write_with_retries(store, KeyChange(f"k{number}", os.urandom(MIB)))
             revision = store.synced_store_revision
@@ -73,6 +73,6 @@ async def test_scans_and_defragmentation_stay_within_the_charts_allowance(tmp_pa
             record_property("peak of scans", max(samples) // MIB)
             assert max(samples) < 192 * MIB
             async with sample_memory(members) as samples:
-                await store._maintenance.defragment_member(members.urls[0])
+                await store._space_monitor._maintenance.defragment_member(members.urls[0])
             record_property("peak of defragmentation", max(samples) // MIB)
             assert max(samples) < (96 * 2.7 + 64) * MIB

@@ -26,7 +26,7 @@ from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.etcd.client import EtcdClient
 from rollbook_registry.storage.etcd.core.access import EtcdAccess, EtcdEndpoints
 from rollbook_registry.storage.etcd.maintenance_api import EtcdMaintenanceApi
-from rollbook_registry.storage.etcd.space_monitor import MonitoredEtcdStore
+from rollbook_registry.storage.etcd.space_monitor import SpacePolicy
 from rollbook_registry.storage.etcd.store import EtcdStore
 from rollbook_registry.storage.move_state import digest_value
 from rollbook_registry.tools.records.digests import IndexedStore
@@ -117,7 +117,7 @@ async def test_three_replicas_recover_three_members_one_at_a_time(members):
         await fill_with_revisions(store)
         replicas = [
             await stack.enter_async_context(
-                members.store(MonitoredEtcdStore, maintains=True, ordinal=ordinal)
+                members.store(space_policy=SpacePolicy(maintains=True, ordinal=ordinal))
             )
             for ordinal in (2, 1, 0)
         ]
@@ -136,7 +136,7 @@ async def test_recovery_needs_neither_the_first_replica_nor_every_member(members
     async with members.store() as (store, _):
         await fill_with_revisions(store)
         await members.kill(2)
-        async with members.store(MonitoredEtcdStore, maintains=True, ordinal=1) as (replica, _):
+        async with members.store(space_policy=SpacePolicy(maintains=True, ordinal=1)) as (replica, _):
             await until(lambda: replica.etcd_space and replica.etcd_space.alarm, timeout=WAIT)
             await until(lambda: replica.etcd_space and not replica.etcd_space.alarm, timeout=WAIT)
             await replica.write_batch([KeyChange("after", b"1")])
@@ -267,7 +267,12 @@ async def test_the_quota_of_an_older_etcd_is_read_from_its_metrics(start_etcd, m
         pytest.skip("the test cluster's own etcd is not installed")
     monkeypatch.setattr(etcd_cluster, "program", lambda: older)
     etcd = await start_etcd(flags=[QUOTA_FLAG])
-    store = MonitoredEtcdStore(EtcdAccess(endpoints=etcd.urls), maintains=False, prefix="/r/", directory=None)
+    store = EtcdStore(
+        EtcdAccess(endpoints=etcd.urls),
+        prefix="/r/",
+        directory=None,
+        space_policy=SpacePolicy(maintains=False),
+    )
     await store.open_store(lambda _: None)
     try:
         await until(lambda: store.etcd_space and store.etcd_space.quota == QUOTA, timeout=WAIT)
@@ -297,7 +302,12 @@ async def test_an_import_into_a_full_etcd_keeps_the_large_record_that_it_cannot_
 async def test_the_manual_procedure_recovers_an_external_etcd(start_etcd):
     path = f"{await asyncio.to_thread(install_etcdctl)}{os.pathsep}{os.environ['PATH']}"
     etcd = await start_etcd(3, flags=[QUOTA_FLAG, "--election-timeout=2000"])
-    store = MonitoredEtcdStore(EtcdAccess(endpoints=etcd.urls), maintains=False, prefix="/r/", directory=None)
+    store = EtcdStore(
+        EtcdAccess(endpoints=etcd.urls),
+        prefix="/r/",
+        directory=None,
+        space_policy=SpacePolicy(maintains=False),
+    )
     await store.open_store(lambda _: None)
     try:
         await fill_with_revisions(store)

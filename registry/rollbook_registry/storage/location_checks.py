@@ -10,20 +10,30 @@ checks rely on the renamed database, the local copy of etcd, and on which of the
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome
+from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome, StoreState
 from rollbook_registry.storage.etcd.local_copy import ETCD_COPY_FILE
-from rollbook_registry.storage.move_state import moved_path, read_marker, summarize_database
-from rollbook_registry.storage.sqlite.store import RECORDS_FILE
+from rollbook_registry.storage.generated_records import is_generated
+from rollbook_registry.storage.move_state import (
+    describe_etcd,
+    digest_value,
+    moved_path,
+    read_marker,
+    summarize_database,
+    write_marker,
+)
+from rollbook_registry.storage.sqlite.store import RECORDS_FILE, SqliteStore
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Callable
     from pathlib import Path
 
     from rollbook_registry.app.settings import RegistrySettings
+    from rollbook_registry.storage.core.interface import RecordStore
     from rollbook_registry.storage.move_state import DatabaseSummary
 
 log = structlog.get_logger("rollbook.registry")
@@ -78,48 +88,83 @@ def _describe_origin(copy: DatabaseSummary) -> str:
     return f"etcd (prefix {copy.origin.removeprefix('etcd ')})" if copy.origin else "etcd"
 
 
-async def check_start_with_etcd(
-    settings: RegistrySettings,
-    *,
-    copy: DatabaseSummary,
-    count_etcd_records: Callable[[], Awaitable[int | None]],
-    etcd_contains: Callable[[Path], Awaitable[bool]],
-) -> None:
-    """Raise `StoreOpenError` if the records are in the SQLite database or in a different etcd.
+class EtcdLocationCheck:
+    """The check for a registry that uses etcd. ``make_etcd_store`` must return a store without a copy."""
 
-    Args:
-        settings: The settings of the registry.
-        copy: The summary of the local copy of etcd.
-        count_etcd_records: Returns the number of records in etcd that no registry generated, or ``None`` if
-            etcd does not respond.
-        etcd_contains: Returns whether etcd responds and contains every record of a database.
-    """
-    file, copy_file = settings.data_dir / RECORDS_FILE, settings.data_dir / ETCD_COPY_FILE
-    own = await asyncio.to_thread(summarize_database, file)
-    was_used_last = not own.is_unused and (not copy.records or own.modified_at > copy.modified_at)
-    if own.is_in_use or (was_used_last and not await etcd_contains(file)):
-        raise StoreOpenError(
-            StoreOutcome.REFUSED,
-            f"{file} contains {own.records} records that have not been moved to etcd; run `rollbook-records "
-            f"move {file}`, or move the file away to start without them",
-        )
-    if not own.is_unused:
-        log.warning("records_file_ignored", file=str(file), effect="only the records in etcd are served")
-    if copy.is_unused or not copy.origin:  # A copy without an origin is incomplete.
-        return
-    previous = await asyncio.to_thread(read_marker, file)
-    has_new_prefix = copy.origin != f"etcd {settings.etcd_prefix}"
-    has_new_address = previous and not any(url in previous for url in settings.etcd_endpoints)
-    if not has_new_prefix and not has_new_address:
-        return
-    count = await count_etcd_records()
-    # While etcd is down, the registry can serve a copy of the same prefix, but it would discard any other.
-    if count == 0 or (count is None and has_new_prefix):
-        previous = previous or _describe_origin(copy)
-        raise StoreOpenError(
-            StoreOutcome.REFUSED,
-            f"this registry last stored {copy.records} records in {previous}, but the configured etcd "
-            f"{'has none' if count == 0 else 'did not respond'} under the prefix {settings.etcd_prefix}; "
-            "check --etcd-endpoints and --etcd-prefix. To take the records along, run `rollbook-records move "
-            f"{copy_file}` (with Helm, set store.etcd.moved=true). To start without them, delete that file",
-        )
+    def __init__(self, settings: RegistrySettings, make_etcd_store: Callable[[], RecordStore]) -> None:
+        self._settings = settings
+        self._make_etcd_store = make_etcd_store
+
+    async def check_before_opening(self) -> bool:
+        """Raise `StoreOpenError` if the records are in the SQLite database or in a different etcd.
+
+        Returns:
+            Whether the local copy shows that etcd should have records.
+        """
+        copy = await asyncio.to_thread(summarize_database, self._settings.data_dir / ETCD_COPY_FILE)
+        await self._check_location(copy)
+        return copy.has_lasting_records
+
+    async def mark_records_in_etcd(self) -> None:
+        """Write the marker that stops a later start on an empty SQLite database."""
+        settings = self._settings
+        file = settings.data_dir / RECORDS_FILE
+        if not file.exists():
+            place = describe_etcd(settings.etcd_endpoints, settings.etcd_prefix)
+            try:
+                await asyncio.to_thread(write_marker, file, place)
+            except OSError as error:
+                # The records are safe in etcd, so a full disk is no reason to stop.
+                log.warning("records_marker_not_written", detail=str(error))
+
+    async def _check_location(self, copy: DatabaseSummary) -> None:
+        settings = self._settings
+        file, copy_file = settings.data_dir / RECORDS_FILE, settings.data_dir / ETCD_COPY_FILE
+        own = await asyncio.to_thread(summarize_database, file)
+        was_used_last = not own.is_unused and (not copy.records or own.modified_at > copy.modified_at)
+        if own.is_in_use or (was_used_last and not await self._etcd_contains(file)):
+            raise StoreOpenError(
+                StoreOutcome.REFUSED,
+                f"{file} contains {own.records} records that have not been moved to etcd; run "
+                f"`rollbook-records move {file}`, or move the file away to start without them",
+            )
+        if not own.is_unused:
+            log.warning("records_file_ignored", file=str(file), effect="only the records in etcd are served")
+        if copy.is_unused or not copy.origin:  # A copy without an origin is incomplete.
+            return
+        previous = await asyncio.to_thread(read_marker, file)
+        has_new_prefix = copy.origin != f"etcd {settings.etcd_prefix}"
+        has_new_address = previous and not any(url in previous for url in settings.etcd_endpoints)
+        if not has_new_prefix and not has_new_address:
+            return
+        count = await self._count_etcd_records()
+        # While etcd is down, the registry can serve a copy of the same prefix but would discard any other.
+        if count == 0 or (count is None and has_new_prefix):
+            previous = previous or _describe_origin(copy)
+            raise StoreOpenError(
+                StoreOutcome.REFUSED,
+                f"this registry last stored {copy.records} records in {previous}, but the configured etcd "
+                f"{'has none' if count == 0 else 'did not respond'} under the prefix {settings.etcd_prefix}; "
+                "check --etcd-endpoints and --etcd-prefix. To take the records along, run "
+                f"`rollbook-records move {copy_file}` (with Helm, set store.etcd.moved=true). To start "
+                "without them, delete that file",
+            )
+
+    async def _count_etcd_records(self) -> int | None:
+        """Return the number of records that no registry generated, or ``None`` if etcd does not respond."""
+        found = await _read_digests(self._make_etcd_store())
+        return None if found is None else sum(not is_generated(key) for key in found)
+
+    async def _etcd_contains(self, file: Path) -> bool:
+        """Return whether etcd responds and contains every record of a database."""
+        wanted = await _read_digests(SqliteStore(file)) or {}
+        found = await _read_digests(self._make_etcd_store())
+        return found is not None and wanted.items() <= found.items()
+
+
+async def _read_digests(store: RecordStore) -> dict[str, bytes] | None:
+    found: dict[str, bytes] = {}
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(store.close)
+        await store.open_store(lambda changes: found.update((c.key, digest_value(c.value)) for c in changes))
+        return found if store.state is StoreState.CURRENT else None

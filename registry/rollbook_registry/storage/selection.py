@@ -3,6 +3,8 @@
 The registry uses etcd if it is configured, and SQLite otherwise. Several replicas cannot share a SQLite
 database, so without etcd they get a store that rejects writes. Whichever store is chosen, it refuses
 to open if the records are known to be in another (see `location_checks`).
+
+The etcd store is imported only when it is needed, which saves memory.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
 from rollbook_registry.storage.core.interface import RecordStore, check_batch
-from rollbook_registry.storage.location_checks import check_start_without_etcd
+from rollbook_registry.storage.location_checks import EtcdLocationCheck, check_start_without_etcd
 from rollbook_registry.storage.sqlite.store import RECORDS_FILE, SqliteStore, check_records_moved
 
 if TYPE_CHECKING:
@@ -23,12 +25,15 @@ if TYPE_CHECKING:
 
 
 def make_store(
-    settings: RegistrySettings, count_outcome: Callable[[StoreOutcome], None], *, replicas: int = 1
+    settings: RegistrySettings,
+    count_outcome: Callable[[StoreOutcome], None],
+    *,
+    replicas: int = 1,
+    ordinal: int = 0,
 ) -> RecordStore:
+    """Return the store for the registry that has the given ``ordinal`` among ``replicas`` replicas."""
     if settings.etcd_endpoints:
-        from rollbook_registry.storage.checked_etcd import CheckedEtcdStore  # noqa: PLC0415  # saves memory
-
-        return CheckedEtcdStore(settings, count_outcome)
+        return _make_etcd_store(settings, count_outcome, ordinal)
     if replicas > 1:
         return RefusingStore(
             settings,
@@ -36,6 +41,40 @@ def make_store(
             f"{replicas} replicas need etcd to share them; set --etcd-endpoints",
         )
     return CheckedSqliteStore(settings, count_outcome)
+
+
+def _make_etcd_store(
+    settings: RegistrySettings, count_outcome: Callable[[StoreOutcome], None], ordinal: int
+) -> RecordStore:
+    from rollbook_registry.storage.etcd.space_monitor import SpacePolicy  # noqa: PLC0415  # saves memory
+    from rollbook_registry.storage.etcd.store import EtcdStore  # noqa: PLC0415  # saves memory
+
+    return EtcdStore(
+        settings.etcd_access,
+        prefix=settings.etcd_prefix,
+        directory=settings.data_dir,
+        timeout=settings.store_timeout,
+        answer_timeout=settings.etcd_timeout,
+        check_interval=settings.etcd_look_interval,
+        start_wait=settings.etcd_start_wait,
+        count_outcome=count_outcome,
+        space_policy=SpacePolicy(maintains=settings.etcd_maintenance, ordinal=ordinal),
+        location_check=EtcdLocationCheck(settings, lambda: make_etcd_store_without_copy(settings)),
+    )
+
+
+def make_etcd_store_without_copy(settings: RegistrySettings) -> RecordStore:
+    """Return an etcd store that only reads and writes records, and does not use the data directory."""
+    from rollbook_registry.storage.etcd.store import EtcdStore  # noqa: PLC0415  # saves memory
+
+    return EtcdStore(
+        settings.etcd_access,
+        prefix=settings.etcd_prefix,
+        directory=None,
+        timeout=settings.store_timeout,
+        answer_timeout=settings.etcd_timeout,
+        start_wait=settings.etcd_start_wait,
+    )
 
 
 class CheckedSqliteStore(SqliteStore):

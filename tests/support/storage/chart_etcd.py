@@ -149,9 +149,9 @@ class Members:
         )
 
     @contextlib.asynccontextmanager
-    async def store(self, store_type=EtcdStore, **options):
+    async def store(self, **options):
         """Open a registry's store. Yield it together with the records that it has received."""
-        store = store_type(await self.issue_access(), prefix="/rollbook/", directory=None, **options)
+        store = EtcdStore(await self.issue_access(), prefix="/rollbook/", directory=None, **options)
         found = {}
         await store.open_store(lambda changes: found.update({c.key: c.value for c in changes}))
         try:

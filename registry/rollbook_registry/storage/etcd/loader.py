@@ -17,7 +17,7 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook_registry.storage.etcd.paging import decode_key_change
+from rollbook_registry.storage.etcd.core.json_codec import decode_key_change
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

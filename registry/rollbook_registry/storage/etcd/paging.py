@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from rollbook_registry.storage.core.interface import KeyChange, StoreOutcome
+from rollbook_registry.storage.core.interface import StoreOutcome
 from rollbook_registry.storage.etcd.client import EtcdError, ResponseTooLargeError
 from rollbook_registry.storage.etcd.core import json_codec
 
@@ -85,11 +85,3 @@ class RecordPages:
             json_codec.decode_range_response,
             max_bytes=MAX_RESPONSE_BYTES if limit > 1 else None,
         )
-
-
-def decode_key_change(key: bytes, value: bytes | None) -> list[KeyChange]:
-    """Return the change, or nothing if the key is not UTF-8 and therefore belongs to another application."""
-    try:
-        return [KeyChange(key.decode(), value)]
-    except UnicodeDecodeError:
-        return []

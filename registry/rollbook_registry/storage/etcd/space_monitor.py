@@ -1,14 +1,15 @@
-"""The etcd store of a running registry, which also monitors etcd's space and, if allowed, reclaims it.
+"""Monitors etcd's space and, if allowed, reclaims it.
 
 Monitoring only reads each member's status. Compaction, defragmentation, and alarms affect every application
-that uses an etcd cluster, so they require ``--etcd-maintenance``. `space_planner` decides when they are due.
+that uses an etcd cluster, so they require ``--etcd-maintenance``, which the chart enables only for the
+bundled etcd. `space_planner` decides when they are due.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
@@ -24,14 +25,14 @@ from rollbook_registry.storage.etcd.core.space_planner import (
     SpacePlanner,
 )
 from rollbook_registry.storage.etcd.maintenance_api import EtcdMaintenanceApi
-from rollbook_registry.storage.etcd.store import EtcdStore
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from rollbook_registry.storage.core.interface import KeyChange
-    from rollbook_registry.storage.etcd.core.access import EtcdAccess
+    from rollbook_registry.storage.etcd.client import EtcdClient
     from rollbook_registry.storage.etcd.core.space_planner import SpaceAction, SpaceSurvey
+    from rollbook_registry.storage.health import StoreHealth
 
 log = structlog.get_logger("rollbook.registry")
 
@@ -45,54 +46,76 @@ SURVEYS_PER_STEP: Final = 4
 _NO_SPACE_DETAIL: Final = f"nothing was written ({StoreOutcome.DISK_FULL})"
 
 
-class MonitoredEtcdStore(EtcdStore):
-    """An `EtcdStore` that reports etcd's space.
+class SpacePolicy(NamedTuple):
+    """What a replica does about etcd's space.
 
-    Args:
-        access: The endpoints and credentials.
-        maintains: Whether to compact, defragment, and disarm etcd.
+    Attributes:
+        maintains: Whether to compact, defragment, and disarm etcd, in addition to monitoring it.
         ordinal: This replica's ordinal. Replicas with lower ordinals defragment first.
-        options: See `EtcdStore`.
     """
 
-    def __init__(self, access: EtcdAccess, *, maintains: bool, ordinal: int = 0, **options: Any) -> None:
-        super().__init__(access, **options)
-        self._maintenance = EtcdMaintenanceApi(self._client, access.endpoints)
-        self._planner = SpacePlanner(ordinal=ordinal) if maintains else None
-        self._space: EtcdSpace | None = None
+    maintains: bool
+    ordinal: int = 0
+
+
+class SpaceMonitor:
+    """Surveys the members at ``urls`` in the background, and reports a NOSPACE alarm to ``health``.
+
+    Attributes:
+        space: The space of the fullest member, or ``None`` if no member responded to the latest survey.
+    """
+
+    def __init__(
+        self, client: EtcdClient, urls: Sequence[str], health: StoreHealth, policy: SpacePolicy
+    ) -> None:
+        self._client = client
+        self._health = health
+        self._maintenance = EtcdMaintenanceApi(client, urls)
+        self._planner = SpacePlanner(ordinal=policy.ordinal) if policy.maintains else None
+        self.space: EtcdSpace | None = None
         self._survey_requested = asyncio.Event()
         self._surveyed = asyncio.Event()
         self._unsurveyed_bytes = 0
         self._unclaimed_bytes = 0
         self._monitor: asyncio.Task[None] | None = None
 
-    @property
-    def etcd_space(self) -> EtcdSpace | None:
-        return self._space
-
-    async def open_store(self, sink: Callable[[Sequence[KeyChange]], None] | None) -> None:
-        await super().open_store(sink)
+    def start(self) -> None:
         self._monitor = start_essential_task(self._monitor_space(), "etcd space")
 
-    async def write_batch(
-        self, changes: Sequence[KeyChange], *, expect: Mapping[str, bytes | None] | None = None
+    async def close(self) -> None:
+        if self._monitor is not None:
+            self._monitor.cancel()
+            await asyncio.gather(self._monitor, return_exceptions=True)
+
+    async def run_write(
+        self,
+        write: Callable[[], Awaitable[None]],
+        changes: Sequence[KeyChange],
+        *,
+        has_preconditions: bool,
+        retry_for: float,
     ) -> None:
+        """Call ``write``, and retry it for up to ``retry_for`` seconds while maintenance clears an alarm.
+
+        Raises:
+            StoreExhaustedError: Live data fills the quota, so maintenance cannot clear the alarm.
+        """
         if self._planner is None:
-            return await super().write_batch(changes, expect=expect)
+            return await write()
         # A burst of large writes can fill the quota between two periodic surveys.
         self._unsurveyed_bytes += sum(len(change.value or b"") for change in changes)
         if self._unsurveyed_bytes >= self._planner.history_step // SURVEYS_PER_STEP:
             self._survey_requested.set()
-        deadline = asyncio.get_running_loop().time() + self._timeout
+        deadline = asyncio.get_running_loop().time() + retry_for
         while True:
             try:
-                return await super().write_batch(changes, expect=expect)
+                return await write()
             except Problem as problem:
                 if not problem.detail.startswith(_NO_SPACE_DETAIL):
                     raise
                 # Only preconditions make it safe for a retry to follow writes that were submitted later.
-                may_retry = bool(expect) and await self._wait_for_recovery(deadline)
-                if self._space is not None and self._space.exhausted:
+                may_retry = has_preconditions and await self._wait_for_recovery(deadline)
+                if self.space is not None and self.space.exhausted:
                     # Ask only one caller to free the missing space, until the next survey shows the effect.
                     missing, self._unclaimed_bytes = self._unclaimed_bytes, 0
                     raise StoreExhaustedError(
@@ -107,19 +130,13 @@ class MonitoredEtcdStore(EtcdStore):
         """Return whether the alarm ends before ``deadline``. Stop waiting once it is clear that it cannot."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):
-                while self._space is None or not self._space.exhausted:
-                    if self._space is None or not self._space.alarm:
+                while self.space is None or not self.space.exhausted:
+                    if self.space is None or not self.space.alarm:
                         self._survey_requested.set()
                     await self._surveyed.wait()
-                    if self._space is not None and not self._space.alarm:
+                    if self.space is not None and not self.space.alarm:
                         return True
         return False
-
-    async def close(self) -> None:
-        if self._monitor is not None:
-            self._monitor.cancel()
-            await asyncio.gather(self._monitor, return_exceptions=True)
-        await super().close()
 
     async def _monitor_space(self) -> None:
         while True:
@@ -158,11 +175,11 @@ class MonitoredEtcdStore(EtcdStore):
 
     def _report_space(self, survey: SpaceSurvey) -> None:
         if not survey.members:
-            self._space = None
+            self.space = None
             return
         fullest = max(survey.members, key=lambda m: (m.size / m.quota if m.quota else 0.0, m.size))
-        was_almost_full = self._space is not None and self._space.is_almost_full
-        self._space = EtcdSpace(
+        was_almost_full = self.space is not None and self.space.is_almost_full
+        self.space = EtcdSpace(
             size=fullest.size,
             in_use=fullest.in_use,
             quota=fullest.quota,
@@ -170,7 +187,7 @@ class MonitoredEtcdStore(EtcdStore):
             maintained=self._planner is not None,
             exhausted=self._planner is not None and self._planner.missing_bytes > 0,
         )
-        if self._space.is_almost_full and not was_almost_full:
+        if self.space.is_almost_full and not was_almost_full:
             log.warning("etcd_almost_full", size=fullest.size, in_use=fullest.in_use, quota=fullest.quota)
         if survey.has_alarm and self._health.failure is None:
             self._health.report_failure(StoreOutcome.DISK_FULL, "etcd has raised a NOSPACE alarm")

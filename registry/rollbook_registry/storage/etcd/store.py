@@ -3,6 +3,9 @@
 `committer` sends each write as a transaction. `watcher` receives the commits of all replicas and passes them
 to the sink in revision order. A write returns only after its own commit has reached the sink.
 
+The store of a running registry has two more parts than that of a command: a `space_monitor`, and a
+`LocationCheck` that keeps it from opening while the records are in another store.
+
 A write that receives no response is never retried, for the reason given in `client`. It fails with status 503
 and the outcome ``uncertain`` or ``timeout``. If etcd did commit it, the watch still delivers it.
 """
@@ -14,7 +17,7 @@ import contextlib
 import itertools
 import time
 from random import random
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 import structlog
 
@@ -34,8 +37,8 @@ from rollbook_registry.storage.etcd.core import json_codec
 from rollbook_registry.storage.etcd.core.access import EtcdEndpoints
 from rollbook_registry.storage.etcd.loader import WatchCallbacks
 from rollbook_registry.storage.etcd.local_copy import EtcdCopy
-from rollbook_registry.storage.etcd.paging import decode_key_change
 from rollbook_registry.storage.etcd.read_confirmation import ReadConfirmer
+from rollbook_registry.storage.etcd.space_monitor import SpaceMonitor
 from rollbook_registry.storage.etcd.watcher import COPY_WAIT, EtcdWatcher
 from rollbook_registry.storage.health import StoreHealth
 from rollbook_registry.storage.sqlite.store import check_records_moved
@@ -44,7 +47,9 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
     from pathlib import Path
 
+    from rollbook_common.api.store_failures import EtcdSpace
     from rollbook_registry.storage.etcd.core.access import EtcdAccess
+    from rollbook_registry.storage.etcd.space_monitor import SpacePolicy
 
 log = structlog.get_logger("rollbook.registry")
 
@@ -64,6 +69,16 @@ PROBE_KEY: Final = ".probe"
 """A key that never exists, because no record key starts with a dot."""
 
 
+class LocationCheck(Protocol):
+    """Verifies and records that etcd is where a registry's records are."""
+
+    async def check_before_opening(self) -> bool:
+        """Raise `StoreOpenError` if the records are elsewhere, and return whether etcd should have any."""
+
+    async def mark_records_in_etcd(self) -> None:
+        """Record that the store has opened with etcd's current records."""
+
+
 class EtcdStore(RecordStore):
     """A record store backed by etcd.
 
@@ -76,6 +91,8 @@ class EtcdStore(RecordStore):
         check_interval: Seconds between checks that an idle watch is still working.
         start_wait: Seconds to wait for etcd at startup.
         count_outcome: Called with the outcome of each read and write.
+        space_policy: Whether to maintain etcd's space, or ``None`` to not even monitor it.
+        location_check: The check to run when the store opens, if any.
     """
 
     def __init__(
@@ -89,6 +106,8 @@ class EtcdStore(RecordStore):
         check_interval: float = 5.0,
         start_wait: float = 10.0,
         count_outcome: Callable[[StoreOutcome], None] = lambda _: None,
+        space_policy: SpacePolicy | None = None,
+        location_check: LocationCheck | None = None,
     ) -> None:
         super().__init__()
         self._prefix = prefix.encode()
@@ -113,6 +132,10 @@ class EtcdStore(RecordStore):
         self._is_closing = False
         self._has_copy = False
         self._health = StoreHealth(self._probe)
+        self._location_check = location_check
+        self._space_monitor: SpaceMonitor | None = None
+        if space_policy is not None:
+            self._space_monitor = SpaceMonitor(self._client, access.endpoints, self._health, space_policy)
 
     @property
     def state(self) -> StoreState:
@@ -132,6 +155,10 @@ class EtcdStore(RecordStore):
     def copy_failure(self) -> StoreOutcome | None:
         return self._copy.failure
 
+    @property
+    def etcd_space(self) -> EtcdSpace | None:
+        return None if self._space_monitor is None else self._space_monitor.space
+
     async def wait_until_current(self) -> None:
         while self.state is not StoreState.CURRENT:
             await self._watcher.wait_for_progress(None)
@@ -141,6 +168,8 @@ class EtcdStore(RecordStore):
         return self._watcher.synced_revision if self._watcher.loaded.is_set() else 0
 
     async def open_store(self, sink: Callable[[Sequence[KeyChange]], None] | None) -> None:
+        if self._location_check is not None:
+            self._watcher.expects_records = await self._location_check.check_before_opening()
         self._client.tls_context.check_certificate_files()
         if sink is not None:
             self._sink = sink
@@ -168,6 +197,10 @@ class EtcdStore(RecordStore):
         except BaseException:
             await self.close()
             raise
+        if self._space_monitor is not None:
+            self._space_monitor.start()
+        if self._location_check is not None and self.state is StoreState.CURRENT:
+            await self._location_check.mark_records_in_etcd()
 
     @property
     def needs_confirmation(self) -> bool:
@@ -184,7 +217,7 @@ class EtcdStore(RecordStore):
         try:
             self._check_available()
             async for page in self._watcher.open_pages().read():
-                yield [change for record in page for change in decode_key_change(*record)]
+                yield [change for record in page for change in json_codec.decode_key_change(*record)]
         except EtcdError as error:
             raise Problem(
                 "store_unavailable", f"cannot read all records ({error.outcome.value}): {error}"
@@ -195,12 +228,23 @@ class EtcdStore(RecordStore):
     ) -> None:
         check_batch(changes, expect or {})
         batch, expected = tuple(changes), dict(expect or {})
-        await self._copy.wait_for_room(COPY_WAIT)
-        await self._run_counted(
-            lambda progress: self._etcd_committer.commit_batch(batch, expected, progress), "written"
-        )
+
+        async def write() -> None:
+            await self._copy.wait_for_room(COPY_WAIT)
+            await self._run_counted(
+                lambda progress: self._etcd_committer.commit_batch(batch, expected, progress), "written"
+            )
+
+        if self._space_monitor is None:
+            await write()
+        else:
+            await self._space_monitor.run_write(
+                write, batch, has_preconditions=bool(expected), retry_for=self._timeout
+            )
 
     async def close(self) -> None:
+        if self._space_monitor is not None:
+            await self._space_monitor.close()
         if not self._is_closing:
             self._is_closing = True
             await self._health.close()
@@ -262,7 +306,7 @@ class EtcdStore(RecordStore):
             if watcher.load_count != load_count:
                 raise EtcdError(StoreOutcome.NOT_LOADED, "the records are being reloaded from etcd")
             current = (record for record in page if watcher.synced_records.has_value(*record))
-            yield [change for record in current for change in decode_key_change(*record)]
+            yield [change for record in current for change in json_codec.decode_key_change(*record)]
 
     # --- reading and writing ---------------------------------------------------------------------------
 

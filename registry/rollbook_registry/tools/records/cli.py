@@ -23,7 +23,6 @@ from rollbook_common.program.wording import format_count
 from rollbook_common.settings.command_group import CommandGroup
 from rollbook_common.settings.declarations import list_settings
 from rollbook_registry.record_kinds import RECORD_CODEC
-from rollbook_registry.storage.checked_etcd import make_etcd_store_without_copy
 from rollbook_registry.storage.core.codec import UnreadableRecord
 from rollbook_registry.storage.core.interface import (
     KeyChange,
@@ -39,6 +38,7 @@ from rollbook_registry.storage.move_state import (
     read_marker,
     remove_marker,
 )
+from rollbook_registry.storage.selection import make_etcd_store_without_copy
 from rollbook_registry.storage.settings import StorageSettings
 from rollbook_registry.storage.sqlite.local_socket import SocketStore, store_socket_path
 from rollbook_registry.storage.sqlite.store import MOVED_SUFFIX, RECORDS_FILE, SqliteStore

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from rollbook_registry.storage.core.interface import KeyChange
+
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
-
-    from rollbook_registry.storage.core.interface import KeyChange
 
 RANGE_PATH: Final = "/v3/kv/range"
 TXN_PATH: Final = "/v3/kv/txn"
@@ -242,3 +242,11 @@ class LineSplitter:
         self._searched = len(self._buffer)
         if self._searched > self._limit:
             raise ValueError(f"a line exceeds the limit of {self._limit} bytes")
+
+
+def decode_key_change(key: bytes, value: bytes | None) -> list[KeyChange]:
+    """Return the change, or nothing if the key is not UTF-8 and therefore belongs to another application."""
+    try:
+        return [KeyChange(key.decode(), value)]
+    except UnicodeDecodeError:
+        return []

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import xxhash
 
-from rollbook_registry.storage.etcd.paging import decode_key_change
+from rollbook_registry.storage.etcd.core.json_codec import decode_key_change
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
