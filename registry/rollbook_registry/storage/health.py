@@ -1,5 +1,7 @@
 """Tracks whether a record store is failing, and probes it until it recovers.
 
+A failing store does not make the registry unready, because service discovery can continue without it.
+
 Only a successful probe clears a failure. Client requests are not a reliable signal: there may be none, and a
 read or a deletion can succeed on a store that still rejects other writes.
 """

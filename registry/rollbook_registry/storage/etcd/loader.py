@@ -1,5 +1,8 @@
 """Brings the sink to one revision of etcd without holding a second copy of the records.
 
+Configurations can take up most of the registry's memory. A replica reloads all records if its watch falls
+behind a compaction, if etcd is restored or replaced, or after it starts from its local copy.
+
 A sink that already has records must neither mix two revisions nor hold both. A reload has three steps:
 
 1. Read all records and compare them with the sink's. The sink does not change yet, so it keeps serving its

@@ -1,9 +1,11 @@
 """A local SQLite copy of the records in etcd, which lets the registry start while etcd is down.
 
-The copy is only a cache. Changes are written after a short delay, so a crash can lose the most recent
-changes. A copy that is corrupted or has fallen too far behind is rebuilt from etcd while the registry runs.
-The old file is removed first, so that the disk never has to hold two copies. A new copy that does not fit is
-abandoned before it fills the disk, because an incomplete copy is useless.
+The copy is only a cache, and its failures are tracked separately from those of the store. Changes are written
+after a short delay, so a crash can lose the most recent changes.
+
+A copy that is deleted, is corrupted, or has fallen too far behind is rebuilt from etcd while the registry
+runs. The old file is removed first, so that the disk never has to hold two copies. A new copy that does not
+fit is abandoned before it fills the disk, because an incomplete copy is useless.
 """
 
 from __future__ import annotations

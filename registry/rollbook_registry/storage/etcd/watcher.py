@@ -7,6 +7,9 @@ quorum.
 A watch that lags behind that revision is not necessarily broken, because other applications that share the
 etcd cluster also advance the revision. In that case, the watcher asks whether any of Rollbook's records have
 changed.
+
+If etcd comes back empty, the replica keeps serving its last known records, because clients would treat the
+missing records as deleted.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Blocking access to the SQLite database of durable records.
 
-Everything here runs in the store's database thread (see `sqlite`), and the process holds an exclusive lock on
+Everything here runs in the store's database thread (see `store`), and the process holds an exclusive lock on
 the file.
 
 Each row has a checksum, which detects corruption and is used to evaluate preconditions. The XOR of all

@@ -4,8 +4,12 @@ A write is acknowledged only once it is on disk (WAL mode with ``synchronous=FUL
 performs all database I/O, so the event loop never blocks on the disk. The thread commits all pending writes
 in one transaction, because an fsync costs the same for many writes as for one.
 
+After a failed write, the file is reopened on the next use, so the store recovers without a restart. A commit
+that fails with an I/O error or times out may still have reached the disk, so its outcome is reported as
+unknown.
+
 The registry refuses to start if the file is corrupted or was written by a newer version. This module handles
-queueing and timeouts; `sqlite_database` contains the code that runs in the thread.
+queueing and timeouts; `database` contains the code that runs in the thread.
 """
 
 from __future__ import annotations

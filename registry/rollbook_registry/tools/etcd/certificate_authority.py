@@ -2,7 +2,8 @@
 
 Every process that has the secret derives the same CA key (HKDF, RFC 5869), so it can issue itself a
 certificate that all the other processes trust. No certificates have to be distributed, stored, or renewed.
-They never expire, and changing the secret replaces all of them.
+They never expire, and changing the secret replaces all of them. In the chart, the secret is the token that
+Kubernetes generates for a ServiceAccount with no permissions.
 """
 
 from __future__ import annotations

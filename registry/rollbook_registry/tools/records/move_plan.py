@@ -1,9 +1,9 @@
 """Decides what a move has to change in etcd, by merging the changes of both sides.
 
 A move leaves its source behind as it was, so the target of the next move contains stale records. Comparing
-both sides with their baseline (see `stores.move_state`) tells stale records from new ones. A record that only
-one side has changed or deleted takes that side's state. A record that both sides have changed is a conflict,
-which only the user can resolve.
+both sides with their baseline (see `storage.move_state`) distinguishes stale records from new ones. A record
+that only one side has changed or deleted takes that side's state. A record that both sides have changed is a
+conflict, which only the user can resolve.
 
 All records in this module, including those in a plan, are represented by the digests of their values.
 """
