@@ -1,6 +1,7 @@
 """Delivery of instance list changes to subscribers.
 
-``subscriptions.py`` serves sessions and Nacos gRPC clients, and ``udp_push.py`` serves Nacos 1.x clients.
-Both coalesce changes while a push is unacknowledged, so a slow subscriber cannot build up a backlog. Neither
-module performs I/O itself; the transports send the encoded messages and report acknowledgments.
+`udp_push` serves Nacos 1.x clients. The other modules serve sessions and Nacos gRPC clients; start with
+`subscriptions`, which assembles them. Both mechanisms coalesce changes while a push is unacknowledged, so a
+slow subscriber cannot build up a backlog. This package performs no I/O; the transports send the encoded
+messages and report acknowledgments.
 """

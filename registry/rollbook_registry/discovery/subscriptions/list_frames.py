@@ -2,6 +2,10 @@
 
 Most subscribers of a service are at the same version and need the same bytes, so each frame is encoded once
 and cached until the service changes again.
+
+Every frame carries a revision and a digest. A revision has the form ``boot.n``, where ``boot`` identifies the
+registry process and ``n`` increases with every change to any service. The digest lets the client verify its
+copy and request the full list if the copy is wrong.
 """
 
 from __future__ import annotations
@@ -55,6 +59,8 @@ class EncodedList:
 
 
 class ListFrames:
+    """Builds frames. They are marked as settled once ``initial_sync_complete`` is set."""
+
     def __init__(self, boot: str, get_settings: Callable[[ServiceKey], SubscriberSettings]) -> None:
         self._boot = boot
         self._get_settings = get_settings

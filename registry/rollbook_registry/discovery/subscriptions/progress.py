@@ -11,7 +11,10 @@ import msgspec
 from rollbook.model.identifiers import ServiceKey  # msgspec needs this at runtime
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable, Iterator, Mapping
+
+    from rollbook_registry.discovery.subscriptions.subscribers import Subscription, Topic
+    from rollbook_registry.naming.services import Service
 
 
 class SubscriberProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -57,6 +60,67 @@ class SubscriberReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     current: int = 0
     subscribers: list[SubscriberProgress] = []
     callers: list[CallerCount] = []
+
+
+class SubscriberReporter:
+    """Describes the subscriptions in ``topics`` together with the UDP subscriptions."""
+
+    def __init__(
+        self,
+        topics: Mapping[ServiceKey, Topic],
+        *,
+        describe_udp_subscriptions: Callable[[ServiceKey | None, str], Iterable[ClientSubscription]],
+        get_service: Callable[[ServiceKey], Service | None],
+        clock: Callable[[], float],
+    ) -> None:
+        self._topics = topics
+        self._describe_udp_subscriptions = describe_udp_subscriptions
+        self._get_service = get_service
+        self._clock = clock
+
+    def describe_subscribers(self, key: ServiceKey, limit: int) -> SubscriberReport:
+        """Summarize a service's subscribers, listing at most ``limit`` of them individually."""
+        others = (subscription.progress for subscription in self._describe_udp_subscriptions(key, ""))
+        return summarize_subscribers([*self._iterate_progress(key), *others], limit)
+
+    def count_callers(self, key: ServiceKey) -> int:
+        """Count the clients that depend on a service. Pattern subscribers and long polls only observe it."""
+        topic = self._topics.get(key)
+        named = sum(s.by_name and s.subscriber.is_caller for s in topic.subscriptions) if topic else 0
+        return named + sum(1 for _ in self._describe_udp_subscriptions(key, ""))
+
+    def list_client_subscriptions(self, ip: str, limit: int) -> list[ClientSubscription]:
+        """Return up to ``limit`` subscriptions held by clients at the given IP address."""
+        subscribers = dict.fromkeys(
+            s.subscriber for topic in self._topics.values() for s in topic.subscriptions
+        )
+        found = [
+            ClientSubscription(service=subscription.topic.key, progress=self._describe_progress(subscription))
+            for subscriber in subscribers
+            if subscriber.describe_client()[1] == ip
+            for subscription in subscriber.subscriptions.values()
+        ]
+        found += self._describe_udp_subscriptions(None, ip)
+        return sorted(found, key=lambda subscription: subscription.service)[:limit]
+
+    def _iterate_progress(self, key: ServiceKey) -> Iterator[SubscriberProgress]:
+        topic = self._topics.get(key)
+        for subscription in topic.subscriptions if topic else ():
+            yield self._describe_progress(subscription)
+
+    def _describe_progress(self, subscription: Subscription) -> SubscriberProgress:
+        subscriber, service = subscription.subscriber, self._get_service(subscription.topic.key)
+        name, ip = subscriber.describe_client()
+        is_current = subscription.acked_version == (service.version if service else 0)
+        changed_at = subscription.changed_at
+        return SubscriberProgress(
+            name=name,
+            ip=ip,
+            registers=sorted(set(subscriber.list_registered_services())),
+            transport=subscriber.transport,
+            has_current_list=is_current,
+            waiting_for=0.0 if is_current or changed_at is None else self._clock() - changed_at,
+        )
 
 
 def summarize_subscribers(subscribers: Iterable[SubscriberProgress], limit: int) -> SubscriberReport:

@@ -21,7 +21,8 @@ from rollbook.events import Found, ListChanged, Lost, NotListed, PatternAnswered
 from rollbook.model.digest import compute_list_digest, format_digest
 from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook.patterns import Pattern
-from rollbook_registry.discovery.subscriptions.subscriptions import KnownList, Subscriptions
+from rollbook_registry.discovery.subscriptions.subscribers import KnownList
+from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
 from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
 
 A = Pattern(service="a*")
@@ -474,10 +475,10 @@ def test_the_end_of_a_pattern_subscriber_leaves_nothing_behind(harness):
     subscriptions = harness.subscriptions
     assert (subscriptions.subscription_count, subscriptions.pattern_count) == (0, 0)
     assert (
-        subscriptions._patterns
+        subscriptions._patterns._patterns
         == subscriptions._topics
-        == subscriptions._changed_topics
-        == subscriptions._notices
+        == subscriptions._delivery._changed_topics
+        == subscriptions._notices._notices
         == {}
     )
 

@@ -107,7 +107,7 @@ async def test_closing_a_session_cancels_its_matching(registry):
     await speaker.say(protocol.Follow(id=1, pattern="a*"), protocol.Follow(id=2, pattern="*"))
     await speaker.ask(protocol.Ping(), protocol.Pong)
     subscriptions = registry.core.subscriptions
-    assert subscriptions._scans
+    assert subscriptions._patterns._scans
     await speaker.ws.close()
     await until(lambda: not len(registry.server.sessions))
-    assert (subscriptions._scans, subscriptions.pattern_count, subscribed(registry)) == ({}, 0, [])
+    assert (subscriptions._patterns._scans, subscriptions.pattern_count, subscribed(registry)) == ({}, 0, [])

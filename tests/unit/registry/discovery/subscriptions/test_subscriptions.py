@@ -8,7 +8,8 @@ from tests.support.registry.catalog import ORDERS, Patient, SimulatedCatalog, an
 from rollbook import protocol
 from rollbook.model.digest import format_digest
 from rollbook.patterns import Pattern
-from rollbook_registry.discovery.subscriptions.subscriptions import Subscriber, Subscriptions
+from rollbook_registry.discovery.subscriptions.subscribers import Subscriber
+from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
 from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
 from rollbook_registry.naming.services import MAX_LOGGED_CHANGES
 
@@ -313,9 +314,9 @@ def test_the_end_of_subscriptions_leaves_nothing_behind(harness, reader):
     assert harness.subscriptions.subscription_count == 0
     assert (
         harness.subscriptions._topics
-        == harness.subscriptions._changed_topics
-        == harness.subscriptions._notices
-        == harness.subscriptions._ready_subscribers
+        == harness.subscriptions._delivery._changed_topics
+        == harness.subscriptions._notices._notices
+        == harness.subscriptions._notices._ready_subscribers
         == {}
     )
     assert list(harness.subscriptions.overdue_acknowledgements(-1.0)) == []

@@ -1,0 +1,80 @@
+"""Stops and resumes subscriptions as roles change.
+
+A subscription exists only while the subscriber can read the service. Denied names and patterns are
+remembered, so that their subscriptions can start when access is granted.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook_registry.discovery.subscriptions.notices import Notice
+from rollbook_registry.discovery.subscriptions.pattern_work import SUBSCRIPTION_COST
+from rollbook_registry.discovery.subscriptions.subscribers import NO_LIST
+from rollbook_registry.naming.service_filter import any_service
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.discovery.subscriptions.notices import NoticeQueue
+    from rollbook_registry.discovery.subscriptions.pattern_work import PatternWork
+    from rollbook_registry.discovery.subscriptions.subscribers import Subscriber
+    from rollbook_registry.discovery.subscriptions.subscription_table import SubscriptionTable
+    from rollbook_registry.runtime.steps import Steps
+
+
+class RestrictedSubscribers:
+    """The subscribers whose access depends on roles."""
+
+    def __init__(self, table: SubscriptionTable, notices: NoticeQueue, pattern_work: PatternWork) -> None:
+        self._table = table
+        self._notices = notices
+        self._pattern_work = pattern_work
+        self._restricted: dict[Subscriber, None] = {}
+
+    def add_if_restricted(self, subscriber: Subscriber) -> None:
+        if subscriber.can_read is not any_service:
+            self._restricted[subscriber] = None
+
+    def remember_denied(self, subscriber: Subscriber, key: ServiceKey) -> None:
+        """Subscribe to a service by name as soon as the subscriber can read it."""
+        denied = subscriber.denied_names = subscriber.denied_names or {}
+        if len(denied) < subscriber.max_subscriptions:
+            denied[key] = None
+            self._restricted[subscriber] = None
+
+    def remove_subscriber(self, subscriber: Subscriber) -> None:
+        self._restricted.pop(subscriber, None)
+        subscriber.denied_names = None
+
+    def start_recheck(self, subscribe_omitted: Callable[[Subscriber], None]) -> None:
+        """Recheck all subscriptions. ``subscribe_omitted`` must retry a subscriber's pattern matches."""
+        self._pattern_work.cancel_jobs(self)
+        self._pattern_work.start_job(self, self._recheck_subscribers(subscribe_omitted))
+
+    def _recheck_subscribers(self, subscribe_omitted: Callable[[Subscriber], None]) -> Steps[None]:
+        for subscriber in list(self._restricted):
+            for key in [*subscriber.subscriptions, *(subscriber.denied_names or ())]:
+                self._recheck_service(subscriber, key)
+                if self._pattern_work.spend(SUBSCRIPTION_COST):
+                    yield
+            if subscriber.has_denied_matches and subscriber in self._restricted:
+                subscriber.has_denied_matches, subscriber.has_omitted_services = False, True
+                subscribe_omitted(subscriber)
+            if self._pattern_work.spend(SUBSCRIPTION_COST):
+                yield
+
+    def _recheck_service(self, subscriber: Subscriber, key: ServiceKey) -> None:
+        subscription, denied = subscriber.subscriptions.get(key), subscriber.denied_names
+        if subscriber.can_read(key):
+            if denied and key in denied and subscriber.has_room_for(key):
+                del denied[key]
+                self._table.start_subscription(subscriber, key, NO_LIST).by_name = True
+        elif subscription is not None:
+            self._table.end_subscription(subscription)
+            subscriber.has_denied_matches = bool(subscriber.patterns)
+            if subscription.by_name:
+                self.remember_denied(subscriber, key)
+            if subscriber.transport == "session":  # the Nacos protocol has no such message
+                self._notices.queue_notice(subscriber, key, Notice.DENIED)

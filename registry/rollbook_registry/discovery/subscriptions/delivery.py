@@ -1,0 +1,244 @@
+"""Delivery of instance lists and deltas to subscriptions, and the handling of acknowledgments.
+
+A change only marks its service as dirty, so publishers never wait for subscribers. ``send_changes`` later
+sends a bounded number of frames per call, and queues a notice for subscribers that are blocked by flow
+control.
+
+A subscriber first receives the full list. Each subscription has at most one frame in flight. Once the
+subscriber acknowledges that frame, it receives all subsequent changes as a single delta, or the full list if
+the service's change log no longer reaches back to its version.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING, NamedTuple
+
+from rollbook.model.digest import format_digest
+from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION
+from rollbook_registry.discovery.subscriptions.notices import Notice, make_unsubscribed_frame
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from rollbook import protocol
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.discovery.subscriptions.list_frames import ListFrames
+    from rollbook_registry.discovery.subscriptions.notices import NoticeQueue
+    from rollbook_registry.discovery.subscriptions.subscribers import (
+        KnownList,
+        Subscriber,
+        Subscription,
+        Topic,
+    )
+    from rollbook_registry.discovery.subscriptions.version_barriers import VersionBarriers
+    from rollbook_registry.naming.services import Service
+
+
+class _ChangeDelivery(NamedTuple):
+    """A partially delivered change, with the subscriptions that have not received it yet."""
+
+    topic: Topic
+    changed_at: float
+    subscriptions: Iterator[Subscription]
+
+
+class ListDelivery:
+    """Brings each subscription to the current version of its service.
+
+    Args:
+        on_acknowledged: Receives the latency, in seconds, from a change to each acknowledgment.
+        on_coalesced: Receives the number of subscribers for which a change was merged into a later one.
+        on_removal_acknowledged: Receives each subscription that acknowledges the empty list of a service
+            that does not exist.
+    """
+
+    def __init__(
+        self,
+        frames: ListFrames,
+        notices: NoticeQueue,
+        barriers: VersionBarriers[Subscription],
+        *,
+        get_service: Callable[[ServiceKey], Service | None],
+        wall: Callable[[], float],
+        clock: Callable[[], float],
+        on_acknowledged: Callable[[float], None],
+        on_coalesced: Callable[[int], None],
+        on_removal_acknowledged: Callable[[Subscription], None],
+    ) -> None:
+        self._frames = frames
+        self._notices = notices
+        self._barriers = barriers
+        self._get_service = get_service
+        self._wall = wall
+        self._clock = clock
+        self._on_acknowledged = on_acknowledged
+        self._on_coalesced = on_coalesced
+        self._on_removal_acknowledged = on_removal_acknowledged
+        self._changed_topics: dict[Topic, float] = {}
+        self._delivery: _ChangeDelivery | None = None
+        self._unacknowledged: dict[Subscription, float] = {}
+        """The send time of each unacknowledged frame, oldest first."""
+
+    # --- starting and stopping -------------------------------------------------------------------------
+
+    def start_delivery(self, subscription: Subscription, known_list: KnownList) -> None:
+        """Start or restart delivery from the list that the subscriber already has."""
+        subscriber, key = subscription.subscriber, subscription.topic.key
+        revision, digest = known_list
+        service = self._get_service(key)
+        current_digest, current_version = (service.digest, service.version) if service else (0, 0)
+        known_version = self._frames.parse_revision(revision) if revision else None
+        self._unacknowledged.pop(subscription, None)
+        subscription.changed_at = subscription.pending_at = None
+        if digest and digest == format_digest(current_digest):
+            subscription.sent_version = subscription.acked_version = current_version
+            self._notices.discard_notice(subscriber, key)
+            self._barriers.acknowledge_version(subscription, current_version)
+        else:
+            # A current version with a different digest means that the subscriber's copy is corrupt, so it
+            # needs the full list.
+            if known_version is None or known_version == current_version or not digest:
+                known_version = NO_VERSION
+            subscription.sent_version = subscription.acked_version = known_version
+            self._notices.queue_notice(subscriber, key, Notice.LIST)
+
+    def unchanged_list_frame(self, key: ServiceKey, subscriber: Subscriber) -> protocol.Current | None:
+        """Return the frame that confirms a subscriber is up to date, or ``None`` if a list will follow."""
+        subscription = subscriber.subscriptions.get(key)
+        service = self._get_service(key)
+        if subscription is None or subscription.sent_version != (service.version if service else 0):
+            return None
+        return self._frames.make_unchanged_frame(key, service)
+
+    def stop_delivery(self, subscription: Subscription) -> None:
+        """Discard what is pending for a subscription that has been removed from its topic."""
+        topic = subscription.topic
+        self._notices.discard_notice(subscription.subscriber, topic.key)
+        self._unacknowledged.pop(subscription, None)
+        if not topic.subscriptions:
+            self._changed_topics.pop(topic, None)
+        self._barriers.stop_waiting(subscription)
+
+    # --- sending ---------------------------------------------------------------------------------------
+
+    @property
+    def has_unsent_changes(self) -> bool:
+        return bool(self._delivery or self._changed_topics)
+
+    def queue_change(self, topic: Topic) -> None:
+        topic.changed_at = self._wall()
+        self._changed_topics.setdefault(topic, self._clock())
+
+    def flush_topic(self, topic: Topic) -> None:
+        """Deliver a topic's pending change to all of its subscriptions immediately."""
+        is_sending = self._delivery is not None and self._delivery.topic is topic
+        if topic in self._changed_topics or is_sending:
+            self._send_change(topic, self._changed_topics.pop(topic, self._clock()), topic.subscriptions)
+
+    def send_changes(self, limit: int) -> None:
+        """Deliver changes to up to ``limit`` subscriptions."""
+        while limit > 0 and (delivery := self._next_delivery()) is not None:
+            checked = self._send_change(
+                delivery.topic, delivery.changed_at, islice(delivery.subscriptions, limit)
+            )
+            if checked < limit:
+                self._delivery = None
+            limit -= checked
+
+    def _next_delivery(self) -> _ChangeDelivery | None:
+        if self._delivery is None and self._changed_topics:
+            topic = next(iter(self._changed_topics))
+            changed_at = self._changed_topics.pop(topic)
+            self._delivery = _ChangeDelivery(topic, changed_at, iter(list(topic.subscriptions)))
+        return self._delivery
+
+    def _send_change(self, topic: Topic, changed_at: float, subscriptions: Iterable[Subscription]) -> int:
+        """Send or defer a change for each subscription, and return the number of subscriptions visited."""
+        service = self._get_service(topic.key)
+        version = service.version if service else 0
+        coalesced = checked = 0
+        for subscription in subscriptions:
+            checked += 1
+            if subscription.ended or subscription.sent_version == version:
+                continue
+            if subscription.sent_version != subscription.acked_version:
+                coalesced += 1
+                if subscription.pending_at is None:
+                    subscription.pending_at = changed_at
+                continue
+            if subscription.changed_at is None:
+                subscription.changed_at = changed_at
+            else:
+                coalesced += 1
+            subscriber = subscription.subscriber
+            if subscriber.blocked:
+                self._notices.queue_notice(subscriber, topic.key, Notice.LIST)
+            else:
+                subscriber.send_frame(self._next_list_frame(subscription, service, version))
+        if coalesced:
+            self._on_coalesced(coalesced)
+        return checked
+
+    def next_notice_frame(self, subscriber: Subscriber) -> bytes | None:
+        """Take a subscriber's oldest notice, and return its frame or ``None`` if the notice is obsolete."""
+        key, notice = self._notices.take_notice(subscriber)
+        if notice is not Notice.LIST:
+            return subscriber.encoding.encode_frame(make_unsubscribed_frame(subscriber, key, notice))
+        subscription = subscriber.subscriptions[key]
+        service = self._get_service(key)
+        version = service.version if service else 0
+        if subscription.sent_version == version:
+            return None
+        return self._next_list_frame(subscription, service, version)
+
+    def _next_list_frame(self, subscription: Subscription, service: Service | None, version: int) -> bytes:
+        base_version, subscription.sent_version = subscription.sent_version, version
+        self._unacknowledged.setdefault(subscription, self._clock())
+        topic = subscription.topic
+        return self._frames.encode_list(
+            topic, topic.key, service, base_version, subscription.subscriber.encoding
+        )
+
+    # --- acknowledgments -------------------------------------------------------------------------------
+
+    def acknowledge_revision(self, subscriber: Subscriber, key: ServiceKey, revision: str) -> None:
+        """Record an acknowledgment and queue any changes that were made in the meantime.
+
+        Raises:
+            Problem: 429 ``limit_reached`` if the subscriber has too many queued notices.
+        """
+        subscription = subscriber.subscriptions.get(key)
+        if subscription is None:
+            # The pattern that created this subscription has been removed, but another pattern may still
+            # match.
+            if subscriber.matches_any_pattern(key):
+                self._notices.queue_missing_match(subscriber, key)
+            return
+        version = self._frames.parse_revision(revision)
+        if version is None or version != subscription.sent_version:
+            return
+        subscription.acked_version = version
+        self._unacknowledged.pop(subscription, None)
+        if subscription.changed_at is not None:
+            self._on_acknowledged(self._clock() - subscription.changed_at)
+            subscription.changed_at = None
+        self._barriers.acknowledge_version(subscription, version)
+        service = self._get_service(key)
+        if (service.version if service else 0) != version:
+            if subscription.pending_at is None:
+                subscription.changed_at = self._changed_topics.get(subscription.topic)
+            else:
+                subscription.changed_at = subscription.pending_at
+            subscription.pending_at = None
+            self._notices.queue_notice(subscriber, key, Notice.LIST)
+        elif service is None:
+            self._on_removal_acknowledged(subscription)
+
+    def overdue_acknowledgements(self, seconds: float) -> Iterator[tuple[Subscriber, ServiceKey, float]]:
+        """Yield the subscriber, service, and send time of each frame still in flight after ``seconds``."""
+        before = self._clock() - seconds
+        for subscription, sent_at in self._unacknowledged.items():
+            if sent_at > before:
+                return
+            yield subscription.subscriber, subscription.topic.key, sent_at

@@ -1,0 +1,158 @@
+"""Subscribers, the limits on their subscriptions and patterns, and the state of each subscription."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from rollbook.errors import Problem
+from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION, EncodedList
+from rollbook_registry.naming.service_filter import any_service
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook.patterns import Pattern
+    from rollbook_registry.discovery.subscriptions.list_frames import ListEncoding
+    from rollbook_registry.naming.service_filter import ServiceFilter
+
+
+class KnownList(NamedTuple):
+    """The revision and digest of the instance list that a subscriber already has."""
+
+    revision: str = ""
+    digest: str = ""
+
+
+NO_LIST: Final = KnownList()
+
+
+class Subscriber:
+    """Base class for clients that receive frames through ``send_frame`` while they are not ``blocked``.
+
+    Attributes:
+        can_read: Returns whether the client can currently read a service.
+        denied_names: The services that the client has subscribed to by name but cannot read.
+        has_denied_matches: Whether a pattern has matched a service that the client cannot read.
+    """
+
+    transport = "session"
+    is_caller = True
+    """Whether the client sends requests to the services that it subscribes to by name."""
+
+    __slots__ = (
+        "blocked",
+        "can_read",
+        "denied_names",
+        "encoding",
+        "has_denied_matches",
+        "has_omitted_services",
+        "max_patterns",
+        "max_subscriptions",
+        "patterns",
+        "subscriptions",
+    )
+
+    def __init__(
+        self, encoding: ListEncoding, *, max_subscriptions: float = math.inf, max_patterns: float = math.inf
+    ) -> None:
+        self.encoding = encoding
+        self.max_subscriptions = max_subscriptions
+        self.max_patterns = max_patterns
+        self.blocked = False
+        self.subscriptions: dict[ServiceKey, Subscription] = {}
+        self.patterns: tuple[Pattern, ...] = ()
+        self.has_omitted_services = False
+        self.can_read: ServiceFilter = any_service
+        self.denied_names: dict[ServiceKey, None] | None = None
+        self.has_denied_matches = False
+
+    def send_frame(self, data: bytes) -> None:
+        raise NotImplementedError
+
+    def handle_ack_timeout(self, key: ServiceKey, seconds: float) -> None: ...
+
+    def hold_requests(self) -> None:
+        """Make the client's further subscription requests wait, because one has not finished yet."""
+
+    def release_requests(self) -> None:
+        """Continue with the requests that arrived after :meth:`hold_requests`."""
+
+    def describe_client(self) -> tuple[str, str]:
+        """Return the client's display name and IP address."""
+        return "", ""
+
+    def list_registered_services(self) -> Iterable[ServiceKey]:
+        """Return the services in which the client has registered instances."""
+        return ()
+
+    def matches_any_pattern(self, key: ServiceKey) -> bool:
+        return any(pattern.matches(key) for pattern in self.patterns)
+
+    def admit_match(self, key: ServiceKey) -> bool:
+        """Return whether the client can read a service that matches one of its patterns."""
+        if self.can_read is any_service or self.can_read(key):
+            return True
+        self.has_denied_matches = True
+        return False
+
+    def check_room_for_pattern(self, pattern: Pattern) -> None:
+        if len(self.patterns) >= self.max_patterns and pattern not in self.patterns:
+            raise Problem(
+                "limit_reached",
+                f"a session can subscribe to at most {self.max_patterns} patterns (--max-patterns)",
+            )
+
+    def has_room_for(self, key: ServiceKey) -> bool:
+        return key in self.subscriptions or len(self.subscriptions) < self.max_subscriptions
+
+
+def subscription_limit_error(subscriber: Subscriber, effect: str) -> Problem:
+    limit = subscriber.max_subscriptions
+    return Problem(
+        "limit_reached", f"{effect}: a session can have at most {limit} subscriptions (--max-subscriptions)"
+    )
+
+
+class Topic(EncodedList):
+    """A service that has at least one subscription."""
+
+    __slots__ = ("key", "subscriptions")
+
+    def __init__(self, key: ServiceKey) -> None:
+        super().__init__()
+        self.key = key
+        self.subscriptions: dict[Subscription, None] = {}
+
+
+class Subscription:
+    """One subscriber's delivery state for one service.
+
+    Attributes:
+        by_name: Whether the client subscribed explicitly, rather than only through a pattern.
+        sent_version: The last version sent. A frame is in flight while this differs from ``acked_version``.
+        changed_at: Time of the change that is in flight or is next to be sent.
+        pending_at: Time of the first change that is waiting behind the frame in flight.
+    """
+
+    __slots__ = (
+        "acked_version",
+        "by_name",
+        "changed_at",
+        "ended",
+        "pending_at",
+        "sent_version",
+        "subscriber",
+        "topic",
+    )
+
+    def __init__(self, subscriber: Subscriber, topic: Topic) -> None:
+        self.subscriber = subscriber
+        self.topic = topic
+        self.by_name = False
+        self.ended = False
+        self.sent_version = NO_VERSION
+        self.acked_version = NO_VERSION
+        self.changed_at: float | None = None
+        self.pending_at: float | None = None
