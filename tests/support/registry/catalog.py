@@ -11,7 +11,7 @@ from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef, Instance
 from rollbook.model.digest import compute_list_digest
 from rollbook.model.identifiers import InstanceKey, LeaseId, ServiceKey
-from rollbook_registry.discovery.subscriptions.subscriptions import Subscriber
+from rollbook_registry.discovery.subscriptions.subscribers import Subscriber
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import (
     EntryEvent,

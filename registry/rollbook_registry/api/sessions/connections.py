@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.discovery.subscriptions.subscriptions import Subscriber
+    from rollbook_registry.discovery.subscriptions.subscribers import Subscriber
     from rollbook_registry.runtime.steps import Steps
     from rollbook_registry.transport.websocket import ServerWebSocket
 

@@ -35,7 +35,7 @@ from rollbook_registry.discovery.bulk_writes import (
     register_in_steps,
     release_soon,
 )
-from rollbook_registry.discovery.subscriptions.subscriptions import Subscriber
+from rollbook_registry.discovery.subscriptions.subscribers import Subscriber
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.leases import CONNECTION_LEASE_PREFIX, LeaseKind
 from rollbook_registry.naming.service_filter import any_service

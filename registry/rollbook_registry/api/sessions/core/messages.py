@@ -43,7 +43,7 @@ from rollbook_registry.discovery.bulk_writes import (
     register_in_steps,
     split_into_steps,
 )
-from rollbook_registry.discovery.subscriptions.subscriptions import KnownList
+from rollbook_registry.discovery.subscriptions.subscribers import KnownList
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.leases import LeaseKind, is_client_lease_id
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rollbook_registry.discovery.subscriptions.subscriptions import Subscriber
+from rollbook_registry.discovery.subscriptions.subscribers import Subscriber
 from rollbook_registry.runtime.steps import finish_steps
 
 if TYPE_CHECKING:

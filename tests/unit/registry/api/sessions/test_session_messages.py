@@ -11,7 +11,7 @@ from rollbook_registry.api.sessions.core.messages import RegistrySession
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.discovery.registry import Registry
-from rollbook_registry.discovery.subscriptions.subscriptions import Subscriber
+from rollbook_registry.discovery.subscriptions.subscribers import Subscriber
 
 CODEC = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
 
