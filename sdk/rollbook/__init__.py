@@ -21,7 +21,7 @@ from rollbook.model.identifiers import ServiceKey
 from rollbook.patterns import Pattern
 
 if TYPE_CHECKING:
-    from rollbook._session.change_tracker import Update
+    from rollbook._change_tracker import Update
     from rollbook.client import Client
     from rollbook.configs import ConfigSubscription, ConfigUpdate, ConfigVersion
     from rollbook.subscription import Matching, Selection, Subscription
@@ -57,7 +57,7 @@ _LAZY_EXPORTS: Final = {
     "Matching": "subscription",
     "Selection": "subscription",
     "Subscription": "subscription",
-    "Update": "_session.change_tracker",
+    "Update": "_change_tracker",
 }
 
 

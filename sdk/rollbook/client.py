@@ -28,8 +28,8 @@ import time
 from typing import TYPE_CHECKING, Self
 
 from rollbook import balance, events, patterns, protocol, timeouts
+from rollbook._change_tracker import PendingRequests
 from rollbook._released_modules import ReleasedModule
-from rollbook._session.change_tracker import PendingRequests
 from rollbook._session.config_table import ConfigTable
 from rollbook._session.connection import RegistryConnection
 from rollbook._session.core.state import SessionState

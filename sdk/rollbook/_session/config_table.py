@@ -11,14 +11,14 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook import events
-from rollbook._session.change_tracker import ChangeNotifier
+from rollbook._change_tracker import ChangeNotifier
 from rollbook.errors import Problem, copy_problem
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook._session.core.config_view import ConfigView
     from rollbook._session.core.state import SessionState
+    from rollbook.config_view import ConfigView
     from rollbook.configs import ConfigRef, ConfigVersion
 
 log = logging.getLogger("rollbook.client")

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from rollbook import events, protocol, timeouts
-from rollbook._session.core.config_view import ConfigView
+from rollbook.config_view import ConfigView
 from rollbook.configs import ConfigRef
 from rollbook.errors import Problem, copy_problem, problem_from_details
 from rollbook.model.identifiers import ServiceKey
