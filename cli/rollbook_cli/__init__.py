@@ -2,7 +2,7 @@
 
 :mod:`rollbook_cli.commands` defines the root command and collects the subcommands from the subpackages. Most
 subcommands are async functions that call the HTTP API of a registry or sidecar. The ``api_command`` decorator
-in :mod:`rollbook_cli.command` runs them in an event loop and passes them an API client.
+in :mod:`rollbook_cli.subcommand_base` runs them in an event loop and passes them an API client.
 
 Every subcommand is imported on every run, including shell completion, so dependencies that are slow to load
 are imported only where they are used.

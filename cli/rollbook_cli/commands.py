@@ -13,9 +13,8 @@ from rollbook_cli.admin.cluster import show_cluster
 from rollbook_cli.admin.namespaces import namespace_commands
 from rollbook_cli.admin.roles import role_commands
 from rollbook_cli.admin.users import user_commands
-from rollbook_cli.command import GroupWithGlobalOptions
 from rollbook_cli.completion import NAMESPACE_NAME, complete_context_name, print_completion
-from rollbook_cli.configs.commands import (
+from rollbook_cli.configs.content import (
     diff_config,
     edit_config,
     get_config,
@@ -39,8 +38,8 @@ from rollbook_cli.manifests.apply import apply_manifests
 from rollbook_cli.manifests.delete import delete_manifests
 from rollbook_cli.manifests.export import export_manifests
 from rollbook_cli.services.describe import describe_services, dismiss_outage
+from rollbook_cli.services.explain_and_events import explain_instances, list_events
 from rollbook_cli.services.get import list_instances, list_services, show_instances
-from rollbook_cli.services.instances import explain_instances, list_events
 from rollbook_cli.services.overrides import (
     disable_instance,
     enable_instance,
@@ -51,6 +50,7 @@ from rollbook_cli.services.registration import deregister_instance, register_ins
 from rollbook_cli.services.settings import settings_commands
 from rollbook_cli.services.wait import wait_for_instances
 from rollbook_cli.services.watch import watch_instances
+from rollbook_cli.subcommand_base import GroupWithGlobalOptions
 from rollbook_cli.version import show_version
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rollbook_cli.command import handle_interrupts
+from rollbook_cli.subcommand_base import handle_interrupts
 from rollbook_common.files.text_files import decode_text
 
 if TYPE_CHECKING:

@@ -10,9 +10,9 @@ import msgspec
 
 from rollbook.model.records import Namespace
 from rollbook_cli import exit_codes
-from rollbook_cli.command import GroupWithGlobalOptions, api_command
 from rollbook_cli.completion import NAMESPACE_NAME
 from rollbook_cli.output.formats import format_table, output_option, print_result
+from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.api.responses import Namespaces, NamespaceShown
 
 if TYPE_CHECKING:

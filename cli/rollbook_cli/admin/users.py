@@ -9,9 +9,9 @@ from urllib.parse import quote
 import click
 
 from rollbook_cli import exit_codes
-from rollbook_cli.command import GroupWithGlobalOptions, api_command
 from rollbook_cli.output.formats import format_table, output_option, print_result
 from rollbook_cli.passwords import read_password
+from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.api.responses import UserList, UserShown
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ import click
 from rollbook.model.configs import make_precondition
 from rollbook.net.http_client import config_url_path
 from rollbook.patterns import WILDCARD
-from rollbook_cli.command import api_command
-from rollbook_cli.configs.commands import change_after_question, data_id_pattern_argument, fetch_config_pages
+from rollbook_cli.configs.content import change_after_question, data_id_pattern_argument, fetch_config_pages
+from rollbook_cli.subcommand_base import api_command
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:

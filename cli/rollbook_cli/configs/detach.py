@@ -10,8 +10,8 @@ import click
 from rollbook.model.configs import BRIDGE_SOURCE_PREFIX, IF_VERSION_HEADER
 from rollbook.net.http_client import config_url_path
 from rollbook.patterns import WILDCARD, matches_wildcards
-from rollbook_cli.command import api_command, is_option_given
-from rollbook_cli.configs.commands import change_after_question, data_id_pattern_argument, fetch_config_pages
+from rollbook_cli.configs.content import change_after_question, data_id_pattern_argument, fetch_config_pages
+from rollbook_cli.subcommand_base import api_command, is_option_given
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:

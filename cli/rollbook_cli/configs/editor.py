@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, Self
 
 import click
 
-from rollbook_cli.command import handle_interrupts
+from rollbook_cli.subcommand_base import handle_interrupts
 
 if TYPE_CHECKING:
     from types import TracebackType

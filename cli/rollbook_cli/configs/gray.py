@@ -11,8 +11,7 @@ import msgspec
 from rollbook.model.config_responses import ConfigInfo
 from rollbook.model.configs import BETA, TAG_PREFIX
 from rollbook.net.http_client import config_url_path
-from rollbook_cli.command import GroupWithGlobalOptions, api_command
-from rollbook_cli.configs.commands import (
+from rollbook_cli.configs.content import (
     STANDARD_INPUT,
     data_id_argument,
     note_option,
@@ -21,6 +20,7 @@ from rollbook_cli.configs.commands import (
     warn_of_syntax_error,
 )
 from rollbook_cli.output.formats import format_table, format_time, output_option, print_result, select_fields
+from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 
 if TYPE_CHECKING:
     from rollbook_cli.api_client import ApiClient

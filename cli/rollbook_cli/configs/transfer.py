@@ -20,8 +20,7 @@ import click
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
 from rollbook_cli.api_client import RefusedError, is_unknown_parameter
-from rollbook_cli.command import api_command
-from rollbook_cli.configs.commands import (
+from rollbook_cli.configs.content import (
     change_after_question,
     check_text,
     fetch_config_pages,
@@ -32,6 +31,7 @@ from rollbook_cli.configs.commands import (
 )
 from rollbook_cli.configs.directories import DirectorySource, DirectoryWriter
 from rollbook_cli.output.formats import format_table, no_headers_option
+from rollbook_cli.subcommand_base import api_command
 from rollbook_common.configs.archive import (
     DETAIL_FIELDS,
     ArchivedConfig,

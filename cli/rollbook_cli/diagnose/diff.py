@@ -24,7 +24,6 @@ from rollbook.net.http_client import instance_url_path, service_url_path
 from rollbook_cli import exit_codes
 from rollbook_cli.admin.namespaces import fetch_namespaces
 from rollbook_cli.api_client import LONG_POLL_SECONDS, ApiClient
-from rollbook_cli.command import api_command
 from rollbook_cli.diagnose.pod_comparison import (
     CatalogInstance,
     PodDrift,
@@ -36,6 +35,7 @@ from rollbook_cli.diagnose.pod_comparison import (
 )
 from rollbook_cli.manifests.apply import files_option, print_differences
 from rollbook_cli.output.formats import format_table, output_option, print_result
+from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.responses import DriftReport, ExplainedInstance
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.declarations import option_type

@@ -19,18 +19,10 @@ import msgspec
 from rollbook.errors import Problem
 from rollbook.model.identifiers import check_group, check_namespace
 from rollbook_cli.api_client import RefusedError
-from rollbook_cli.command import api_command
-from rollbook_cli.configs.commands import warn_of_syntax_error
-from rollbook_cli.configs.diff import format_text_diff
+from rollbook_cli.configs.content import warn_of_syntax_error
+from rollbook_cli.configs.diff_format import format_text_diff
 from rollbook_cli.manifests.files import escape_unprintable, read_manifests
 from rollbook_cli.manifests.inventory import SET_NAME, PruneSet
-from rollbook_cli.manifests.records import (
-    StoredRecord,
-    delete_record,
-    fetch_records,
-    map_in_parallel,
-    write_record,
-)
 from rollbook_cli.manifests.schema import (
     KINDS,
     Configuration,
@@ -42,7 +34,15 @@ from rollbook_cli.manifests.schema import (
     make_spec,
     record_id,
 )
+from rollbook_cli.manifests.stored_records import (
+    StoredRecord,
+    delete_record,
+    fetch_records,
+    map_in_parallel,
+    write_record,
+)
 from rollbook_cli.output.yaml_output import format_yaml
+from rollbook_cli.subcommand_base import api_command
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:

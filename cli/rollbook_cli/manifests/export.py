@@ -17,9 +17,7 @@ from rollbook.model.identifiers import check_namespace
 from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook.patterns import WILDCARD
 from rollbook_cli.api_client import RefusedError, is_unknown_parameter
-from rollbook_cli.command import api_command
 from rollbook_cli.manifests.inventory import is_inventory
-from rollbook_cli.manifests.records import can_read_all_configs, can_read_all_services, fetch_records
 from rollbook_cli.manifests.schema import (
     CONFIG_KINDS,
     KINDS,
@@ -33,9 +31,11 @@ from rollbook_cli.manifests.schema import (
     make_resource_name,
     record_id,
 )
+from rollbook_cli.manifests.stored_records import can_read_all_configs, can_read_all_services, fetch_records
 from rollbook_cli.manifests.validation import check_record
 from rollbook_cli.output.formats import JSON, YAML
 from rollbook_cli.output.yaml_output import format_yaml
+from rollbook_cli.subcommand_base import api_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -15,12 +15,11 @@ from rollbook.model.records import ServiceSettings
 from rollbook.net.http_client import instance_url_path, service_url_path
 from rollbook_cli import exit_codes
 from rollbook_cli.api_client import RefusedError
-from rollbook_cli.command import api_command
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.output.formats import WIDE, format_table, make_visible, output_option, print_result
 from rollbook_cli.output.yaml_output import format_yaml
 from rollbook_cli.services import nouns
-from rollbook_cli.services.instances import format_events, format_override
+from rollbook_cli.services.explain_and_events import format_events, format_override
 from rollbook_cli.services.listing import (
     describe_outage,
     fetch_outages,
@@ -31,6 +30,7 @@ from rollbook_cli.services.listing import (
 from rollbook_cli.services.overrides import fetch_overrides
 from rollbook_cli.services.settings import fetch_settings
 from rollbook_cli.services.suggestions import add_hints, print_hints
+from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.outages import OutageReport
 from rollbook_common.api.responses import ExplainedInstance, ServiceEvents
 

@@ -18,7 +18,6 @@ from rollbook.model import ServiceCount, ServiceList
 from rollbook.net.http_client import service_url_path
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_cli import exit_codes
-from rollbook_cli.command import api_command
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.long_poll import repeat_request
 from rollbook_cli.output.formats import (
@@ -47,6 +46,7 @@ from rollbook_cli.services.listing import (
     make_instance_rows,
 )
 from rollbook_cli.services.suggestions import print_hints
+from rollbook_cli.subcommand_base import api_command
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

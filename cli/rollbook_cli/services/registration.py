@@ -17,8 +17,6 @@ from rollbook.model.identifiers import DEFAULT_CLUSTER, MAX_PORT, parse_instance
 from rollbook.model.records import Check, validate_health_check
 from rollbook.net.http_client import instance_url_path, service_url_path
 from rollbook_cli.api_client import RefusedError
-from rollbook_cli.change_command import check_command
-from rollbook_cli.command import api_command
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.services.instance_selection import (
     describe_missing_instance,
@@ -26,6 +24,8 @@ from rollbook_cli.services.instance_selection import (
     instance_argument,
 )
 from rollbook_cli.services.record_options import change_check, change_metadata, check_options, metadata_option
+from rollbook_cli.subcommand_base import api_command
+from rollbook_cli.watch_hook import check_command
 from rollbook_common.api.responses import RegistrationResult
 from rollbook_common.settings.declarations import option_type
 

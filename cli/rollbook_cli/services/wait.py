@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
-from rollbook_cli.command import api_command
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.long_poll import poll_instances
 from rollbook_cli.services.suggestions import print_hints
+from rollbook_cli.subcommand_base import api_command
 from rollbook_common.settings.declarations import option_type
 
 if TYPE_CHECKING:

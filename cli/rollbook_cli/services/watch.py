@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 import click
 import msgspec
 
-from rollbook_cli.change_command import check_command, command_argument, run_change_command
-from rollbook_cli.command import api_command
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.long_poll import poll_instances
 from rollbook_cli.output.formats import JSON, TABLE, make_visible, no_headers_option
 from rollbook_cli.services.listing import format_instance_state, format_instances
 from rollbook_cli.services.suggestions import print_hints
+from rollbook_cli.subcommand_base import api_command
+from rollbook_cli.watch_hook import check_command, command_argument, run_change_command
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator, Sequence

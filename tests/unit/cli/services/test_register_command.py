@@ -13,7 +13,7 @@ from tests.support.registry.catalog import an_entry
 from tests.support.registry.servers import until
 
 from rollbook.model.records import Check
-from rollbook_cli.dev.processes import ProcessGuard
+from rollbook_cli.processes.children import ProcessGuard
 from rollbook_cli.services import running_instance
 
 APPLICATION = """

@@ -17,7 +17,7 @@ from tests.support.configs.content_samples import EVERYDAY, EXPENSIVE, SPRING, f
 from rollbook.errors import Problem
 from rollbook.model.configs import guess_config_type
 from rollbook.parsers.values import parse_config_value
-from rollbook_cli.configs.commands import warn_of_syntax_error
+from rollbook_cli.configs.content import warn_of_syntax_error
 from rollbook_common.configs.syntax import MAX_FINDINGS, check_syntax
 
 INVALID = "invalid"

@@ -21,9 +21,9 @@ from rollbook.model.identifiers import MAX_PORT, is_loopback_host
 from rollbook.net.registry_address import DEFAULT_HTTP_PORT
 from rollbook_cli import exit_codes
 from rollbook_cli.api_client import ApiClient, open_http, parse_at_option
-from rollbook_cli.configs.commands import check_text, convert_text, publish_text, warn_of_syntax_error
+from rollbook_cli.configs.content import check_text, convert_text, publish_text, warn_of_syntax_error
 from rollbook_cli.configs.directories import list_config_files
-from rollbook_cli.dev.processes import (
+from rollbook_cli.processes.children import (
     ChildProcess,
     ProcessGuard,
     RollbookProcess,

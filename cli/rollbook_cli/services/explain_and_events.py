@@ -10,7 +10,6 @@ import click
 from rollbook.model import ServiceList
 from rollbook.model.records import Override
 from rollbook.net.http_client import instance_url_path, service_url_path
-from rollbook_cli.command import api_command
 from rollbook_cli.completion import INSTANCE_NAME, SERVICE_NAME
 from rollbook_cli.output.formats import (
     TABLE,
@@ -23,6 +22,7 @@ from rollbook_cli.output.formats import (
 )
 from rollbook_cli.services.instance_selection import is_named_instance
 from rollbook_cli.services.suggestions import print_hints
+from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.responses import ExplainedInstance, ServiceEvent, ServiceEvents
 from rollbook_common.settings.declarations import option_type
 

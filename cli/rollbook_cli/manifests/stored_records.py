@@ -30,7 +30,7 @@ from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_cli.admin.namespaces import fetch_namespaces, namespace_url_path
 from rollbook_cli.admin.roles import ServiceGrant, fetch_roles, role_url_path
 from rollbook_cli.api_client import RefusedError
-from rollbook_cli.configs.commands import fetch_formal_text, write_config
+from rollbook_cli.configs.content import fetch_formal_text, write_config
 from rollbook_cli.manifests.schema import (
     BalancingSpec,
     CheckSpec,

@@ -1,0 +1,1 @@
+"""Runs the child processes of ``rollbook dev`` and ``rollbook register``, and cleans up after them."""
