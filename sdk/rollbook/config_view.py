@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rollbook.configs import ConfigVersion
+from rollbook.model.config_versions import ConfigVersion
 
 if TYPE_CHECKING:
     from rollbook import protocol
-    from rollbook.configs import ConfigRef
     from rollbook.errors import Problem
+    from rollbook.model.config_versions import ConfigRef
 
 
 class ConfigView:

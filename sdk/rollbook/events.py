@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
-    from rollbook.configs import ConfigRef, ConfigVersion
     from rollbook.errors import Problem
     from rollbook.model import EntryRef
+    from rollbook.model.config_versions import ConfigRef, ConfigVersion
     from rollbook.model.identifiers import ServiceKey
     from rollbook.patterns import Pattern
     from rollbook.protocol import Done

@@ -11,7 +11,7 @@ import base64
 import binascii
 import datetime as dt
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 import msgspec
@@ -24,10 +24,8 @@ from rollbook_common.program.wording import format_count
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+    from rollbook_cli.diagnose.doctor_findings import ClusterFinding
     from rollbook_common.kubernetes.kubernetes_api import KubeApi
-
-ClusterFinding = tuple[Literal["ok", "warning", "error"], str, str, str]
-"""The fields of a ``doctor.Finding``: level, subject, detail and advice."""
 
 SELECTOR: Final = "app.kubernetes.io/part-of=rollbook"
 

@@ -19,7 +19,7 @@ import click
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from rollbook_common.settings.declarations import OptionGroup
+    from rollbook_common.settings.definitions import OptionGroup
 
 _UNGROUPED_TITLE: Final = "Other options"
 _GENERAL_TITLE: Final = "General"

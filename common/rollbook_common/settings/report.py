@@ -14,7 +14,7 @@ from rollbook.errors import bad_value
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from rollbook_common.settings.declarations import SettingDefinition
+    from rollbook_common.settings.definitions import SettingDefinition
 
 _MAX_ALIGNED_WIDTH: Final = 40
 """Longer lines are ignored when aligning comments, so that one long value does not widen every line."""

@@ -6,15 +6,15 @@ This module is imported on demand because it loads aiohttp.
 from __future__ import annotations
 
 from http import HTTPStatus
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 import aiohttp
 
 from rollbook import timeouts
-from rollbook.configs import ConfigVersion
 from rollbook.errors import Problem
 from rollbook.model import ServicePage
 from rollbook.model.config_responses import ConfigInfo
+from rollbook.model.config_versions import ConfigVersion
 from rollbook.model.configs import make_precondition
 from rollbook.model.identifiers import ServiceKey
 from rollbook.net.http_client import (
@@ -26,18 +26,32 @@ from rollbook.net.http_client import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
-    from rollbook._session.connection import RegistryConnection
     from rollbook.model import ServiceCount
     from rollbook.model.configs import ConfigKey
     from rollbook.net.http_client import HttpRequest
 
 
+class HttpSender(Protocol):
+    """The part of a session's connection that sends an HTTP request with the session's credentials."""
+
+    async def http_request(
+        self,
+        method: str,
+        url: str,
+        query: dict[str, str],
+        timeout: float,
+        *,
+        headers: dict[str, str] | None = None,
+        data: bytes | None = None,
+    ) -> tuple[int, bytes, Mapping[str, str]]: ...
+
+
 class _SessionHttpClient(HttpClient):
     """Sends requests with the credentials and TLS settings of a session."""
 
-    def __init__(self, connection: RegistryConnection, url: str, timeout: float) -> None:
+    def __init__(self, connection: HttpSender, url: str, timeout: float) -> None:
         self._connection = connection
         self._url = url
         self._timeout = timeout
@@ -73,7 +87,7 @@ class _SessionHttpClient(HttpClient):
 
 
 async def fetch_all_services(
-    connection: RegistryConnection, url: str, *, namespace: str, group: str | None
+    connection: HttpSender, url: str, *, namespace: str, group: str | None
 ) -> list[ServiceCount]:
     """Fetch all pages and remove duplicates. Services can be missed if the list changes between pages."""
     http = _SessionHttpClient(connection, url, timeouts.SERVICE_PAGE_TIMEOUT)
@@ -89,7 +103,7 @@ async def fetch_all_services(
 
 
 async def publish_config(
-    connection: RegistryConnection,
+    connection: HttpSender,
     urls: Sequence[str],
     key: ConfigKey,
     content: bytes,
@@ -111,7 +125,7 @@ async def publish_config(
 
 
 async def delete_config(
-    connection: RegistryConnection, urls: Sequence[str], key: ConfigKey, *, expected_md5: str | None
+    connection: HttpSender, urls: Sequence[str], key: ConfigKey, *, expected_md5: str | None
 ) -> bool:
     """Delete a configuration and return whether it existed."""
     http = await choose_http_client(connection, urls)
@@ -126,7 +140,7 @@ async def delete_config(
     return True
 
 
-async def choose_http_client(connection: RegistryConnection, urls: Sequence[str]) -> HttpClient:
+async def choose_http_client(connection: HttpSender, urls: Sequence[str]) -> HttpClient:
     """Return a client for the first URL that serves the API. Probing first avoids sending a write twice."""
     *others, last = (_SessionHttpClient(connection, url, timeouts.CONFIG_REQUEST_TIMEOUT) for url in urls)
     for http in others:

@@ -16,8 +16,8 @@ import msgspec
 
 from rollbook import events, protocol, timeouts
 from rollbook.config_view import ConfigView
-from rollbook.configs import ConfigRef
 from rollbook.errors import Problem, copy_problem, problem_from_details
+from rollbook.model.config_versions import ConfigRef
 from rollbook.model.identifiers import ServiceKey
 from rollbook.model.limits import MAX_ENTRIES_PER_FRAME, MAX_HELD_PER_FRAME
 from rollbook.service_view import RevisionMismatchError, ServiceView
@@ -25,8 +25,8 @@ from rollbook.service_view import RevisionMismatchError, ServiceView
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from rollbook.configs import ConfigVersion
     from rollbook.model import Entry, EntryRef
+    from rollbook.model.config_versions import ConfigVersion
     from rollbook.model.identifiers import LeaseId
     from rollbook.patterns import Pattern
 
