@@ -303,7 +303,9 @@ class Client:
         """
         self._require_running()
         self.remove(*refs)
-        await self._pending_removals.wait_for_all({ref for ref in refs if ref in self.session.deregistering})
+        await self._pending_removals.wait_for_all(
+            {ref for ref in refs if ref in self.session.registrations.deregistering}
+        )
 
     def put(self, *entries: Entry) -> None:
         """Register or update entries without waiting. Use :meth:`confirmed` to wait for the registry.
@@ -428,7 +430,7 @@ class Client:
         subscribed = self._subscriptions.services.get(service)
         if subscribed is not None:
             subscribed.state.is_wanted = False
-            self.session.unfollow_service(service)
+            self.session.subscriptions.unfollow_service(service)
             self._subscriptions.end_stale_services()
             self._send_and_dispatch()
 
@@ -494,13 +496,13 @@ class Client:
         """Unsubscribe from a pattern. Services subscribed to by name or by another pattern are kept."""
         if pattern in self._subscriptions.patterns:
             self._subscriptions.end_pattern(pattern)
-            self.session.unfollow_pattern(pattern)
+            self.session.subscriptions.unfollow_pattern(pattern)
             self._subscriptions.end_stale_services()
             self._send_and_dispatch()
 
     def refresh(self, service: ServiceKey) -> None:
         """Compare the digest of a cached instance list with the registry's, and reload it if they differ."""
-        self.session.refresh_list(service)
+        self.session.subscriptions.refresh_list(service)
         self._send_and_dispatch()
 
     @contextlib.asynccontextmanager
@@ -663,16 +665,16 @@ class Client:
 
     def _report_config_status(self, configs: list[protocol.ConfigDelivery], *, owner: str) -> None:
         """Report the state of the sidecar's files. This is not part of the SDK's public API."""
-        self.session.set_config_status(configs, owner)
+        self.session.config_watches.set_config_status(configs, owner)
         self._connection.request_send()
 
     def _send_ack(self, ack: protocol.Ack) -> None:
         """Send an acknowledgment that has been deferred. This is not part of the SDK's public API."""
-        self.session.send_ack(ack)
+        self.session.subscriptions.send_ack(ack)
         self._connection.request_send()
 
     def _refresh_config(self, config: ConfigRef) -> None:
-        self.session.refresh_config(config)
+        self.session.config_watches.refresh_config(config)
         self._send_and_dispatch()
 
     async def services(
@@ -759,7 +761,9 @@ class Client:
         if isinstance(strategy, Balancing):
             # Build a throwaway balancer, so that an invalid strategy fails before the client subscribes.
             balance.Balancer(self._make_surroundings(), check_balancing(strategy))
-        subscribed = self._subscriptions.get_or_add_service(self.session.follow_service(service))
+        subscribed = self._subscriptions.get_or_add_service(
+            self.session.subscriptions.follow_service(service)
+        )
         if strategy is not None:
             subscribed.subscription.balance_by(strategy)
         self._send_and_dispatch()
@@ -773,7 +777,7 @@ class Client:
         subscribed = self._subscriptions.patterns.get(pattern)
         if subscribed is None:
             subscribed = self._subscriptions.add_pattern(pattern)
-            self.session.follow_pattern(pattern)
+            self.session.subscriptions.follow_pattern(pattern)
             self._send_and_dispatch()
         return subscribed
 
@@ -866,7 +870,7 @@ class Client:
         entries = self.session.entries
         self.session.put_entries([entries[ref] for ref in self._refused_refs if ref in entries])
         for service in self.session.refused_services:
-            self.session.refresh_list(service)
+            self.session.subscriptions.refresh_list(service)
         self._configs.refresh_refused()
         self._send_and_dispatch()
 

@@ -38,7 +38,9 @@ class ConfigTable:
     def get_or_add(self, config: ConfigRef, known: ConfigVersion | None = None) -> SharedConfig:
         shared = self._configs.get(config)
         if shared is None:
-            shared = self._configs[config] = SharedConfig(self._session.follow_config(config, known))
+            shared = self._configs[config] = SharedConfig(
+                self._session.config_watches.follow_config(config, known)
+            )
         return shared
 
     def unfollow(self, config: ConfigRef) -> None:
@@ -51,7 +53,7 @@ class ConfigTable:
         shared = self._configs.get(config)
         if shared is not None and not (shared.users or shared.is_followed):
             del self._configs[config]
-            self._session.unfollow_config(config)
+            self._session.config_watches.unfollow_config(config)
             shared.end_notifications(Problem("not_followed", f"the subscription to {config} has ended"))
 
     def end_all(self, problem: Problem) -> None:
@@ -61,7 +63,7 @@ class ConfigTable:
     def refresh_refused(self) -> None:
         for config, shared in self._configs.items():
             if shared.view.problem is not None:
-                self._session.refresh_config(config)
+                self._session.config_watches.refresh_config(config)
 
     def handle_config_event(
         self, event: events.ConfigChanged | events.ConfigConfirmed | events.ConfigRefused

@@ -112,7 +112,7 @@ class RegistryConnection:
                     try:
                         await self._run_session(ws)
                     finally:
-                        if self._session.silent:
+                        if self._session.liveness.silent:
                             ws.abort()
                         else:
                             await ws.aclose(timeouts.WEBSOCKET_CLOSE_TIMEOUT)
@@ -241,7 +241,11 @@ class RegistryConnection:
                 if not isinstance(error, OSError):
                     log.warning("the session with %s failed: %r", self.peer, error)
                 return str(error) or repr(error)
-        return self._session.death_reason if self._session.dead else f"closed with code {ws.close_code}"
+        return (
+            self._session.liveness.death_reason
+            if self._session.liveness.dead
+            else f"closed with code {ws.close_code}"
+        )
 
     async def _read_frames(self, ws: ClientWebSocket) -> None:
         while (message := await ws.receive_websocket_message()) is not None:
@@ -249,7 +253,7 @@ class RegistryConnection:
             self._session.on_frame_received(self._codec.decode_registry_frame(message), self.last_heard)
             self.request_send()
             self._deliver_events()
-            if self._session.dead:
+            if self._session.liveness.dead:
                 return
             await asyncio.sleep(0)
 
@@ -264,7 +268,7 @@ class RegistryConnection:
 
     async def _run_timer(self) -> None:
         stall_free_clock = StallAwareClock(self._clock())
-        while not self._session.dead:
+        while not self._session.liveness.dead:
             await asyncio.sleep(TICK_INTERVAL)
             now = self._clock()
             self._session.on_tick(now, stall_free_clock.advance_clock(now))

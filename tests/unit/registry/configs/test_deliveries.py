@@ -263,8 +263,8 @@ def test_a_pending_reload_becomes_a_problem_only_when_it_is_late(monkeypatch):
 
 def test_an_older_registry_is_offered_the_status_once_per_connection():
     session = SessionState("lease")
-    session.follow_config(ConfigRef(KEY, ""))
-    session.set_config_status(make_status().configs, "")
+    session.config_watches.follow_config(ConfigRef(KEY, ""))
+    session.config_watches.set_config_status(make_status().configs, "")
     for connection in range(2):
         session.on_connected(0.0)
         sent = [type(frame) for frame in session.take_outgoing_frames()]
@@ -272,6 +272,6 @@ def test_an_older_registry_is_offered_the_status_once_per_connection():
         with pytest.raises(Problem) as rejection:
             protocol.FrameCodec(protocol.JSON_SUBPROTOCOL).decode_client_frame('{"type": "configstatus2"}')
         session.on_frame_received(protocol.Refused(problem=rejection.value.details()), 0.0)
-        session.set_config_status(make_status(reason=str(connection)).configs, "")
+        session.config_watches.set_config_status(make_status(reason=str(connection)).configs, "")
         assert (session.take_outgoing_frames(), session.take_session_events()) == ([], [])
         session.on_disconnected()

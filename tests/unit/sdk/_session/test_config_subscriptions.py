@@ -30,7 +30,7 @@ def config(text, version=1, *, with_text=True, **fields):
 class Session:
     def __init__(self):
         self.state = SessionState(LeaseId("lease"))
-        self.view = self.state.follow_config(APP)
+        self.view = self.state.config_watches.follow_config(APP)
 
     def connect(self):
         self.state.on_connected(0.0)
@@ -66,7 +66,7 @@ def test_an_answer_without_a_text_that_has_changed_meanwhile_is_asked_again():
     session = Session()
     session.connect()
     session.receive(config("a: 1"))
-    session.state.refresh_config(APP)
+    session.state.config_watches.refresh_config(APP)
     session.state.take_outgoing_frames()
     session.receive(config("a: 2", 2))
     (request,), seen = session.receive(config("a: 1", 3, with_text=False))
@@ -92,7 +92,7 @@ def test_an_ended_subscription_keeps_its_text_and_is_asked_again():
     assert (sent, refused.problem.code) == ([], "forbidden")
     assert (session.view.current.text, session.view.problem.code) == ("a: 1", "forbidden")
     assert not session.view.confirmed
-    session.state.refresh_config(APP)
+    session.state.config_watches.refresh_config(APP)
     (request,) = session.state.take_outgoing_frames()
     session.receive(protocol.Refused(id=request.id, problem=forbidden.details()))
     session.receive(config("a: 1", with_text=False))
@@ -102,7 +102,7 @@ def test_an_ended_subscription_keeps_its_text_and_is_asked_again():
 def test_a_registry_of_a_version_without_configurations():
     session = Session()
     other = ConfigRef(make_config_key("other.yaml"))
-    session.state.follow_config(other)
+    session.state.config_watches.follow_config(other)
     assert len(session.connect()) == 2
     # What the released version answers.
     try:
@@ -117,8 +117,8 @@ def test_a_registry_of_a_version_without_configurations():
     assert {(e.config, e.problem.code) for e in seen} == {(APP, "not_supported"), (other, "not_supported")}
     assert session.state.lease_problem is None
     # Nothing else is sent that it doesn't know.
-    session.state.unfollow_config(other)
-    session.state.refresh_config(APP)
+    session.state.config_watches.unfollow_config(other)
+    session.state.config_watches.refresh_config(APP)
     assert session.state.take_outgoing_frames() == []
     session.state.on_disconnected()
     (request,) = session.connect()

@@ -6,7 +6,7 @@ import pytest
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
 
 from rollbook import events, protocol
-from rollbook._session.core import state
+from rollbook._session.core import registrations, state
 from rollbook.clock import StallAwareClock
 from rollbook.errors import Problem
 from rollbook.model import EntryRef, Instance
@@ -100,7 +100,7 @@ def operator():
 def test_idle_client_sends_nothing_and_subscriptions_need_no_lease(harness):
     harness.session.on_connected(0.0)
     assert harness.sent() == []
-    harness.session.follow_service(ORDERS)
+    harness.session.subscriptions.follow_service(ORDERS)
     assert harness.sent() == [protocol.Subscribe(id=1, service="orders")]
     assert not harness.session.attached
 
@@ -166,11 +166,11 @@ def test_only_invalid_references_of_a_refused_removal_stay(harness):
     # The registry cannot have an entry whose reference is invalid.
     assert harness.refuse(bad, Problem("bad_value", "entries[0].port is wrong")) == []
     assert harness.take_events() == [events.Withdrawn((refs[0],)), events.Withdrawn((refs[1],))]
-    assert not harness.session.deregistering
+    assert not harness.session.registrations.deregistering
 
 
 def test_many_entries_are_removed_though_one_frame_is_refused(harness, monkeypatch):
-    monkeypatch.setattr(state, "MAX_ENTRIES_PER_FRAME", 1)
+    monkeypatch.setattr(registrations, "MAX_ENTRIES_PER_FRAME", 1)
     harness.session.put_entries([an_entry(80), an_entry(81)])
     harness.done(*harness.connect())
     harness.session.remove_entries([a_ref(80), a_ref(81)])
@@ -248,8 +248,8 @@ def test_additions_are_sent_before_removals(harness):
 
 
 def test_many_entries_are_sent_in_several_frames(harness):
-    harness.session.put_entries([an_entry(n + 1) for n in range(state.REGISTER_BATCH_SIZE + 1)])
-    assert [len(f.entries) for f in harness.connect()] == [state.REGISTER_BATCH_SIZE, 1]
+    harness.session.put_entries([an_entry(n + 1) for n in range(registrations.REGISTER_BATCH_SIZE + 1)])
+    assert [len(f.entries) for f in harness.connect()] == [registrations.REGISTER_BATCH_SIZE, 1]
 
 
 def test_entry_that_is_removed_and_put_again_stays(harness):
@@ -281,7 +281,7 @@ def test_heartbeats_follow_the_interval_of_the_registry(harness):
 
 
 def test_no_heartbeats_without_a_lease(harness):
-    harness.session.follow_service(ORDERS)
+    harness.session.subscriptions.follow_service(ORDERS)
     harness.session.on_connected(0.0)
     assert not [f for f in harness.wait(12.0) if isinstance(f, protocol.Beat)]
 
@@ -472,15 +472,15 @@ def test_earlier_refusal_does_not_reject_the_newest_put(harness):
 def test_removal_is_reported_when_it_is_confirmed(harness):
     harness.session.put_entries([an_entry(), an_entry(81)])
     harness.done(harness.connect()[0])
-    assert a_ref() not in harness.session.deregistering
+    assert a_ref() not in harness.session.registrations.deregistering
     harness.session.remove_entries([a_ref(), a_ref(81), a_ref(99)])
     (deregister,) = harness.sent()
-    assert a_ref() in harness.session.deregistering
+    assert a_ref() in harness.session.registrations.deregistering
     # An entry that was put again meanwhile stays.
     harness.session.put_entries([an_entry(81)])
     harness.done(deregister)
     assert harness.take_events(events.Withdrawn) == [events.Withdrawn((a_ref(),))]
-    assert a_ref() not in harness.session.deregistering
+    assert a_ref() not in harness.session.registrations.deregistering
 
 
 def test_answer_takes_constant_time_with_many_pending_requests(monkeypatch):
@@ -518,7 +518,7 @@ def test_removal_is_repeated_after_a_reconnection(harness):
     harness.session.remove_entries([a_ref()])
     harness.sent()
     harness.session.on_disconnected()
-    assert a_ref() in harness.session.deregistering
+    assert a_ref() in harness.session.registrations.deregistering
     (deregister,) = harness.connect()
     harness.done(deregister)
     assert harness.take_events(events.Withdrawn) == [events.Withdrawn((a_ref(),))]
@@ -583,48 +583,48 @@ def test_silent_registry_is_pinged_after_2_s_and_given_up_after_5_more(harness):
     assert "Ping" not in kinds(harness.wait(1.75))
     assert kinds(harness.wait(0.25)) == ["Ping"]
     assert kinds(harness.wait(4.75)) == ["Beat"]
-    assert not harness.session.dead
+    assert not harness.session.liveness.dead
     harness.wait(0.25)
-    assert harness.session.dead
+    assert harness.session.liveness.dead
     harness.session.on_disconnected()
     harness.connect()
-    assert not harness.session.dead
+    assert not harness.session.liveness.dead
 
 
 def test_any_frame_counts_as_an_answer(harness):
-    harness.session.follow_service(ORDERS)
+    harness.session.subscriptions.follow_service(ORDERS)
     harness.session.on_connected(0.0)
     for answer in (protocol.Pong(), protocol.Settled(), protocol.Done(id=99)):
         harness.wait(6.75)
         harness.receive(answer)
-    assert not harness.session.dead
+    assert not harness.session.liveness.dead
 
 
 def test_own_stall_does_not_end_the_connection(harness):
-    harness.session.follow_service(ORDERS)
+    harness.session.subscriptions.follow_service(ORDERS)
     harness.session.on_connected(0.0)
     harness.wait(2.0)
     # This process was stopped for a minute after a ping: the response may have arrived unread.
     harness.wait(60.0, step=60.0)
-    assert not harness.session.dead
+    assert not harness.session.liveness.dead
     harness.wait(3.75)
-    assert not harness.session.dead
+    assert not harness.session.liveness.dead
     harness.wait(0.5)
-    assert harness.session.dead
+    assert harness.session.liveness.dead
 
 
 def test_goodbye_ends_the_session(harness):
     harness.session.on_connected(0.0)
     harness.receive(protocol.Goodbye(reason="stopping"))
-    assert harness.session.dead
-    assert harness.session.death_reason == "the registry closed the session: stopping"
+    assert harness.session.liveness.dead
+    assert harness.session.liveness.death_reason == "the registry closed the session: stopping"
 
 
 # --- lists ----------------------------------------------------------------------------------------------
 
 
 def test_list_is_acknowledged_and_reported(harness):
-    view = harness.session.follow_service(ORDERS)
+    view = harness.session.subscriptions.follow_service(ORDERS)
     harness.session.on_connected(0.0)
     harness.sent()
     a = an_instance(1)
@@ -635,7 +635,7 @@ def test_list_is_acknowledged_and_reported(harness):
 
 
 def test_refusal_of_a_list_is_kept_until_it_arrives(harness):
-    harness.session.follow_service(ORDERS)
+    harness.session.subscriptions.follow_service(ORDERS)
     harness.session.on_connected(0.0)
     (subscribe,) = harness.sent()
     harness.refuse(subscribe, Problem("limit_reached", "too many"))
@@ -644,24 +644,24 @@ def test_refusal_of_a_list_is_kept_until_it_arrives(harness):
     # Notifications to all subscribers do not contain it.
     harness.receive(protocol.Settled())
     assert ORDERS in harness.session.refused_services
-    harness.session.refresh_list(ORDERS)
+    harness.session.subscriptions.refresh_list(ORDERS)
     (again,) = harness.sent()
     harness.receive(snapshot("b1.1"))
     assert not harness.session.refused_services
     harness.refuse(again, Problem("limit_reached", "too many"))
-    harness.session.unfollow_service(ORDERS)
+    harness.session.subscriptions.unfollow_service(ORDERS)
     assert not harness.session.refused_services
 
 
 def test_first_list_is_reported_even_if_it_is_empty(harness):
-    harness.session.follow_service(ORDERS)
+    harness.session.subscriptions.follow_service(ORDERS)
     harness.session.on_connected(0.0)
     harness.receive(snapshot("b1.0"))
     assert len(harness.take_events(events.ListChanged)) == 1
 
 
 def test_reconnection_sends_the_revisions_of_known_lists(harness):
-    harness.session.follow_service(ORDERS)
+    harness.session.subscriptions.follow_service(ORDERS)
     harness.session.on_connected(0.0)
     harness.sent()
     a = an_instance(1)
@@ -674,7 +674,7 @@ def test_reconnection_sends_the_revisions_of_known_lists(harness):
 
 
 def test_mismatching_frame_requests_a_snapshot(harness):
-    view = harness.session.follow_service(ORDERS)
+    view = harness.session.subscriptions.follow_service(ORDERS)
     harness.session.on_connected(0.0)
     harness.sent()
     a, b = an_instance(1), an_instance(2)
@@ -692,8 +692,8 @@ def test_mismatching_frame_requests_a_snapshot(harness):
 
 
 def test_settled_drops_retained_instances_of_all_lists(harness):
-    harness.session.follow_service(ORDERS)
-    harness.session.follow_service(key_of("quiet"))
+    harness.session.subscriptions.follow_service(ORDERS)
+    harness.session.subscriptions.follow_service(key_of("quiet"))
     harness.session.on_connected(0.0)
     harness.receive(snapshot("b1.1", an_instance(1)))
     harness.session.on_disconnected()
@@ -709,20 +709,20 @@ def test_settled_drops_retained_instances_of_all_lists(harness):
 
 
 def test_unsubscribed_list_is_not_acknowledged(harness):
-    harness.session.follow_service(ORDERS)
+    harness.session.subscriptions.follow_service(ORDERS)
     harness.session.on_connected(0.0)
-    harness.session.unfollow_service(ORDERS)
+    harness.session.subscriptions.unfollow_service(ORDERS)
     assert kinds(harness.sent()) == ["Subscribe", "Unsubscribe"]
     assert harness.receive(snapshot("b1.4")) == []
 
 
 def test_refresh_sends_the_known_revision(harness):
-    harness.session.follow_service(ORDERS)
-    harness.session.refresh_list(ORDERS)
+    harness.session.subscriptions.follow_service(ORDERS)
+    harness.session.subscriptions.refresh_list(ORDERS)
     assert harness.sent() == []
     harness.session.on_connected(0.0)
     harness.receive(snapshot("b1.4"))
-    harness.session.refresh_list(ORDERS)
+    harness.session.subscriptions.refresh_list(ORDERS)
     (subscribe,) = harness.sent()
     assert (subscribe.revision, subscribe.digest) == ("b1.4", format_digest(0))
 

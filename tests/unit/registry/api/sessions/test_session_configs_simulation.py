@@ -63,7 +63,7 @@ class Simulation:
         self.connection = None
         self.versions = dict.fromkeys(CONFIGS, 0)
         for config in CONFIGS:
-            self.client.follow_config(config)
+            self.client.config_watches.follow_config(config)
 
     async def publish(self):
         key = self.random.choice(CONFIGS).key
@@ -127,7 +127,7 @@ class Simulation:
         await self.regain_store()
         for config, view in self.client.configs.items():
             if view.problem is not None:
-                self.client.refresh_config(config)
+                self.client.config_watches.refresh_config(config)
         self.send()
         for _ in range(100):
             await self.read()

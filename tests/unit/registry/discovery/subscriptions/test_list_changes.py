@@ -42,7 +42,7 @@ class Wire:
         self.world = world
         self.codec = protocol.FrameCodec(subprotocol)
         self.client = SessionState(LeaseId("reader"))
-        self.client.follow_service(ORDERS)
+        self.client.subscriptions.follow_service(ORDERS)
         self.mirror: dict[str, Instance] = {}
         self.snapshots = 0
         self.connect()
@@ -173,7 +173,7 @@ def test_clients_that_apply_changes_have_exactly_the_list_however_slow(steps):
             elif what == "get" and wire.down:
                 wire.client_reads()
             elif what == "refresh":
-                wire.client.refresh_list(ORDERS)
+                wire.client.subscriptions.refresh_list(ORDERS)
                 wire.send()
             elif what == "all":
                 wire.settle()
@@ -212,7 +212,7 @@ def test_a_list_that_returned_to_a_known_state_is_not_taken_for_a_later_one():
     world.state.register("a", an_entry(2))
     world.deliver_events()
     wire.registry_writes()
-    wire.client.refresh_list(ORDERS)
+    wire.client.subscriptions.refresh_list(ORDERS)
     wire.send()
     # When this is read, the list is again the one that the client's request named.
     world.state.deregister("a", an_entry(2).ref)

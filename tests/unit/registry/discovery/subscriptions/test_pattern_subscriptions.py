@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from tests.support.registry.catalog import Patient, SimulatedCatalog, an_entry, key_of
 
 from rollbook import protocol
-from rollbook._session.core import state
+from rollbook._session.core import service_subscriptions
 from rollbook._session.core.state import SessionState
 from rollbook.errors import Problem
 from rollbook.events import Found, ListChanged, Lost, NotListed, PatternAnswered
@@ -97,7 +97,7 @@ class Wire:
         self.mirror = {}
         self.found = set()
         for pattern in patterns:
-            self.client.follow_pattern(pattern)
+            self.client.subscriptions.follow_pattern(pattern)
         self.connect()
 
     def connect(self):
@@ -203,7 +203,7 @@ class Wire:
     def check(self):
         """What the client holds is what matches; the registry's bookkeeping is what it should be."""
         wanted = self.client.patterns
-        named = self.client._subscribed_services
+        named = self.client.subscriptions._subscribed_services
         expected = self.harness.lists(wanted)
         assert self.lists == {**{key: {} for key in named}, **expected, **self.named_lists(named)}
         for service, view in self.client.views.items():
@@ -384,7 +384,7 @@ def test_a_returning_client_names_its_lists_and_gets_none_again(harness):
 
 
 def test_a_client_with_many_lists_names_them_in_several_frames(harness, monkeypatch):
-    monkeypatch.setattr(state, "MAX_HELD_PER_FRAME", 2)
+    monkeypatch.setattr(service_subscriptions, "MAX_HELD_PER_FRAME", 2)
     for n in range(5):
         harness.enter(key_of(f"a{n}"), 1)
     wire = Wire(harness, A).settle()
@@ -436,10 +436,10 @@ def test_a_restarted_registry_without_data_empties_no_list_before_the_initial_sy
 def test_a_subscription_by_name_outlives_pattern_and_service(harness):
     harness.enter(SERVICES[0], 1)
     wire = Wire(harness, A).settle()
-    wire.client.follow_service(SERVICES[0])
+    wire.client.subscriptions.follow_service(SERVICES[0])
     wire.send()
     wire.settle()
-    wire.client.unfollow_pattern(A)
+    wire.client.subscriptions.unfollow_pattern(A)
     wire.send()
     harness.enter(SERVICES[1], 1)
     harness.drop(SERVICES[0], 1)
@@ -454,12 +454,12 @@ def test_two_patterns_that_mean_one_service_follow_it_once(harness):
     wire = Wire(harness, A, AB).settle()
     assert len(wire.got(protocol.Snapshot)) == 1
     assert harness.subscriptions.subscription_count == 1
-    wire.client.unfollow_pattern(A)
+    wire.client.subscriptions.unfollow_pattern(A)
     wire.send()
     harness.enter(SERVICES[1], 2)
     wire.settle().check()
     assert len(wire.client.views[SERVICES[1]].instances) == 2
-    wire.client.unfollow_pattern(AB)
+    wire.client.subscriptions.unfollow_pattern(AB)
     wire.send()
     wire.settle().check()
     assert (harness.subscriptions.subscription_count, harness.subscriptions.pattern_count) == (0, 0)
@@ -468,7 +468,7 @@ def test_two_patterns_that_mean_one_service_follow_it_once(harness):
 def test_the_end_of_a_pattern_subscriber_leaves_nothing_behind(harness):
     harness.enter(SERVICES[0], 1)
     wire = Wire(harness, *PATTERNS).settle()
-    wire.client.follow_service(SERVICES[2])
+    wire.client.subscriptions.follow_service(SERVICES[2])
     wire.send()
     wire.settle()
     wire.cut()
@@ -524,14 +524,14 @@ def test_free_room_is_used_for_omitted_services():
     for service in ("a1", "a2", "a3", "c"):
         harness.enter(key_of(service), 1)
     wire = Wire(harness)
-    wire.client.follow_service(key_of("c"))
-    wire.client.follow_pattern(A)
+    wire.client.subscriptions.follow_service(key_of("c"))
+    wire.client.subscriptions.follow_pattern(A)
     wire.send()
     wire.settle()
     assert set(wire.lists) == {key_of("a1"), key_of("a2"), key_of("c")}
     assert wire.subscriber.has_omitted_services
     # By a name that is wanted no more,
-    wire.client.unfollow_service(key_of("c"))
+    wire.client.subscriptions.unfollow_service(key_of("c"))
     wire.send()
     wire.settle()
     assert set(wire.lists) == {key_of("a1"), key_of("a2"), key_of("a3")}
@@ -547,11 +547,11 @@ def test_free_room_is_used_for_omitted_services():
     assert set(wire.lists) == {key_of("a0"), key_of("a1"), key_of("a3")}
     # and by a pattern.
     harness.enter(key_of("b1"), 1)
-    wire.client.follow_pattern(Pattern("public", "DEFAULT_GROUP", "b*"))
+    wire.client.subscriptions.follow_pattern(Pattern("public", "DEFAULT_GROUP", "b*"))
     wire.send()
     wire.settle()
     assert key_of("b1") not in wire.lists
-    wire.client.unfollow_pattern(A)
+    wire.client.subscriptions.unfollow_pattern(A)
     wire.send()
     wire.settle()
     assert set(wire.lists) == {key_of("b1")}
@@ -570,8 +570,8 @@ def test_a_list_on_its_way_while_another_pattern_matches_is_cleaned_up(harness):
     harness.subscriptions.end_initial_sync()
     wire.answers.append(protocol.Settled())
     # Before the client hears of it, it follows another pattern instead.
-    wire.client.unfollow_pattern(everywhere)
-    wire.client.follow_pattern(A)
+    wire.client.subscriptions.unfollow_pattern(everywhere)
+    wire.client.subscriptions.follow_pattern(A)
     wire.mirror.clear()
     wire.found.clear()
     wire.send()
@@ -643,10 +643,10 @@ def test_settings_alone_make_no_service_to_follow(harness):
 def test_a_service_unsubscribed_by_name_stays_subscribed_by_its_pattern(harness):
     harness.enter(SERVICES[0], 1)
     wire = Wire(harness, A)
-    wire.client.follow_service(SERVICES[0])
+    wire.client.subscriptions.follow_service(SERVICES[0])
     wire.send()
     wire.settle()
-    wire.client.unfollow_service(SERVICES[0])
+    wire.client.subscriptions.unfollow_service(SERVICES[0])
     wire.send()
     harness.enter(SERVICES[0], 2)
     wire.settle().check()
@@ -661,10 +661,10 @@ def test_a_service_unsubscribed_by_name_stays_subscribed_by_its_pattern(harness)
 
 def test_a_removed_service_ends_with_its_subscription_by_name(harness):
     wire = Wire(harness, A)
-    wire.client.follow_service(SERVICES[0])
+    wire.client.subscriptions.follow_service(SERVICES[0])
     wire.send()
     wire.settle().check()
-    wire.client.unfollow_service(SERVICES[0])
+    wire.client.subscriptions.unfollow_service(SERVICES[0])
     wire.send()
     wire.settle().check()
     assert wire.client.views == {}
