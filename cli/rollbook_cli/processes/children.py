@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 import msgspec
 
 from rollbook_cli import exit_codes
-from rollbook_cli.processes import guard
+from rollbook_cli.processes import watchdog
 from rollbook_common.settings.declarations import VARIABLE_PREFIX
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ class ProcessGuard:
         self._process = await asyncio.create_subprocess_exec(
             sys.executable,
             "-IS",
-            guard.__file__,
+            watchdog.__file__,
             str(self.directory),
             stdin=asyncio.subprocess.PIPE,
             start_new_session=True,
@@ -124,14 +124,14 @@ class ChildProcess:
     async def wait(self) -> int:
         """Wait for the process to exit, kill its descendants, and return a shell-style exit code."""
         status = await self._process.wait()
-        guard.signal_group(self._process.pid, signal.SIGKILL)
+        watchdog.signal_group(self._process.pid, signal.SIGKILL)
         self._guard.remove_group(self._process.pid)
         return status if status >= 0 else exit_codes.for_signal(-status)
 
     async def stop(self, number: int = signal.SIGTERM, *, timeout: float | None = STOP_TIMEOUT) -> None:
         if self._process.returncode is None:
-            guard.signal_group(self._process.pid, number)
-            guard.signal_group(self._process.pid, signal.SIGCONT)
+            watchdog.signal_group(self._process.pid, number)
+            watchdog.signal_group(self._process.pid, signal.SIGCONT)
         try:
             async with asyncio.timeout(timeout):
                 await self.wait()
@@ -140,7 +140,7 @@ class ChildProcess:
             await self.wait()
 
     def kill(self) -> None:
-        guard.signal_group(self._process.pid, signal.SIGKILL)
+        watchdog.signal_group(self._process.pid, signal.SIGKILL)
 
 
 class RollbookProcess(ChildProcess):
