@@ -25,9 +25,9 @@ from rollbook.model.instances import (
     check_local_entry,
     check_metadata,
     check_weight,
-    is_protected,
     read_timing_ms,
 )
+from rollbook.model.protect_threshold import is_protected
 
 __all__ = [
     "DEFAULT_CLUSTER",

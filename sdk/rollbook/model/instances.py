@@ -22,7 +22,7 @@ from rollbook.model.identifiers import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    pass
 
 # Per-instance timeouts are stored in the metadata, in milliseconds, under the keys that Nacos clients use
 # (com.alibaba.nacos.api.naming.PreservedMetadataKeys).
@@ -191,18 +191,6 @@ class ServiceList(msgspec.Struct, kw_only=True):
     instances: list[Instance]
     protect_threshold: float | None = None
     protected: bool = False
-
-
-def is_protected(instances: Iterable[Instance], threshold: float | None) -> bool:
-    """Return whether the fraction of enabled instances that are healthy is at or below the threshold.
-
-    This implements ``protectThreshold`` from Nacos. Pass only the instances that match the caller's filters.
-    Instances with port 0 are ignored.
-    """
-    if threshold is None:
-        return False
-    healthy = [i.healthy for i in instances if i.enabled and i.port != identifiers.NO_PORT]
-    return bool(healthy) and sum(healthy) <= threshold * len(healthy)
 
 
 class ServiceCount(msgspec.Struct, kw_only=True, omit_defaults=True):
