@@ -4,8 +4,14 @@ Most applications need only two names::
 
     from rollbook import Client, Entry
 
-Rollbook's own programs also use this package for the data model and the session protocol. To keep that import
-cheap, :class:`Client` and the subscription classes are loaded on first use.
+The public API consists of this module, the ``balance`` package with its modules, and the modules ``client``,
+``configs``, ``errors``, ``events``, ``model``, ``patterns``, ``selector``, ``subscription`` and ``timeouts``.
+The other modules without a leading underscore, including the submodules of ``model``, are shared with
+Rollbook's own programs and can change in any release. Modules with a leading underscore are private to this
+package.
+
+Rollbook's programs use this package for the data model and the session protocol. To keep that import cheap,
+:class:`Client` and the subscription classes are loaded on first use.
 """
 
 from __future__ import annotations

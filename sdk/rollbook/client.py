@@ -12,8 +12,9 @@ responding. After reconnecting, it restores its registrations and subscriptions 
 itself is implemented in :mod:`rollbook._session`; this module turns its events into results that callers can
 await.
 
-Calls that need a registry wait indefinitely for one, so use ``asyncio.timeout`` to bound them. Canceling a
-call undoes its effects: its entries are removed, and its subscription ends unless another caller shares it.
+Calls that need a registry wait indefinitely for one, so use ``asyncio.timeout`` to bound them. Every pending
+call ends in success, an error from the registry, or the error ``client_closed``. Canceling a call undoes its
+effects: its entries are removed, and its subscription ends unless another caller shares it.
 """
 
 from __future__ import annotations

@@ -17,6 +17,9 @@ encoding, either ``rollbook.v1.msgpack`` or ``rollbook.v1.json``. A typical sess
 
 When the registry rejects a request, it responds with a ``refused`` message that carries the request's ``id``.
 The registry rejects unknown fields, whereas clients ignore them to stay compatible with newer registries.
+
+Sessions use WebSocket because it needs only one connection, works through proxies, and has client libraries
+in every language. Pings are ordinary messages rather than control frames, so that any client can send them.
 """
 
 from __future__ import annotations

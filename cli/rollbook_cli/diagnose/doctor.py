@@ -3,7 +3,7 @@
 The command first requests ``/healthz`` to find out which kind of server it is talking to. A sidecar or
 bridge reports its own status. For a registry, the command connects to each port with the protocol that real
 clients use, so it also detects firewall and TLS problems. Each check produces a :class:`Finding`, which
-includes a suggested fix where one is known. The Kubernetes checks are in ``doctor_cluster``.
+includes a suggested fix where one is known. The Kubernetes checks are in ``doctor_kubernetes``.
 """
 
 from __future__ import annotations

@@ -1,1 +1,5 @@
-"""Runs the child processes of ``rollbook dev`` and ``rollbook register``, and cleans up after them."""
+"""The child processes of ``rollbook dev`` and ``rollbook register``.
+
+``children`` starts and stops them. ``watchdog`` runs as a separate program and cleans up even if the command
+is killed.
+"""

@@ -7,7 +7,7 @@ validation functions, so the SDK can reject an invalid entry before sending it.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -20,9 +20,6 @@ from rollbook.model.identifiers import (
     InstanceKey,
     ServiceKey,
 )
-
-if TYPE_CHECKING:
-    pass
 
 # Per-instance timeouts are stored in the metadata, in milliseconds, under the keys that Nacos clients use
 # (com.alibaba.nacos.api.naming.PreservedMetadataKeys).
