@@ -39,7 +39,8 @@ from rollbook.configs import ConfigRef, ConfigSubscription
 from rollbook.errors import Problem, copy_problem, missing_value
 from rollbook.model import check_local_entry, identifiers
 from rollbook.model.balancing_settings import Balancing, check_balancing
-from rollbook.model.configs import check_config_content, check_config_tag, make_config_key
+from rollbook.model.config_content_validation import check_config_content
+from rollbook.model.configs import check_config_tag, make_config_key
 from rollbook.model.identifiers import (
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,

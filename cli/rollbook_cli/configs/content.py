@@ -17,12 +17,12 @@ import click
 import msgspec
 
 from rollbook.errors import Problem
+from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.config_responses import ConfigClients, ConfigHistory, ConfigInfo
 from rollbook.model.configs import (
     CONFIG_TYPES,
     ENCRYPTED_DATA_KEY_HEADER,
     GRAY_HEADER,
-    check_config_content,
     check_data_id,
     compute_md5,
     guess_config_type,

@@ -16,7 +16,8 @@ import click
 import msgspec
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model.configs import MAX_CONFIG_BYTES, check_config_content
+from rollbook.model.config_content_validation import check_config_content
+from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_cli.manifests.documents import Document, DocumentError, parse_json
 from rollbook_cli.manifests.schema import Configuration, GrayRelease, Record, ServicePolicy, record_id
 from rollbook_cli.manifests.validation import parse_manifest

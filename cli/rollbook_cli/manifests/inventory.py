@@ -28,8 +28,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import click
 import msgspec
 
-from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5, make_precondition
+from rollbook.model.configs import compute_md5, make_precondition
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
+from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.api_client import RefusedError
 from rollbook_cli.configs.content import fetch_formal_text, publish_text

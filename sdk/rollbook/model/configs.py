@@ -1,19 +1,15 @@
-"""Configuration keys, limits and validation rules shared by the registry, SDK, sidecar and operator."""
+"""The keys, tags, types and HTTP headers of configurations, and the rules for their names."""
 
 from __future__ import annotations
 
-import codecs
 import functools
 import hashlib
 import re
 import unicodedata
 from typing import Final, NamedTuple
 
-from rollbook.errors import Problem, bad_value
+from rollbook.errors import bad_value
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
-
-MAX_CONFIG_BYTES: Final = 1024 * 1024
-"""Maximum size of a configuration's content, encoded as UTF-8."""
 
 MAX_DATA_ID_LENGTH: Final = 256
 MAX_GROUP_LENGTH: Final = 128
@@ -133,37 +129,3 @@ def guess_config_type(data_id: str) -> str:
 def compute_md5(content: bytes) -> str:
     """Return the hash that Nacos clients use to detect changes. A missing configuration has an empty hash."""
     return hashlib.md5(content, usedforsecurity=False).hexdigest()
-
-
-def check_config_content(content: bytes, field: str = "content") -> bytes:
-    """Reject content that is too large, is not valid UTF-8, or is blank.
-
-    Errors never quote the content, which may contain passwords.
-    """
-    if len(content) > MAX_CONFIG_BYTES:
-        raise Problem(
-            "too_large",
-            f"{field} is {len(content)} bytes, which exceeds the limit of {MAX_CONFIG_BYTES} bytes",
-            field=field,
-            accepted=f"at most {MAX_CONFIG_BYTES} bytes of UTF-8",
-        )
-    try:
-        text = content.decode()
-    except UnicodeDecodeError as error:
-        is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        encoding = "UTF-16" if is_utf16 else "another encoding, such as a Windows code page"
-        line = content.count(b"\n", 0, error.start) + 1
-        raise Problem(
-            "bad_value",
-            f"{field} is not valid UTF-8 at line {line}: it was saved in {encoding}; save it as UTF-8",
-            field=field,
-            accepted="UTF-8 text",
-        ) from None
-    if not text.strip():
-        raise Problem(
-            "bad_value",
-            f"{field} must not be blank, because Nacos clients treat a blank configuration as missing",
-            field=field,
-            accepted="a string with at least one non-whitespace character",
-        )
-    return content

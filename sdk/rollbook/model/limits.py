@@ -33,6 +33,9 @@ MAX_FRAME_BYTES: Final = 4 * 1024 * 1024
 MAX_BODY_BYTES: Final = 1024 * 1024
 """Maximum size of an HTTP request body."""
 
+MAX_CONFIG_BYTES: Final = 1024 * 1024
+"""Maximum size of a configuration's content, encoded as UTF-8."""
+
 MAX_SELECTOR_LENGTH: Final = 1024
 
 MAX_SELECTOR_TERMS: Final = 32

@@ -15,7 +15,8 @@ from hypothesis import strategies as st
 from tests.support.configs.zip_files import make_zip
 
 from rollbook.errors import Problem
-from rollbook.model.configs import CONFIG_TYPES, MAX_CONFIG_BYTES
+from rollbook.model.configs import CONFIG_TYPES
+from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_common.configs.archive import (
     ArchivedConfig,
     ArchiveLimits,
