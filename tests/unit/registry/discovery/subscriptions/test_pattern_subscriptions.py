@@ -260,7 +260,7 @@ def test_subscribers_to_patterns_have_exactly_the_matching_lists(first, steps): 
                 if what == "follow_pattern":
                     wire.found |= {s for s in wire.client.views if arguments[0].matches(s)}
                 before = set(wire.client.views)
-                getattr(wire.client, what)(*arguments)
+                getattr(wire.client.subscriptions, what)(*arguments)
                 for gone in before - set(wire.client.views):
                     wire.mirror.pop(gone, None)
                     wire.found.discard(gone)
