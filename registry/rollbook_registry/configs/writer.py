@@ -22,7 +22,7 @@ from weakref import WeakValueDictionary
 import structlog
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model.configs import check_config_content
+from rollbook.model.config_content_validation import check_config_content
 from rollbook_registry.configs.core.catalog import CatalogGrowth
 from rollbook_registry.configs.core.history_retention import find_expired_deletions
 from rollbook_registry.configs.core.planner import ConfigPlanner, NoRoom, WritePlan

@@ -14,8 +14,7 @@ from urllib.parse import unquote_to_bytes
 import msgspec
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model.configs import MAX_CONFIG_BYTES
-from rollbook.model.limits import MAX_BODY_BYTES
+from rollbook.model.limits import MAX_BODY_BYTES, MAX_CONFIG_BYTES
 from rollbook_registry.api.http.configs.requests import read_limited_body
 from rollbook_registry.console.api_calls import PASSWORD_PLACEHOLDER
 

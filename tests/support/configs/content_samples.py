@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import string
 
-from rollbook.model.configs import MAX_CONFIG_BYTES
+from rollbook.model.limits import MAX_CONFIG_BYTES
 
 SPRING = """\
 defaults: &defaults

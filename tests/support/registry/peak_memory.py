@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from tests.support.programs.processes import RegistryProcess
 
-from rollbook.model.configs import MAX_CONFIG_BYTES
+from rollbook.model.limits import MAX_CONFIG_BYTES
 
 MIB = 1024 * 1024
 MAX_MEMORY_RATIO = 1.3

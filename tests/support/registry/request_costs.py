@@ -23,8 +23,9 @@ from tests.support.registry.logins import CHEAP, SECRET
 from yarl import URL
 
 from rollbook.model import Entry, check_entry
-from rollbook.model.configs import MAX_CONFIG_BYTES, ConfigKey, compute_md5
+from rollbook.model.configs import ConfigKey, compute_md5
 from rollbook.model.identifiers import make_service_key
+from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.core.role_records import MAX_GRANTS, MAX_ROLES, Grant, RoleChange, RoleRecord
 from rollbook_registry.auth.password_check import PasswordHasher

@@ -15,11 +15,11 @@ import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
+from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.configs import (
     BRIDGE_SOURCE_PREFIX,
     CONFIG_TYPES,
     DEFAULT_CONFIG_TYPE,
-    check_config_content,
     compute_md5,
     make_config_key,
 )

@@ -19,10 +19,10 @@ import zlib
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rollbook.errors import Problem, bad_size, bad_value
+from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.configs import (
     CONFIG_TYPES,
     ConfigKey,
-    check_config_content,
     check_config_group,
     compute_md5,
     guess_config_type,

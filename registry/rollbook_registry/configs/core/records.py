@@ -21,14 +21,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model.configs import (
-    BETA,
-    MAX_CONFIG_BYTES,
-    TAG_PREFIX,
-    ConfigKey,
-    compute_md5,
-    make_config_key,
-)
+from rollbook.model.configs import BETA, TAG_PREFIX, ConfigKey, compute_md5, make_config_key
+from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_registry.storage.core.record_kind import RecordKind
 
 if TYPE_CHECKING:

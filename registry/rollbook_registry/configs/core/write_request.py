@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model.configs import BRIDGE_SOURCE_PREFIX, CONFIG_TYPES, check_config_content
+from rollbook.model.config_content_validation import check_config_content
+from rollbook.model.configs import BRIDGE_SOURCE_PREFIX, CONFIG_TYPES
 from rollbook.model.identifiers import unmap_ipv4
 from rollbook_registry.auth.core.identity import Role, format_record_creator
 from rollbook_registry.configs.core.catalog import StoredConfig

@@ -18,14 +18,8 @@ import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model.configs import (
-    BETA,
-    CONFIG_TYPES,
-    TAG_PREFIX,
-    check_config_content,
-    guess_config_type,
-    make_config_key,
-)
+from rollbook.model.config_content_validation import check_config_content
+from rollbook.model.configs import BETA, CONFIG_TYPES, TAG_PREFIX, guess_config_type, make_config_key
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
 from rollbook_common.configs.syntax import check_syntax
 from rollbook_registry.api.http.configs.requests import split_names

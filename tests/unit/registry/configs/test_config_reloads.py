@@ -11,7 +11,8 @@ from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import serve_scripted_etcd
 
 from rollbook.errors import Problem
-from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5
+from rollbook.model.configs import compute_md5
+from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.configs.core.search import ConfigFilter
 from rollbook_registry.configs.core.write_request import ConfigWrite

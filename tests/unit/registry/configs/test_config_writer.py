@@ -13,7 +13,8 @@ from rich.pretty import pretty_repr
 from tests.support.configs.config_center import ALICE, KEY, RecordingListener, open_config_center
 
 from rollbook.errors import Problem
-from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5
+from rollbook.model.configs import compute_md5
+from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_registry.api.http.configs.requests import make_config_reply
 from rollbook_registry.configs.core import history_retention
 from rollbook_registry.configs.core.gray_releases import ConfigClient

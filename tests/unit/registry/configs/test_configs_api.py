@@ -11,7 +11,8 @@ import pytest
 from tests.support.registry.servers import until
 
 from rollbook.errors import Problem
-from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5
+from rollbook.model.configs import compute_md5
+from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.configs.core.write_request import MAX_WRITES

@@ -15,7 +15,8 @@ from tests.support.nacos.http_client import JAVA, Nacos
 from tests.support.registry.servers import until
 
 from rollbook.errors import Problem
-from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5, make_config_key
+from rollbook.model.configs import compute_md5, make_config_key
+from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_registry.api.nacos.http.configs import archives
 from rollbook_registry.api.nacos.http.configs import transfer as config_transfer
 from rollbook_registry.api.nacos.http.configs.history import list_history

@@ -14,7 +14,8 @@ from tests.support.registry.servers import until
 
 from rollbook import protocol
 from rollbook.errors import Problem
-from rollbook.model.configs import MAX_CONFIG_BYTES, compute_md5, make_config_key
+from rollbook.model.configs import compute_md5, make_config_key
+from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_common.configs.archive import ArchivedConfig, ConfigArchive, write_config_archive
 from rollbook_registry.configs.core.write_request import Author
 from rollbook_registry.console.configs.editor import Draft

@@ -18,7 +18,8 @@ from tests.support.configs.content_samples import EVERYDAY
 from tests.support.console.html_client import visitor
 from tests.support.registry.logins import start_with_users
 
-from rollbook.model.configs import MAX_CONFIG_BYTES, make_config_key
+from rollbook.model.configs import make_config_key
+from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_cli.commands import main
 from rollbook_registry.configs.core.write_request import ConfigWrite
 from rollbook_registry.console.configs import pages

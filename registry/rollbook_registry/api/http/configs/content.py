@@ -18,7 +18,6 @@ from rollbook.model.config_responses import ConfigInfo, ConfigPage
 from rollbook.model.configs import (
     CONFIG_TYPES,
     ENCRYPTED_DATA_KEY_HEADER,
-    MAX_CONFIG_BYTES,
     MAX_DATA_ID_LENGTH,
     make_config_key,
 )
@@ -28,6 +27,7 @@ from rollbook.model.identifiers import (
     MAX_NAMESPACE_LENGTH,
     unmap_ipv4,
 )
+from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.patterns import WILDCARD, check_name_pattern
 from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.configs.requests import (

@@ -17,7 +17,6 @@ from rollbook.model.configs import (
     ENCRYPTED_DATA_KEY_HEADER,
     GRAY_HEADER,
     IF_VERSION_HEADER,
-    MAX_CONFIG_BYTES,
     MAX_DATA_ID_LENGTH,
     MAX_TAG_LENGTH,
     SOURCE_HEADER,
@@ -31,6 +30,7 @@ from rollbook.model.configs import (
     get_content_type,
 )
 from rollbook.model.identifiers import DEFAULT_GROUP
+from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.model.records import KUBERNETES_NAMESPACE_HEADER
 from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.requests import CONTEXT_KEY, authenticate_request, read_request_body

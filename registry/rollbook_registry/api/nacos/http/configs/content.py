@@ -11,13 +11,8 @@ from email.utils import formatdate
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
-from rollbook.model.configs import (
-    BETA,
-    ENCRYPTED_DATA_KEY_HEADER,
-    MAX_CONFIG_BYTES,
-    TAG_PREFIX,
-    TYPE_HEADER,
-)
+from rollbook.model.configs import BETA, ENCRYPTED_DATA_KEY_HEADER, TAG_PREFIX, TYPE_HEADER
+from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_registry.api.http.routes import HttpReply
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.http.codecs import JSON_UTF8, TEXT, V1_CONFIGS, encode_json

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model.configs import MAX_CONFIG_BYTES, ConfigKey
+from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_namespace
+from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.patterns import WILDCARD
 from rollbook_registry.api.http.configs.requests import read_limited_body, split_names
 from rollbook_registry.api.http.requests import decode_json_body
