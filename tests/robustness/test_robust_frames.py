@@ -147,7 +147,7 @@ def check_catalog(registry):
         assert all(1 <= i.port <= 65535 for i in listed.values())
     # Everything in the catalog can be encoded.
     for service in list(catalog.services):
-        whole = registry.core.subscriptions._make_frame(service.key, service, NO_VERSION, None, 0.0)
+        whole = registry.core.subscriptions._frames._make_frame(service.key, service, NO_VERSION, None, 0.0)
         assert protocol.FrameCodec(protocol.JSON_SUBPROTOCOL).encode_frame(whole)
     return counted
 

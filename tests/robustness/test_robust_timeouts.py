@@ -222,7 +222,7 @@ async def test_a_session_that_does_not_read_is_closed_and_its_memory_is_bounded(
     await asyncio.gather(flooding, return_exceptions=True)
     # The registry holds one list and its buffer, however many lists were requested.
     assert most < 2 * len(
-        registry.core.subscriptions.encode_list(
+        registry.core.subscriptions._frames.encode_list(
             EncodedList(),
             ORDERS,
             registry.catalog.get_service(ORDERS),

@@ -126,6 +126,7 @@ class RegistryServer:
         self._record_store = make_store(
             settings,
             make_outcome_counter(metrics),
+            ordinal=settings.replica_ordinal,
             replicas=max(1, len(settings.peer_addresses)),
         )
         self.record_service = RecordService(self._record_store, RECORD_CODEC)

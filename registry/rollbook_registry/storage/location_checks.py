@@ -32,16 +32,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.storage.core.interface import RecordStore
     from rollbook_registry.storage.move_state import DatabaseSummary
+    from rollbook_registry.storage.settings import StorageSettings
 
 log = structlog.get_logger("rollbook.registry")
 
 GUIDE: Final = "docs/guides/high-availability.md"
 
 
-def check_start_without_etcd(settings: RegistrySettings) -> None:
+def check_start_without_etcd(settings: StorageSettings) -> None:
     """Raise `StoreOpenError` if the records are known to be in etcd."""
     if settings.records_moved_notice:
         raise StoreOpenError(StoreOutcome.REFUSED, settings.records_moved_notice)
@@ -91,7 +91,7 @@ def _describe_origin(copy: DatabaseSummary) -> str:
 class EtcdLocationCheck:
     """The check for a registry that uses etcd. ``make_etcd_store`` must return a store without a copy."""
 
-    def __init__(self, settings: RegistrySettings, make_etcd_store: Callable[[], RecordStore]) -> None:
+    def __init__(self, settings: StorageSettings, make_etcd_store: Callable[[], RecordStore]) -> None:
         self._settings = settings
         self._make_etcd_store = make_etcd_store
 

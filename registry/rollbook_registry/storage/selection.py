@@ -20,12 +20,12 @@ from rollbook_registry.storage.sqlite.store import RECORDS_FILE, SqliteStore, ch
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.storage.core.interface import KeyChange, StoreOutcome
+    from rollbook_registry.storage.settings import StorageSettings
 
 
 def make_store(
-    settings: RegistrySettings,
+    settings: StorageSettings,
     count_outcome: Callable[[StoreOutcome], None],
     *,
     replicas: int = 1,
@@ -44,7 +44,7 @@ def make_store(
 
 
 def _make_etcd_store(
-    settings: RegistrySettings, count_outcome: Callable[[StoreOutcome], None], ordinal: int
+    settings: StorageSettings, count_outcome: Callable[[StoreOutcome], None], ordinal: int
 ) -> RecordStore:
     from rollbook_registry.storage.etcd.space_monitor import SpacePolicy  # noqa: PLC0415  # saves memory
     from rollbook_registry.storage.etcd.store import EtcdStore  # noqa: PLC0415  # saves memory
@@ -63,7 +63,7 @@ def _make_etcd_store(
     )
 
 
-def make_etcd_store_without_copy(settings: RegistrySettings) -> RecordStore:
+def make_etcd_store_without_copy(settings: StorageSettings) -> RecordStore:
     """Return an etcd store that only reads and writes records, and does not use the data directory."""
     from rollbook_registry.storage.etcd.store import EtcdStore  # noqa: PLC0415  # saves memory
 
@@ -80,7 +80,7 @@ def make_etcd_store_without_copy(settings: RegistrySettings) -> RecordStore:
 class CheckedSqliteStore(SqliteStore):
     """The SQLite store of a registry, which refuses to open while the records are in etcd."""
 
-    def __init__(self, settings: RegistrySettings, count_outcome: Callable[[StoreOutcome], None]) -> None:
+    def __init__(self, settings: StorageSettings, count_outcome: Callable[[StoreOutcome], None]) -> None:
         super().__init__(
             settings.data_dir / RECORDS_FILE, timeout=settings.store_timeout, count_outcome=count_outcome
         )
@@ -94,7 +94,7 @@ class CheckedSqliteStore(SqliteStore):
 class RefusingStore(RecordStore):
     """An empty store for several replicas without etcd. It rejects writes with the message ``reason``."""
 
-    def __init__(self, settings: RegistrySettings, reason: str) -> None:
+    def __init__(self, settings: StorageSettings, reason: str) -> None:
         super().__init__()
         self._settings = settings
         self._reason = reason
