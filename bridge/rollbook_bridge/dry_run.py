@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from rollbook_cli.output.formats import format_table
+from rollbook_common.program.tables import format_table
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -17,10 +17,11 @@ from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_namespace
 from rollbook_cli.api_client import ApiClient, RefusedError, open_http, parse_at_option
 from rollbook_cli.completion import complete_context_name
 from rollbook_cli.context_file import SavedContext, edit_contexts, get_contexts_path, read_contexts
-from rollbook_cli.output.formats import format_table, output_option, print_result
+from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.passwords import read_password
 from rollbook_cli.server_choice import collect_global_options, is_same_address, make_client_settings
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, LocalCommand, handle_interrupts
+from rollbook_common.program.tables import format_table
 
 
 @click.command("login", cls=LocalCommand)

@@ -10,9 +10,10 @@ import msgspec
 
 from rollbook import __version__
 from rollbook_cli.api_client import RefusedError
-from rollbook_cli.output.formats import JSON, TABLE, YAML, make_visible, print_result
+from rollbook_cli.output.formats import JSON, TABLE, YAML, print_result
 from rollbook_cli.server_choice import load_client_settings
 from rollbook_cli.subcommand_base import LocalCommand, run_with_api_client
+from rollbook_common.program.tables import make_visible
 
 if TYPE_CHECKING:
     from rollbook_cli.api_client import ApiClient

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from rollbook_cli.api_client import REPLICA_TIMEOUT, ApiClient
-from rollbook_cli.output.formats import format_table, output_option, print_result, select_fields
+from rollbook_cli.output.formats import output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.cluster_view import ClusterView, MemberView, StreamView
+from rollbook_common.program.tables import format_table
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -11,9 +11,10 @@ import msgspec
 from rollbook.model.records import Namespace
 from rollbook_cli import exit_codes
 from rollbook_cli.completion import NAMESPACE_NAME
-from rollbook_cli.output.formats import format_table, output_option, print_result
+from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.api.responses import Namespaces, NamespaceShown
+from rollbook_common.program.tables import format_table
 
 if TYPE_CHECKING:
     from rollbook_cli.api_client import ApiClient

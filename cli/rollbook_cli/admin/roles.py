@@ -18,8 +18,9 @@ from rollbook.model.identifiers import make_service_key
 from rollbook.patterns import matches_wildcards
 from rollbook_cli import exit_codes
 from rollbook_cli.api_client import RefusedError
-from rollbook_cli.output.formats import format_table, make_visible, output_option, print_result
+from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, handle_interrupts
+from rollbook_common.program.tables import format_table, make_visible
 
 if TYPE_CHECKING:
     from collections.abc import Callable

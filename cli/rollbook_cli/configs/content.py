@@ -35,10 +35,11 @@ from rollbook_cli.api_client import RefusedError, is_unknown_parameter
 from rollbook_cli.completion import CONFIG_NAME
 from rollbook_cli.configs.diff_format import format_diff, format_text_diff
 from rollbook_cli.configs.editor import EditedFile
-from rollbook_cli.output.formats import format_table, format_time, output_option, print_result, select_fields
+from rollbook_cli.output.formats import format_time, output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import api_command, handle_interrupts
 from rollbook_common.api import config_delivery
 from rollbook_common.files.text_files import UTF_8, convert_to_utf8, detect_content_encoding
+from rollbook_common.program.tables import format_table
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:

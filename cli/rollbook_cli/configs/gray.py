@@ -19,8 +19,9 @@ from rollbook_cli.configs.content import (
     read_text_argument,
     warn_of_syntax_error,
 )
-from rollbook_cli.output.formats import format_table, format_time, output_option, print_result, select_fields
+from rollbook_cli.output.formats import format_time, output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
+from rollbook_common.program.tables import format_table
 
 if TYPE_CHECKING:
     from rollbook_cli.api_client import ApiClient

@@ -8,8 +8,9 @@ import click
 
 from rollbook_cli.api_client import RefusedError, is_unknown_parameter
 from rollbook_cli.configs.content import PRINTED_FIELDS, data_id_pattern_argument
-from rollbook_cli.output.formats import format_table, format_time, output_option, print_result, select_fields
+from rollbook_cli.output.formats import format_time, output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import api_command, is_option_given
+from rollbook_common.program.tables import format_table
 
 if TYPE_CHECKING:
     from rollbook.model.config_responses import ConfigInfo

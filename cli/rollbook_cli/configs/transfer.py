@@ -30,7 +30,7 @@ from rollbook_cli.configs.content import (
     write_config,
 )
 from rollbook_cli.configs.directories import DirectorySource, DirectoryWriter
-from rollbook_cli.output.formats import format_table, no_headers_option
+from rollbook_cli.output.formats import no_headers_option
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.configs.archive import (
     DETAIL_FIELDS,
@@ -41,6 +41,7 @@ from rollbook_common.configs.archive import (
     ZipSource,
 )
 from rollbook_common.files.text_files import convert_to_utf8
+from rollbook_common.program.tables import format_table
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.declarations import option_type
 

@@ -34,9 +34,10 @@ from rollbook_cli.diagnose.pod_comparison import (
     summarize_pod,
 )
 from rollbook_cli.manifests.apply import files_option, print_differences
-from rollbook_cli.output.formats import format_table, output_option, print_result
+from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.responses import DriftReport, ExplainedInstance
+from rollbook_common.program.tables import format_table
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.declarations import option_type
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from rollbook_cli.output.formats import make_visible
 from rollbook_common.api.bridge_report import NOT_ATTEMPTED
+from rollbook_common.program.tables import make_visible
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import msgspec
 
 from rollbook.model.identifiers import DEFAULT_GROUP
-from rollbook_cli.output.formats import format_table
 from rollbook_common.kubernetes import pods as kubernetes
+from rollbook_common.program.tables import format_table
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

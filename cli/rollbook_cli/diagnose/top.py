@@ -15,12 +15,13 @@ import click
 
 from rollbook_cli.api_client import RefusedError
 from rollbook_cli.diagnose.top_view import TopState, describe_replicas, parse_totals
-from rollbook_cli.output.formats import no_headers_option, shows_headers, use_colors
+from rollbook_cli.output.formats import no_headers_option
 from rollbook_cli.output.terminal import FullScreen, has_full_screen
 from rollbook_cli.services.listing import fetch_selected_services
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.api.outages import OutageReport
+from rollbook_common.program.tables import shows_headers, use_colors
 from rollbook_common.settings.declarations import option_type
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from rollbook.net.http_client import instance_url_path, service_url_path
 from rollbook_cli import exit_codes
 from rollbook_cli.api_client import RefusedError
 from rollbook_cli.completion import SERVICE_NAME
-from rollbook_cli.output.formats import WIDE, format_table, make_visible, output_option, print_result
+from rollbook_cli.output.formats import WIDE, output_option, print_result
 from rollbook_cli.output.yaml_output import format_yaml
 from rollbook_cli.services import nouns
 from rollbook_cli.services.explain_and_events import format_events, format_override
@@ -33,6 +33,7 @@ from rollbook_cli.services.suggestions import add_hints, print_hints
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.outages import OutageReport
 from rollbook_common.api.responses import ExplainedInstance, ServiceEvents
+from rollbook_common.program.tables import format_table, make_visible
 
 if TYPE_CHECKING:
     from rollbook_cli.api_client import ApiClient

@@ -26,13 +26,9 @@ from rollbook_cli.output.formats import (
     TABLE,
     WIDE,
     YAML,
-    format_table,
-    measure_text,
     no_headers_option,
     output_option,
     print_result,
-    shows_headers,
-    use_colors,
 )
 from rollbook_cli.services import nouns
 from rollbook_cli.services.listing import (
@@ -47,6 +43,7 @@ from rollbook_cli.services.listing import (
 )
 from rollbook_cli.services.suggestions import print_hints
 from rollbook_cli.subcommand_base import api_command
+from rollbook_common.program.tables import format_table, measure_text, shows_headers, use_colors
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

@@ -15,7 +15,7 @@ import click
 from rollbook.model.records import Override
 from rollbook.net.http_client import instance_url_path
 from rollbook_cli.completion import SERVICE_NAME
-from rollbook_cli.output.formats import format_table, output_option, print_result, select_fields
+from rollbook_cli.output.formats import output_option, print_result, select_fields
 from rollbook_cli.services.explain_and_events import format_override
 from rollbook_cli.services.instance_selection import (
     describe_missing_instance,
@@ -26,6 +26,7 @@ from rollbook_cli.services.record_options import change_metadata, metadata_optio
 from rollbook_cli.services.suggestions import print_hints
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.api.responses import OverrideListed, Overrides, OverrideShown
+from rollbook_common.program.tables import format_table
 
 if TYPE_CHECKING:
     from rollbook_cli.api_client import ApiClient

@@ -17,7 +17,7 @@ from rollbook.net.http_client import service_url_path
 from rollbook_cli import exit_codes
 from rollbook_cli.api_client import RefusedError
 from rollbook_cli.completion import SERVICE_NAME
-from rollbook_cli.output.formats import format_table, output_option, print_result
+from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.services.record_options import (
     change_check,
     change_metadata,
@@ -29,6 +29,7 @@ from rollbook_cli.services.record_options import (
 from rollbook_cli.services.strategy_names import describe_unknown_strategy
 from rollbook_cli.services.suggestions import print_hints
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, is_option_given
+from rollbook_common.program.tables import format_table
 from rollbook_common.settings.declarations import option_type
 
 if TYPE_CHECKING:

@@ -12,7 +12,6 @@ import click
 
 from rollbook_cli.admin.namespaces import fetch_namespaces
 from rollbook_cli.api_client import RefusedError
-from rollbook_cli.output.formats import make_visible
 from rollbook_cli.services.listing import (
     describe_outage,
     fetch_outages,
@@ -20,6 +19,7 @@ from rollbook_cli.services.listing import (
     get_service_key,
     is_known_service,
 )
+from rollbook_common.program.tables import make_visible
 
 if TYPE_CHECKING:
     from rollbook_cli.api_client import ApiClient

@@ -10,7 +10,7 @@ from rollbook_cli.diagnose.pod_comparison import (
     format_drift_table,
     summarize_pod,
 )
-from rollbook_cli.output.formats import format_table
+from rollbook_common.program.tables import format_table
 
 ASKS = {"rollbook.io/register": "true", "rollbook.io/service": "orders", "rollbook.io/port": "8080"}
 

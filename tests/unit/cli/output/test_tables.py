@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from rollbook_cli.output.formats import format_table, measure_text
+from rollbook_common.program.tables import format_table, measure_text
 
 
 def test_columns_are_aligned_by_the_width_of_characters():
