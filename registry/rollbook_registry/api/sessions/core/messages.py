@@ -48,14 +48,13 @@ from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.leases import LeaseKind, is_client_lease_id
 
 if TYPE_CHECKING:
-    import asyncio
     from collections.abc import Callable, Collection, Iterable, Sequence
 
     from rollbook.model import Entry, EntryRef
     from rollbook.patterns import Pattern
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.sessions.core.configs import ConfigServices
-    from rollbook_registry.api.sessions.core.transport import SessionTransport
+    from rollbook_registry.api.sessions.core.transport import SessionTransport, Timer
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.naming.catalog import Catalog
@@ -75,7 +74,7 @@ class _PendingBarrier:
     __slots__ = ("remove", "timer")
 
     def __init__(self) -> None:
-        self.timer: asyncio.TimerHandle | None = None
+        self.timer: Timer | None = None
         self.remove: Callable[[], int] | None = None
 
     def cancel_barrier(self) -> int:

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from rollbook_registry.discovery.subscriptions.subscribers import Subscriber
 from rollbook_registry.runtime.steps import finish_steps
 
 if TYPE_CHECKING:
-    import asyncio
     from collections.abc import Callable
 
     from rollbook import protocol
     from rollbook.errors import Problem
     from rollbook_registry.runtime.steps import Steps
+
+
+class Timer(Protocol):
+    def cancel(self) -> None: ...
 
 
 class SessionTransport(Subscriber):
@@ -38,5 +41,5 @@ class SessionTransport(Subscriber):
         """Run steps to their end, and do not read from the client in the meantime."""
         finish_steps(steps)
 
-    def call_later(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> Timer:
         raise NotImplementedError

@@ -1,0 +1,40 @@
+"""Structural rules that the contracts in ``.importlinter`` cannot express."""
+
+from __future__ import annotations
+
+import configparser
+from pathlib import Path
+
+import grimp
+import pytest
+
+ROOT = Path(__file__).parents[2]
+PACKAGES = sorted(path.parent.name for path in ROOT.glob("*/rollbook*/__init__.py"))
+
+
+@pytest.fixture(scope="module")
+def contracts():
+    parser = configparser.ConfigParser()
+    parser.read(ROOT / ".importlinter")
+    return parser
+
+
+def test_no_package_imports_the_private_modules_of_another():
+    graph = grimp.build_graph(*PACKAGES, cache_dir=None)
+    private = [module for module in graph.modules if "._" in module]
+    assert "rollbook._session" in private
+    offenders = [
+        (importer, module)
+        for module in private
+        for importer in graph.find_modules_that_directly_import(module)
+        if importer.partition(".")[0] != module.partition(".")[0]
+    ]
+    assert offenders == []
+
+
+@pytest.mark.parametrize("package", PACKAGES)
+def test_every_package_is_covered_by_the_contracts(contracts, package):
+    assert package in contracts["importlinter"]["root_packages"].split()
+    assert package in contracts["importlinter:contract:packages"]["layers"].split()
+    assert package in contracts["importlinter:contract:cycles"]["ancestors"].split()
+    assert contracts[f"importlinter:contract:{package}"].getboolean("exhaustive")
