@@ -29,7 +29,7 @@ from rollbook_registry.naming.expiry import (
 )
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 from rollbook_registry.naming.quotas import Quotas
-from rollbook_registry.naming.state import ExpiryTimings
+from rollbook_registry.naming.state.lease_table import ExpiryTimings
 from rollbook_registry.naming.timer_wheel import TimerWheel
 
 if TYPE_CHECKING:

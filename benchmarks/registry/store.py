@@ -21,7 +21,7 @@ from rollbook_registry.discovery.snapshots.snapshots import SnapshotManager
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.leases import LeaseKind, LeaseWrite
 from rollbook_registry.naming.quotas import Quotas
-from rollbook_registry.naming.state import ExpiryTimings
+from rollbook_registry.naming.state.lease_table import ExpiryTimings
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.store import SqliteStore
 

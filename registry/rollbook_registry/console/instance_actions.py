@@ -25,7 +25,7 @@ from rollbook_registry.console.forms import (
 )
 from rollbook_registry.console.rendering import make_instance_url, make_service_url
 from rollbook_registry.console.service_settings import make_check_fields, read_check, read_service
-from rollbook_registry.naming.diagnostics import find_listed_instance
+from rollbook_registry.naming.explanations import find_listed_instance
 from rollbook_registry.naming.record_kinds import Override
 
 if TYPE_CHECKING:

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
     from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.diagnostics import DriftKind
     from rollbook_registry.naming.expiry import SelfPreservation
+    from rollbook_registry.naming.explanations import DriftKind
     from rollbook_registry.naming.outages import OutageTracker
     from rollbook_registry.naming.services import ServiceIndex
 

@@ -23,7 +23,7 @@ from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role, format_record_creator
 from rollbook_registry.discovery.bulk_writes import split_into_steps
 from rollbook_registry.naming.authorship import anonymous_creator_address
-from rollbook_registry.naming.diagnostics import find_listed_instance
+from rollbook_registry.naming.explanations import find_listed_instance
 from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID
 from rollbook_registry.naming.record_kinds import (
     NamespaceChange,

@@ -21,9 +21,8 @@ from rollbook.errors import Problem
 from rollbook_common.program.wording import format_count
 from rollbook_registry.discovery.metrics import DiscoveryMetrics, add_catalog_metrics
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
-from rollbook_registry.naming import diagnostics
+from rollbook_registry.naming import explanations
 from rollbook_registry.naming.catalog import Catalog
-from rollbook_registry.naming.diagnostics import EventHistory
 from rollbook_registry.naming.events import (
     EntryEvent,
     EventReason,
@@ -36,9 +35,10 @@ from rollbook_registry.naming.events import (
     ServiceRemoved,
 )
 from rollbook_registry.naming.expiry import LeaseExpiry, SelfPreservation, SelfPreservationLimits
+from rollbook_registry.naming.explanations import EventHistory
 from rollbook_registry.naming.health_history import HealthHistory
 from rollbook_registry.naming.outages import LOSS_REASONS, OutageTracker
-from rollbook_registry.naming.state import ExpiryTimings
+from rollbook_registry.naming.state.lease_table import ExpiryTimings
 from rollbook_registry.naming.timer_wheel import TimerWheel
 from rollbook_registry.runtime.metrics import MetricsRegistry
 
@@ -242,8 +242,8 @@ class Registry:
             flush()
         return reply
 
-    def count_drift(self) -> dict[diagnostics.DriftKind, int]:
-        return diagnostics.count_drifting_pods(
+    def count_drift(self) -> dict[explanations.DriftKind, int]:
+        return explanations.count_drifting_pods(
             self.catalog, self.now(), stuck_after=self.settings.stuck_after
         )
 

@@ -18,6 +18,7 @@ import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import format_instance_key
+from rollbook_registry.naming.commands.replicated_writes import ReplicationCommands
 from rollbook_registry.naming.events import EntryEvent, EventReason, LeaseChanged, ServiceRemoved
 from rollbook_registry.naming.expiry import ExpiryCommands
 from rollbook_registry.naming.leases import (
@@ -38,9 +39,8 @@ from rollbook_registry.naming.record_kinds import (
     PersistentInstanceChange,
     ServiceSettingsChange,
 )
-from rollbook_registry.naming.replicated_writes import ReplicationCommands
 from rollbook_registry.naming.services import settings_size
-from rollbook_registry.naming.state import ENDED_LEASE_TTL
+from rollbook_registry.naming.state.lease_table import ENDED_LEASE_TTL
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping

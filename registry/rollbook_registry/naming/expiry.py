@@ -18,7 +18,7 @@ import math
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_registry.naming.events import EventReason, InstanceRegistered, LeaseDeadline
-from rollbook_registry.naming.state import CatalogState
+from rollbook_registry.naming.state.lease_table import CatalogState
 
 if TYPE_CHECKING:
     import random

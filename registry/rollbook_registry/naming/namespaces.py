@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.naming.state import CatalogState
+    from rollbook_registry.naming.state.lease_table import CatalogState
 
 
 def find_namespaces(

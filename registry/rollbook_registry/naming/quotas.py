@@ -22,7 +22,7 @@ from rollbook_registry.naming.services import (
     metadata_size,
     settings_size,
 )
-from rollbook_registry.naming.state import CatalogState
+from rollbook_registry.naming.state.lease_table import CatalogState
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from rollbook.model.records import ServiceSettings
     from rollbook_registry.naming.leases import LeaseEntry
     from rollbook_registry.naming.record_kinds import Namespace
-    from rollbook_registry.naming.state import ExpiryTimings
+    from rollbook_registry.naming.state.lease_table import ExpiryTimings
 
 _MAX_INSTANCE_METADATA: Final = (
     limits.MAX_METADATA_BYTES * WIDE_CHARACTER_BYTES + limits.MAX_METADATA_PAIRS * METADATA_PAIR_BYTES

@@ -11,7 +11,7 @@ from rollbook.clock import StallAwareClock
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import LeaseDeadline, LeaseWritten, PodsEnded, ServiceChanged
 from rollbook_registry.naming.expiry import LeaseExpiry, SelfPreservation, SelfPreservationLimits
-from rollbook_registry.naming.state import ExpiryTimings
+from rollbook_registry.naming.state.lease_table import ExpiryTimings
 from rollbook_registry.naming.timer_wheel import TimerWheel
 from rollbook_registry.replication.core.bootstrap import SavedReplicaState
 from rollbook_registry.replication.core.distro_config import DistroConfig

@@ -23,7 +23,7 @@ from rollbook_registry.naming.events import (
 )
 from rollbook_registry.naming.expiry import LeaseExpiry, SelfPreservation, SelfPreservationLimits
 from rollbook_registry.naming.leases import EntryRecord, LeaseKind, LeaseWrite, PodRecord, http_lease_id
-from rollbook_registry.naming.state import ExpiryTimings
+from rollbook_registry.naming.state.lease_table import ExpiryTimings
 from rollbook_registry.naming.timer_wheel import TimerWheel
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")

@@ -18,7 +18,7 @@ from rollbook_registry.api.http.routes import ResponseSpec, Route
 from rollbook_registry.api.http.service_access import find_service_filter
 from rollbook_registry.api.rejections import merge_rejections
 from rollbook_registry.auth.core.identity import Role
-from rollbook_registry.naming.diagnostics import MAX_EVENTS_PER_SERVICE, explain_instance, find_drifting_pods
+from rollbook_registry.naming.explanations import MAX_EVENTS_PER_SERVICE, explain_instance, find_drifting_pods
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
 from rollbook_registry.runtime.pacing import paced
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.routes import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.naming.diagnostics import PastEvent
+    from rollbook_registry.naming.explanations import PastEvent
     from rollbook_registry.replication.replicator import Replication
     from rollbook_registry.storage.core.interface import RecordStore
 

@@ -45,8 +45,8 @@ from rollbook_registry.api.http.routes import RequestBody, ResponseSpec, Route
 from rollbook_registry.api.http.service_access import find_service_filter, prepare_filter
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Role
-from rollbook_registry.naming.diagnostics import find_listed_instance
 from rollbook_registry.naming.events import EventReason
+from rollbook_registry.naming.explanations import find_listed_instance
 from rollbook_registry.naming.namespaces import count_readable_usage, find_namespaces
 from rollbook_registry.naming.record_kinds import (
     MAX_QUOTA,

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.core.listener_reports import ConfigClientState
     from rollbook_registry.discovery.subscriptions.progress import ClientSubscription
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.naming.state import CatalogState
+    from rollbook_registry.naming.state.lease_table import CatalogState
     from rollbook_registry.replication.client_reports import ClientReport
 
 

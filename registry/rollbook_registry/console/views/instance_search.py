@@ -9,7 +9,7 @@ from rollbook_registry.console.views.search import find_match
 
 if TYPE_CHECKING:
     from rollbook.model import Instance
-    from rollbook_registry.naming.state import CatalogState
+    from rollbook_registry.naming.state.lease_table import CatalogState
 
 INSTANCE_HEALTH_CHOICES: Final = ("", "healthy", "unhealthy", "offline")
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.console.views.service_list import PageNumbers
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.naming.state import CatalogState
+    from rollbook_registry.naming.state.lease_table import CatalogState
 
 INSTANCES_PER_PAGE: Final = 100
 

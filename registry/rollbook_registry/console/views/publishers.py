@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from rollbook.model import Entry, Instance
     from rollbook_registry.naming.leases import LeaseEntry
-    from rollbook_registry.naming.state import CatalogState
+    from rollbook_registry.naming.state.lease_table import CatalogState
 
 _PUBLISHER_TEXTS: Final = {
     LeaseKind.SESSION: "a sidecar or the SDK",

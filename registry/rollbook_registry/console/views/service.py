@@ -12,9 +12,9 @@ from rollbook_registry.console.views.publishers import describe_publisher
 from rollbook_registry.console.views.service_list import paginate
 from rollbook_registry.console.views.shares import compute_request_shares
 from rollbook_registry.console.views.subscribers import combine_reports
-from rollbook_registry.naming.diagnostics import REMOVAL_REASONS, explain_instance
 from rollbook_registry.naming.durable_records import instance_ref
 from rollbook_registry.naming.events import EventReason
+from rollbook_registry.naming.explanations import REMOVAL_REASONS, explain_instance
 from rollbook_registry.naming.merge import group_key
 from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.runtime.steps import finish_steps
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from rollbook_registry.console.views.subscribers import SubscriberView
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.discovery.subscriptions.progress import SubscriberReport
-    from rollbook_registry.naming.diagnostics import PastEvent
-    from rollbook_registry.naming.state import CatalogState
+    from rollbook_registry.naming.explanations import PastEvent
+    from rollbook_registry.naming.state.lease_table import CatalogState
 
 INSTANCES_PER_PAGE: Final = 100
 MAX_MISSING: Final = 20

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.naming.durable_records import DurableRecords
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.naming.state import CatalogState
+    from rollbook_registry.naming.state.lease_table import CatalogState
     from rollbook_registry.runtime.steps import Steps
 
 SERVICES_PER_PAGE: Final = 50

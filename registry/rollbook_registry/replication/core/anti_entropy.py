@@ -14,7 +14,7 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING, Final
 
-from rollbook_registry.naming.replicated_writes import ReplicationResult
+from rollbook_registry.naming.commands.replicated_writes import ReplicationResult
 from rollbook_registry.replication.core import full_sync
 from rollbook_registry.replication.core.full_sync import MAX_PARTS_AHEAD, FullTransfer
 from rollbook_registry.replication.core.messages import (

@@ -2,7 +2,7 @@
 
 Every replica keeps one stream per origin, including itself, and can serve any of them to a peer. Streams are
 independent of each other. If two origins have a record of the same lease, the catalog resolves the conflict
-(see :mod:`rollbook_registry.naming.replicated_writes`).
+(see :mod:`rollbook_registry.naming.commands.replicated_writes`).
 
 Live writes keep arriving during a full sync, so a part of the sync can be older than a write that was already
 applied. The stream remembers those writes and replays them on top of older parts.

@@ -7,7 +7,7 @@ import pytest
 from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry
 
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
-from rollbook_registry.naming.diagnostics import explain_instance
+from rollbook_registry.naming.explanations import explain_instance
 from rollbook_registry.naming.merge import MergeRule
 
 POD = {"owner": "u"}

@@ -10,7 +10,7 @@ from tests.support.registry.catalog import TICK, SimulatedCatalog, a_ref, an_ent
 from rollbook.errors import Problem
 from rollbook_registry.naming.expiry import ENTRIES_PER_STEP, SelfPreservationLimits
 from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.naming.state import MIN_HTTP_TIMEOUT
+from rollbook_registry.naming.state.lease_table import MIN_HTTP_TIMEOUT
 
 UNHEALTHY, REMOVE = "preserved.heart.beat.timeout", "preserved.ip.delete.timeout"
 
@@ -383,7 +383,7 @@ def test_a_heartbeat_before_the_removal_prevents_it(state):
 
 
 def test_ends_are_remembered_for_ten_minutes_and_of_the_last_hundred_thousand(state, monkeypatch):
-    monkeypatch.setattr("rollbook_registry.naming.state.MAX_ENDED_LEASES", 200)
+    monkeypatch.setattr("rollbook_registry.naming.state.lease_table.MAX_ENDED_LEASES", 200)
     refs = [a_ref(port=port) for port in range(1, 302)]
     for ref in refs:
         state.register_http(an_entry(port=ref.port))

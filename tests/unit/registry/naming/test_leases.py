@@ -12,7 +12,7 @@ from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 from rollbook_registry.naming.record_kinds import Override, OverrideChange
-from rollbook_registry.naming.state import ExpiryTimings
+from rollbook_registry.naming.state.lease_table import ExpiryTimings
 
 
 @pytest.fixture

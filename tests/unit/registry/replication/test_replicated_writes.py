@@ -15,7 +15,7 @@ from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import EntryEvent, LeaseWritten, PodsEnded, ServiceChanged
 from rollbook_registry.naming.leases import EntryRecord, LeaseKind, PodRecord, http_lease_id
 from rollbook_registry.naming.record_kinds import Override, OverrideChange, PersistentInstanceChange
-from rollbook_registry.naming.state import ExpiryTimings
+from rollbook_registry.naming.state.lease_table import ExpiryTimings
 
 HTTP = http_lease_id(a_ref())
 

@@ -13,7 +13,7 @@ from rollbook.protocol import GonePod
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import LeaseDeadline, LeaseWritten, PodsEnded, ServiceChanged
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
-from rollbook_registry.naming.state import ExpiryTimings
+from rollbook_registry.naming.state.lease_table import ExpiryTimings
 from rollbook_registry.replication.core import distro, membership
 from rollbook_registry.replication.core.bootstrap import ReadinessReason, SavedReplicaState
 from rollbook_registry.replication.core.distro import DIGESTS_PER_TICK, DistroProtocol

@@ -23,7 +23,7 @@ from rollbook_registry.discovery.snapshots.core.snapshot_format import MAX_SLICE
 from rollbook_registry.discovery.snapshots.snapshots import SnapshotDirectory, SnapshotEvent
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.leases import LeaseKind, PodRecord
-from rollbook_registry.naming.state import ExpiryTimings
+from rollbook_registry.naming.state.lease_table import ExpiryTimings
 
 WALL = 1_000_000.0
 

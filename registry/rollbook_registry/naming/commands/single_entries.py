@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from rollbook_registry.naming.events import EntryEvent, EventReason, InstanceRegistered, LeaseWritten
 from rollbook_registry.naming.leases import LeaseKind, make_entry_record, make_lease_write
 from rollbook_registry.naming.merge import make_instance
-from rollbook_registry.naming.state import CatalogState, RemovedInstance
+from rollbook_registry.naming.state.lease_table import CatalogState, RemovedInstance
 
 if TYPE_CHECKING:
     from rollbook.model import Entry, EntryRef, Instance

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from rollbook_registry.naming.commands.single_entries import SingleEntryCommands
 from rollbook_registry.naming.events import EventReason, LeaseChanged, LeaseWritten
 from rollbook_registry.naming.leases import YIELDED, Lease, LeaseEntry, LeaseKind, make_lease_write
 from rollbook_registry.naming.merge import ListedInstance
-from rollbook_registry.naming.single_entries import SingleEntryCommands
-from rollbook_registry.naming.state import EndedLease
+from rollbook_registry.naming.state.lease_table import EndedLease
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

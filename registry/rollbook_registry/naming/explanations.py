@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.record_kinds import Override
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.services import ServiceIndex
-    from rollbook_registry.naming.state import CatalogState
+    from rollbook_registry.naming.state.lease_table import CatalogState
     from rollbook_registry.runtime.steps import Steps
 
 MAX_EVENTS_PER_SERVICE: Final = 200
