@@ -21,15 +21,11 @@ from rollbook.model import Entry, EntryRef
 from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import LeaseChanged, LeaseDeadline
-from rollbook_registry.naming.expiry import (
-    ENTRIES_PER_STEP,
-    LeaseExpiry,
-    SelfPreservation,
-    SelfPreservationLimits,
-)
+from rollbook_registry.naming.expiry import ENTRIES_PER_STEP, LeaseExpiry
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 from rollbook_registry.naming.quotas import Quotas
-from rollbook_registry.naming.state.lease_table import ExpiryTimings
+from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
+from rollbook_registry.naming.timeouts import ExpiryTimings
 from rollbook_registry.naming.timer_wheel import TimerWheel
 
 if TYPE_CHECKING:
@@ -64,9 +60,11 @@ class MeasuredCatalog:
         self.fresh = 2 * size
         for number in range(size):
             self.enter(number)
-        self.catalog.attach_lease(OPERATOR, kind=LeaseKind.OPERATOR, term=0, holder=self, now=0.0)
+        self.catalog.registrations.attach_lease(
+            OPERATOR, kind=LeaseKind.OPERATOR, term=0, holder=self, now=0.0
+        )
         self.operator_entries = [self.pod(number) for number in range(size // 2)]
-        self.catalog.register_entries(OPERATOR, self.operator_entries, 0.0)
+        self.catalog.registrations.register_entries(OPERATOR, self.operator_entries, 0.0)
         self.drain()
         self.bare = {_lease(number): _Bare() for number in range(size)}
 
@@ -76,16 +74,18 @@ class MeasuredCatalog:
     def enter(self, number: int) -> None:
         """Attach a session and register its instance."""
         lease = _lease(number)
-        self.catalog.attach_lease(lease, kind=LeaseKind.SESSION, term=0, holder=self, now=self.now)
+        self.catalog.registrations.attach_lease(
+            lease, kind=LeaseKind.SESSION, term=0, holder=self, now=self.now
+        )
         # Encoded and decoded, so that no objects are shared.
         entry = _decode(
             _encode(sample_instances.entry(number, f"orders-{number // sample_instances.PER_SERVICE}"))
         )
-        self.catalog.register_entries(lease, [entry], self.now)
+        self.catalog.registrations.register_entries(lease, [entry], self.now)
         self.drain()
 
     def leave(self, number: int) -> None:
-        self.catalog.release_lease(_lease(number), self.now)
+        self.catalog.registrations.release_lease(_lease(number), self.now)
         self.drain()
 
     def pod(self, number: int, weight: float = 1.0) -> Entry:
@@ -101,7 +101,7 @@ class MeasuredCatalog:
 
 def _make_expiry(catalog: Catalog, timer_wheel: TimerWheel[LeaseId]) -> LeaseExpiry:
     no_self_preservation = SelfPreservation(SelfPreservationLimits(share=1.0), random.Random(1))  # seeded
-    return LeaseExpiry(catalog, timer_wheel, no_self_preservation)
+    return LeaseExpiry(catalog.expiry, timer_wheel, no_self_preservation)
 
 
 def _drain(catalog: Catalog, expiry: LeaseExpiry) -> None:
@@ -144,7 +144,7 @@ def _renew(measured: MeasuredCatalog, count: int) -> float:
     nothing: frozenset[EntryRef] = frozenset()
     began = time.process_time()
     for lease in leases:
-        measured.catalog.renew_lease(lease, term=1, down=nothing, now=measured.now)
+        measured.catalog.registrations.renew_lease(lease, term=1, down=nothing, now=measured.now)
         measured.drain()
     return time.process_time() - began
 
@@ -175,7 +175,7 @@ def _change_operator_entries(measured: MeasuredCatalog, count: int) -> float:
     changed = [measured.pod(number, weight=measured.now + 2.0 + n) for n, number in enumerate(numbers)]
     began = time.process_time()
     for entry in changed:
-        measured.catalog.register_entries(OPERATOR, [entry], measured.now)
+        measured.catalog.registrations.register_entries(OPERATOR, [entry], measured.now)
         measured.drain()
     return time.process_time() - began
 
@@ -208,8 +208,8 @@ def _expire(measured: MeasuredCatalog, count: int) -> float:
     for _ in range(2):
         measured.now += 15.0
         for number in range(measured.size):
-            measured.catalog.renew_lease(_lease(number), term=1, down=nothing, now=measured.now)
-        measured.catalog.renew_lease(OPERATOR, term=1, down=nothing, now=measured.now)
+            measured.catalog.registrations.renew_lease(_lease(number), term=1, down=nothing, now=measured.now)
+        measured.catalog.registrations.renew_lease(OPERATOR, term=1, down=nothing, now=measured.now)
         measured.drain()
         # The timers of the others are not part of this measurement.
         due = measured.timer_wheel.pop_due_keys(measured.now)
@@ -217,10 +217,10 @@ def _expire(measured: MeasuredCatalog, count: int) -> float:
         rest = set(due) - set(mine)
         began = time.process_time()
         for start in range(0, count, ENTRIES_PER_STEP):
-            measured.catalog.expire_leases(mine[start : start + ENTRIES_PER_STEP], measured.now)
+            measured.catalog.expiry.expire_leases(mine[start : start + ENTRIES_PER_STEP], measured.now)
         took += time.process_time() - began
         measured.drain()
-        measured.catalog.find_overdue_leases(rest, measured.now)
+        measured.catalog.expiry.find_overdue_leases(rest, measured.now)
         measured.drain()
     if measured.catalog.get_lease(_lease(first)) is not None:
         raise AssertionError("what was silent is still there")
@@ -253,16 +253,18 @@ def _bytes_each(kind: str, size: int, *, left: bool = False) -> float:
             entry = _decode(bodies[number])
             if kind == "http":
                 lease = http_lease_id(entry.ref)
-                catalog.register_http_instance(lease, entry, term=0, now=0.0)
+                catalog.http_instances.register_http_instance(lease, entry, term=0, now=0.0)
             else:
                 lease = LeaseId(f"lease-{number // 100:032x}")
                 if number % 100 == 0:
-                    catalog.attach_lease(lease, kind=LeaseKind.SESSION, term=0, holder=catalog, now=0.0)
-                catalog.register_entries(lease, [entry], 0.0)
+                    catalog.registrations.attach_lease(
+                        lease, kind=LeaseKind.SESSION, term=0, holder=catalog, now=0.0
+                    )
+                catalog.registrations.register_entries(lease, [entry], 0.0)
             _drain(catalog, expiry)
         for number in numbers if left else ():
             ref = _decode(bodies[number]).ref
-            catalog.deregister_entries(http_lease_id(ref), [ref], 0.0)
+            catalog.registrations.deregister_entries(http_lease_id(ref), [ref], 0.0)
             _drain(catalog, expiry)
         gc.collect()
         return tracemalloc.get_traced_memory()[0] / size

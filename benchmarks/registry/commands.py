@@ -72,7 +72,9 @@ class RegistryCommands:
         entry = _decode(body).build_validated_entry(key)
         permissions.check_can_register_entries(UNRESTRICTED_CLIENT, [entry], operator=False)
         lease = http_lease_id(entry.ref)
-        term = self.registry.apply(lambda c, now: c.register_http_instance(lease, entry, term=0, now=now))
+        term = self.registry.apply(
+            lambda c, now: c.http_instances.register_http_instance(lease, entry, term=0, now=now)
+        )
         shown = self.registry.catalog.find_instance(entry.ref, lease)
         if shown is None:
             raise AssertionError("the registered instance is not listed")
@@ -81,7 +83,9 @@ class RegistryCommands:
     def register(self, entry: Entry) -> None:
         """Without JSON and permissions."""
         lease = http_lease_id(entry.ref)
-        self.registry.apply(lambda c, now: c.register_http_instance(lease, entry, term=0, now=now))
+        self.registry.apply(
+            lambda c, now: c.http_instances.register_http_instance(lease, entry, term=0, now=now)
+        )
 
     def put(self, key: ServiceKey, name: str) -> None:
         """With the parsed URL of a heartbeat."""
@@ -96,11 +100,11 @@ class RegistryCommands:
 
     def heartbeat(self, ref: EntryRef) -> None:
         lease = http_lease_id(ref)
-        self.registry.apply(lambda c, now: c.renew_http_instance(lease, ref, term=1, now=now))
+        self.registry.apply(lambda c, now: c.http_instances.renew_http_instance(lease, ref, term=1, now=now))
 
     def deregister(self, ref: EntryRef) -> None:
         if not self.registry.apply(
-            lambda c, now: c.deregister_from_all(ref, include_operators=True, now=now)
+            lambda c, now: c.registrations.deregister_from_all(ref, include_operators=True, now=now)
         ):
             raise AssertionError("the registered instance was not found")
 

@@ -41,14 +41,18 @@ class _SilentRegistry:
             entry = sample_instances.entry(number, f"orders-{number // sample_instances.PER_SERVICE}")
             lease = http_lease_id(entry.ref)
             self.refs.append((lease, entry.ref))
-            self.registry.apply(lambda c, now: c.register_http_instance(lease, entry, term=0, now=now))  # noqa: B023  # at once
+            self.registry.apply(
+                lambda c, now: c.http_instances.register_http_instance(lease, entry, term=0, now=now)  # noqa: B023
+            )
 
     def _clock(self) -> float:
         return self.now
 
     def renew_all(self) -> None:
         for lease, ref in self.refs:
-            self.registry.apply(lambda c, now: c.renew_http_instance(lease, ref, term=0, now=now))  # noqa: B023  # at once
+            self.registry.apply(
+                lambda c, now: c.http_instances.renew_http_instance(lease, ref, term=0, now=now)  # noqa: B023
+            )
 
     def wait(self, seconds: float) -> tuple[float, float]:
         """Let time pass; returns the longest hold of the loop, and all of it, in ms."""

@@ -21,7 +21,7 @@ from rollbook_registry.discovery.snapshots.snapshots import SnapshotManager
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.leases import LeaseKind, LeaseWrite
 from rollbook_registry.naming.quotas import Quotas
-from rollbook_registry.naming.state.lease_table import ExpiryTimings
+from rollbook_registry.naming.timeouts import ExpiryTimings
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.store import SqliteStore
 
@@ -98,9 +98,9 @@ def _make_catalog(per_lease: int) -> Catalog:
     catalog = Catalog(ExpiryTimings(), Quotas(max_instances=2 * INSTANCES))
     for lease in range(INSTANCES // per_lease):
         id_ = LeaseId(f"lease-{lease}")
-        catalog.attach_lease(id_, kind=LeaseKind.SESSION, term=0, holder=catalog, now=0.0)
+        catalog.registrations.attach_lease(id_, kind=LeaseKind.SESSION, term=0, holder=catalog, now=0.0)
         entries = [_entry(lease * per_lease + n) for n in range(per_lease)]
-        catalog.register_entries(id_, entries, 0.0)
+        catalog.registrations.register_entries(id_, entries, 0.0)
         catalog.take_events()
     return catalog
 
@@ -131,7 +131,7 @@ async def _snapshot_rows(directory: Path, per_lease: int, options: Options) -> l
     for _ in range(options.rounds):
         longest = 0.0
         slices = snapshot_format.encode_snapshot(
-            header, leases=catalog.split_lease_writes(snapshot_format.MAX_SLICE_RECORDS), pods=[]
+            header, leases=catalog.leases.split_lease_writes(snapshot_format.MAX_SLICE_RECORDS), pods=[]
         )
         while True:
             began = time.thread_time()
@@ -139,7 +139,7 @@ async def _snapshot_rows(directory: Path, per_lease: int, options: Options) -> l
                 break
             longest = max(longest, time.thread_time() - began)
         figures.setdefault("slice", []).append(longest * 1000)
-        saving = make_manager(lambda: catalog.split_lease_writes(snapshot_format.MAX_SLICE_RECORDS))
+        saving = make_manager(lambda: catalog.leases.split_lease_writes(snapshot_format.MAX_SLICE_RECORDS))
         await saving.load_state()
         began = time.perf_counter()
         await saving.save_snapshot()

@@ -334,8 +334,8 @@ class RegistryServer:
             interval=settings.snapshot_interval,
             boot=registry.boot,
             ordinal=registry.catalog.ordinal,
-            leases=lambda: registry.catalog.split_lease_writes(MAX_SLICE_RECORDS),
-            pods=lambda: registry.catalog.pod_records(registry.now()),
+            leases=lambda: registry.catalog.leases.split_lease_writes(MAX_SLICE_RECORDS),
+            pods=lambda: registry.catalog.pods.iterate_pod_records(registry.now()),
             wall=time.time,
             positions=lambda: self.replication.positions_to_save() if self.replication is not None else {},
             count_event=lambda event: registry.metrics.snapshots.labels(event.value).inc(),
@@ -348,7 +348,7 @@ class RegistryServer:
         if settings.peers:
             self._set_up_replication(saved)
         else:
-            registry.apply(lambda c, now: c.restore_leases(saved.writes, saved.pods, now))
+            registry.apply(lambda c, now: c.restoration.restore_leases(saved.writes, saved.pods, now))
         for event_type in (LeaseWritten, PodsEnded):
             registry.listeners[event_type].append(snapshots.record_catalog_event)
         # Snapshots also include leases owned by other replicas, and changes to those leases do not produce
@@ -409,10 +409,12 @@ class RegistryServer:
         metrics.instances.set_function(lambda: self._checker.checked_instances)
         self.instance_checks.start(self._checker)
         self._unverified_checks = UnverifiedInstanceChecker(
-            registry.catalog.unverified_entries,
+            registry.catalog.operators.unverified_entries,
             check=msgspec.structs.replace(settings.default_check, type="tcp"),
             probe=prober.probe_target,
-            report=lambda reachable: registry.apply(lambda c, now: c.apply_reachability(reachable, now)),
+            report=lambda reachable: registry.apply(
+                lambda c, now: c.operators.apply_reachability(reachable, now)
+            ),
             metrics=metrics,
             clock=registry.now,
             rng=random.random,

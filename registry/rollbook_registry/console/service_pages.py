@@ -46,7 +46,7 @@ from rollbook_registry.console.views.service_list import (
     list_services,
 )
 from rollbook_registry.console.views.subscribers import MAX_SUBSCRIBERS
-from rollbook_registry.naming.explanations import REMOVAL_REASONS
+from rollbook_registry.naming.event_history import REMOVAL_REASONS
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
 from rollbook_registry.runtime.pacing import run_paced
 
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.overview import Overview
     from rollbook_registry.discovery.subscriptions.progress import SubscriberReport
-    from rollbook_registry.naming.explanations import PastEvent
+    from rollbook_registry.naming.event_history import PastEvent
 
 SERVICE_PATH = "/console/services/{namespace}/{group}/{service}"
 

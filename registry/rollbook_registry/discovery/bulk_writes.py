@@ -44,7 +44,7 @@ def register_in_steps(
     check_holder: Callable[[], object],
     on_accepted: Callable[[], None] = lambda: None,
 ) -> Steps[int]:
-    """Register entries as :meth:`.Catalog.register_entries` does, and return the lease's term.
+    """Register entries as :meth:`.RegistrationCommands.register_entries` does, and return the term.
 
     ``check_holder`` must raise a ``Problem`` if the client no longer holds the lease. Losing the lease is the
     only error that can occur after ``on_accepted`` has been called.
@@ -54,23 +54,23 @@ def register_in_steps(
     demands: list[Demand] = []
     outstanding: Demand = Counter()
     for part in parts:
-        demands.append(catalog.measure_demand(lease, part, counted))
+        demands.append(catalog.quotas.measure_demand(lease, part, counted))
         outstanding.update(demands[-1])
         yield
     check_holder()
-    registry.apply(lambda c, now: c.check_bulk_registration(lease, entries, outstanding, now))
+    registry.apply(lambda c, now: c.registrations.check_bulk_registration(lease, entries, outstanding, now))
     on_accepted()
     term = 0
-    catalog.reserve_quotas(outstanding)
+    catalog.quotas.reserve_quotas(outstanding)
     try:
         for part, demand in zip(parts, demands, strict=True):
             yield
             check_holder()
             term = registry.apply(_make_registration(lease, part))
-            catalog.release_quotas(demand)
+            catalog.quotas.release_quotas(demand)
             outstanding.subtract(demand)
     finally:
-        catalog.release_quotas(outstanding)
+        catalog.quotas.release_quotas(outstanding)
     return term
 
 
@@ -92,18 +92,18 @@ def release_soon(registry: Registry, lease: LeaseId, reason: EventReason) -> Non
     """End a lease whose client has left. A large lease is emptied in the background first."""
     known = registry.catalog.get_lease(lease)
     if known is None or len(known.entries) <= MAX_ENTRIES_AT_ONCE:
-        registry.apply(lambda c, now: c.release_lease(lease, now, reason))
+        registry.apply(lambda c, now: c.registrations.release_lease(lease, now, reason))
         return
     for part in split_into_steps(list(known.entries)):
         registry.defer_command(_make_removal(lease, part, reason), entries=0)
-    registry.defer_command(lambda c, now: c.release_lease(lease, now, reason), entries=0)
+    registry.defer_command(lambda c, now: c.registrations.release_lease(lease, now, reason), entries=0)
 
 
 def _make_registration(lease: LeaseId, entries: Sequence[Entry]) -> Callable[[Catalog, float], int]:
-    return lambda c, now: c.register_accepted_entries(lease, entries, now)
+    return lambda c, now: c.registrations.register_accepted_entries(lease, entries, now)
 
 
 def _make_removal(
     lease: LeaseId, refs: Sequence[EntryRef], reason: EventReason
 ) -> Callable[[Catalog, float], None]:
-    return lambda c, now: c.deregister_entries(lease, refs, now, reason)
+    return lambda c, now: c.registrations.deregister_entries(lease, refs, now, reason)

@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
     from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.expiry import SelfPreservation
-    from rollbook_registry.naming.explanations import DriftKind
+    from rollbook_registry.naming.drift import DriftKind
     from rollbook_registry.naming.outages import OutageTracker
+    from rollbook_registry.naming.self_preservation import SelfPreservation
     from rollbook_registry.naming.services import ServiceIndex
 
 MAX_NAMESPACES: Final = 100

@@ -77,12 +77,12 @@ class RecordWriter:
         demand: Demand = Counter()
         keys, counted = set(services), set[object]()
         for part in split_into_steps(entries):
-            demand.update(self._catalog.measure_demand(PERSISTENT_LEASE_ID, part, counted))
+            demand.update(self._catalog.quotas.measure_demand(PERSISTENT_LEASE_ID, part, counted))
             keys.update(entry.service_key for entry in part)
             yield
-        with self._catalog.use_namespace_quotas(namespaces):
-            self._catalog.check_demand(demand, trusted=trusted)
-            self._catalog.check_service_limits(keys, trusted=trusted)
+        with self._catalog.quotas.use_namespace_quotas(namespaces):
+            self._catalog.quotas.check_demand(demand, trusted=trusted)
+            self._catalog.quotas.check_service_limits(keys, trusted=trusted)
 
     # --- persistent instances --------------------------------------------------------------------------
 
@@ -94,7 +94,7 @@ class RecordWriter:
         ref = entry.ref
         self._check_may_change(self.find_persistent_instance(ref))
         instance = msgspec.structs.replace(instance, made_by=self._current_creator())
-        self._catalog.check_instance_limits(
+        self._catalog.quotas.check_instance_limits(
             PERSISTENT_LEASE_ID, [*self._pending_instances.values(), entry], trusted=_may_use_reserved_quota()
         )
         self._pending_instances[ref] = entry
@@ -223,11 +223,13 @@ class RecordWriter:
 
     def _check_settings_limits(self, key: ServiceKey, settings: ServiceSettings) -> None:
         check_metadata(settings.metadata)
-        self._catalog.check_settings_limits(key, settings, trusted=_may_use_reserved_quota())
+        self._catalog.quotas.check_settings_limits(key, settings, trusted=_may_use_reserved_quota())
 
     @contextlib.contextmanager
     def _reserve_service_quota(self, key: ServiceKey) -> Iterator[None]:
-        self._catalog.check_service_limits([*self._pending_services, key], trusted=_may_use_reserved_quota())
+        self._catalog.quotas.check_service_limits(
+            [*self._pending_services, key], trusted=_may_use_reserved_quota()
+        )
         self._pending_services[key] = None
         try:
             yield

@@ -21,8 +21,9 @@ from rollbook.errors import Problem
 from rollbook_common.program.wording import format_count
 from rollbook_registry.discovery.metrics import DiscoveryMetrics, add_catalog_metrics
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
-from rollbook_registry.naming import explanations
+from rollbook_registry.naming import drift
 from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.event_history import EventHistory
 from rollbook_registry.naming.events import (
     EntryEvent,
     EventReason,
@@ -34,11 +35,11 @@ from rollbook_registry.naming.events import (
     ServiceChanged,
     ServiceRemoved,
 )
-from rollbook_registry.naming.expiry import LeaseExpiry, SelfPreservation, SelfPreservationLimits
-from rollbook_registry.naming.explanations import EventHistory
+from rollbook_registry.naming.expiry import LeaseExpiry
 from rollbook_registry.naming.health_history import HealthHistory
 from rollbook_registry.naming.outages import LOSS_REASONS, OutageTracker
-from rollbook_registry.naming.state.lease_table import ExpiryTimings
+from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
+from rollbook_registry.naming.timeouts import ExpiryTimings
 from rollbook_registry.naming.timer_wheel import TimerWheel
 from rollbook_registry.runtime.metrics import MetricsRegistry
 
@@ -144,7 +145,7 @@ class Registry:
         self._stall_free_clock = StallAwareClock(self._started, max_step=max(1.0, 4 * settings.expiry_tick))
         self._latest_now = self._started
         self.expiry = LeaseExpiry(
-            self.catalog,
+            self.catalog.expiry,
             TimerWheel(self._started, tick=settings.expiry_tick),
             SelfPreservation(
                 SelfPreservationLimits(
@@ -208,7 +209,7 @@ class Registry:
         return [
             *self.history.containers(),
             *self.health_history.containers(),
-            *self.catalog.ended_containers(),
+            *self.catalog.ended_leases.ended_containers(),
         ]
 
     def apply(self, command: Callable[[Catalog, float], T]) -> T:
@@ -218,21 +219,21 @@ class Registry:
             self._dispatch_events()
 
     def register_http_instance(self, lease: LeaseId, entry: Entry, *, interned: bool = False) -> int:
-        """Call :meth:`.Catalog.register_http_instance` without the closure that :meth:`apply` would need."""
+        """Call :meth:`.HttpInstanceCommands.register_http_instance` without a closure for :meth:`apply`."""
         try:
-            return self.catalog.register_http_instance(
+            return self.catalog.http_instances.register_http_instance(
                 lease, entry, term=0, now=self.now(), interned=interned
             )
         finally:
             self._dispatch_events()
 
     def deregister_http_instance(self, lease: LeaseId, ref: EntryRef, reply: T) -> Awaitable[T] | None:
-        """Call :meth:`.Catalog.deregister_single_entry`, returning ``None`` if it removed nothing.
+        """Call :meth:`.SingleEntryCommands.deregister_single_entry`, returning ``None`` if it does not apply.
 
         Otherwise, return an awaitable that resolves to ``reply`` once the removal is journaled. Deferring the
         write lets all removals from one event loop iteration share it.
         """
-        if not self.catalog.deregister_single_entry(lease, ref, self.now()):
+        if not self.catalog.single_entries.deregister_single_entry(lease, ref, self.now()):
             return None
         self._dispatch_events(commit=False)
         return self._commit_and_return(reply)
@@ -242,14 +243,12 @@ class Registry:
             flush()
         return reply
 
-    def count_drift(self) -> dict[explanations.DriftKind, int]:
-        return explanations.count_drifting_pods(
-            self.catalog, self.now(), stuck_after=self.settings.stuck_after
-        )
+    def count_drift(self) -> dict[drift.DriftKind, int]:
+        return drift.count_drifting_pods(self.catalog, self.now(), stuck_after=self.settings.stuck_after)
 
     def record_http_heartbeat(self, lease: LeaseId, ref: EntryRef, *, term: int) -> None:
         if self.other_replicas is None:
-            self.apply(lambda c, now: c.renew_http_instance(lease, ref, term=term, now=now))
+            self.apply(lambda c, now: c.http_instances.renew_http_instance(lease, ref, term=term, now=now))
         else:
             self.other_replicas.handle_http_heartbeat(lease, ref, term)
 

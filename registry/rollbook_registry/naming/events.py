@@ -17,6 +17,8 @@ from rollbook_registry.naming.leases import LeaseWrite, PodRecord
 
 
 class EventReason(StrEnum):
+    """Why an entry or a lease changed. Add reasons that indicate a failure to ``outages.LOSS_REASONS``."""
+
     REGISTERED = "registered"
     UPDATED = "updated"
     DEREGISTERED = "deregistered"

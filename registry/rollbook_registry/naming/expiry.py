@@ -4,37 +4,53 @@
 and ``find_overdue_leases`` filters out those that have been renewed since. ``SelfPreservation`` then limits
 how many of the rest can expire, and ``expire_leases`` removes their entries.
 
-Self-preservation is modeled on Eureka's ``AbstractInstanceRegistry.evict``. When many leases miss their
-heartbeats together, the registry or the network is probably at fault, so only a fraction of the leases can
-expire in each window. They are chosen at random so that no service is emptied ahead of the others. Explicit
-deregistrations and pods that are confirmed gone do not count toward this budget. Unlike in Eureka, each
-window starts with a fresh budget, so self-preservation cannot get stuck (Netflix/eureka#1067, #1073, #1247).
+The wheel stores one deadline per lease, and heartbeats never touch it. Instead, when a deadline passes, the
+next one is computed from the lease's last heartbeat.
 """
 
 from __future__ import annotations
 
-import dataclasses
-import math
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
-from rollbook_registry.naming.events import EventReason, InstanceRegistered, LeaseDeadline
-from rollbook_registry.naming.state.lease_table import CatalogState
+from rollbook_registry.naming.events import (
+    Event,
+    EventReason,
+    InstanceRegistered,
+    LeaseChanged,
+    LeaseDeadline,
+)
 
 if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Iterator
 
     from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.events import LeaseChanged
     from rollbook_registry.naming.leases import Lease
+    from rollbook_registry.naming.self_preservation import SelfPreservation
+    from rollbook_registry.naming.state.entry_table import EntryTable
+    from rollbook_registry.naming.state.lease_table import LeaseTable
+    from rollbook_registry.naming.timeouts import ExpiryTimings
     from rollbook_registry.naming.timer_wheel import TimerWheel
 
 ENTRIES_PER_STEP: Final = 256
 """Batch size that keeps each expiry step to a few milliseconds, even if every entry is removed."""
 
 
-class ExpiryCommands(CatalogState):
+class ExpiryCommands:
     """Catalog commands that handle missed heartbeats."""
+
+    def __init__(
+        self, timings: ExpiryTimings, events: list[Event], entries: EntryTable, leases: LeaseTable
+    ) -> None:
+        self._timings = timings
+        self._events = events
+        self._entries = entries
+        self._leases = leases
+        self.get_lease = leases.by_id.get
+        self._http_silence_factor = 1.0
+
+    def set_http_silence_factor(self, factor: float) -> None:
+        """Scale the timeouts of plain HTTP clients, whose heartbeats may be going to an unreachable peer."""
+        self._http_silence_factor = factor
 
     def find_overdue_leases(self, ids: Iterable[LeaseId], now: float) -> list[LeaseId]:
         """Return the leases that have entries due for removal.
@@ -53,13 +69,13 @@ class ExpiryCommands(CatalogState):
                 # This is the common case: the lease was renewed after its timer was set.
                 lease.protected = False
                 # An extended timeout can be revoked at any time, so keep checking at the normal interval.
-                next_check = deadline if silence_factor == 1.0 else now + self.timings.unhealthy_after
+                next_check = deadline if silence_factor == 1.0 else now + self._timings.unhealthy_after
                 self._events.append(LeaseDeadline(id_, min(deadline, next_check)))
             elif lease.has_overdue_entry(now, silence_factor):
                 overdue.append(id_)
             else:
                 self._expire_lease(lease, now, remove=False)
-        self._commit_command(now)
+        self._leases.commit_command(now)
         return overdue
 
     def expire_leases(self, ids: Iterable[LeaseId], now: float, *, remove: bool = True) -> None:
@@ -68,21 +84,26 @@ class ExpiryCommands(CatalogState):
             lease = self._expirable_lease(id_)
             if lease is not None:
                 self._expire_lease(lease, now, remove=remove)
-        self._commit_command(now)
+        self._leases.commit_command(now)
 
     def is_lease_overdue(self, id_: LeaseId, now: float) -> bool:
-        lease = self._leases.get(id_)
-        return lease is not None and lease.origin == self.ordinal and lease.has_overdue_entry(now)
+        lease = self._leases.by_id.get(id_)
+        return lease is not None and lease.origin == self._leases.ordinal and lease.has_overdue_entry(now)
 
     def count_expirable_leases(self) -> int:
-        own = self.ordinal
-        return len([o for o in self._leases.values() if o.has_entries and o.origin == own and o.expires])
+        own = self._leases.ordinal
+        return len(
+            [o for o in self._leases.by_id.values() if o.has_entries and o.origin == own and o.expires]
+        )
 
     def _expirable_lease(self, id_: LeaseId) -> Lease | None:
-        lease = self._leases.get(id_)
-        if lease is None or lease.origin != self.ordinal or lease.orphan:
+        lease = self._leases.by_id.get(id_)
+        if lease is None or lease.origin != self._leases.ordinal or lease.orphan:
             return None
         return lease if lease.expires and lease.has_entries else None
+
+    def _silence_factor_of(self, lease: Lease) -> float:
+        return self._http_silence_factor if lease.kind.is_http else 1.0
 
     def _expire_lease(self, lease: Lease, now: float, *, remove: bool) -> None:
         rest = []
@@ -91,98 +112,28 @@ class ExpiryCommands(CatalogState):
             silence = (now - lease.last_heartbeat_of(lease_entry)) / silence_factor
             overdue = silence >= lease_entry.remove_after
             if overdue and remove:
-                self._remove_lease_entry(lease, lease_entry, EventReason.EXPIRED, now)
+                self._entries.remove_lease_entry(lease, lease_entry, EventReason.EXPIRED, now)
                 continue
             if not lease_entry.silent and silence >= lease_entry.silence_limit:
                 lease_entry.silent = True
                 lease.silent_count += 1
-                self._record_entry_change(lease, lease_entry, EventReason.SILENT)
+                self._entries.record_entry_change(lease, lease_entry, EventReason.SILENT)
             if not overdue:
                 rest.append(lease_entry)
             elif not lease.protected:
-                self._record_entry_event(lease_entry, EventReason.PROTECTED)
+                self._entries.record_entry_event(lease_entry, EventReason.PROTECTED)
         lease.protected = len(rest) < len(lease.entries)
         if not lease.has_entries:
-            self._remove_lease(lease, EventReason.EXPIRED, now)
+            self._leases.remove_lease(lease, EventReason.EXPIRED, now)
         # Protected entries need no timer, because they are rechecked when the self-preservation window ends.
-        self._schedule_expiry(lease, rest)
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class SelfPreservationLimits:
-    """Each ``window``, up to ``share`` of all leases or ``floor`` leases can expire, whichever is more."""
-
-    share: float = 0.15
-    floor: int = 20
-    window: float = 60.0
-
-
-class ExpiryDecision(NamedTuple):
-    expired: list[LeaseId]
-    kept: list[LeaseId]
-
-
-class SelfPreservation:
-    def __init__(self, limits: SelfPreservationLimits, rng: random.Random) -> None:
-        self._limits = limits
-        self._rng = rng
-        self._window_end: float | None = None
-        self._lease_count = 0
-        self._expired_count = 0
-        self._kept: dict[LeaseId, None] = {}
-
-    @property
-    def kept_count(self) -> int:
-        return len(self._kept)
-
-    @property
-    def active(self) -> bool:
-        return bool(self._kept)
-
-    def leases_to_recheck(self, now: float) -> list[LeaseId]:
-        return list(self._kept) if self._is_window_over(now) else []
-
-    def select_expired_leases(
-        self, overdue: Sequence[LeaseId], *, count_leases: Callable[[], int], now: float
-    ) -> ExpiryDecision:
-        """Choose which overdue leases expire now. ``count_leases`` must include the overdue leases."""
-        if self._is_window_over(now):
-            self._window_end = now + self._limits.window
-            lease_count = self._lease_count = count_leases()
-            self._expired_count = 0
-            self._kept = {}
-            budget = self._remaining_budget(len(overdue), lambda: lease_count)
-        else:
-            budget = self._remaining_budget(len(overdue), count_leases)
-        expired, kept = list(overdue), []
-        if len(expired) > budget:
-            chosen = set(self._rng.sample(range(len(overdue)), budget))
-            expired = [lease for n, lease in enumerate(overdue) if n in chosen]
-            kept = [lease for n, lease in enumerate(overdue) if n not in chosen]
-        self._expired_count += len(expired)
-        self._kept.update(dict.fromkeys(kept))
-        return ExpiryDecision(expired, kept)
-
-    def _is_window_over(self, now: float) -> bool:
-        return self._window_end is None or now >= self._window_end
-
-    def _remaining_budget(self, wanted: int, count_leases: Callable[[], int]) -> int:
-        if self._limits.share >= 1:
-            return wanted
-        left = self._limits.floor - self._expired_count
-        if left < wanted:
-            # Leases that ended for other reasons during this window are known to be gone, so exclude them
-            # from the total on which the budget is based.
-            base = min(self._lease_count, count_leases() + self._expired_count)
-            left = max(left, math.floor(self._limits.share * base) - self._expired_count)
-        return max(0, left)
+        self._leases.schedule_expiry(lease, rest)
 
 
 class LeaseExpiry:
     def __init__(
-        self, catalog: ExpiryCommands, timers: TimerWheel[LeaseId], self_preservation: SelfPreservation
+        self, commands: ExpiryCommands, timers: TimerWheel[LeaseId], self_preservation: SelfPreservation
     ) -> None:
-        self._catalog = catalog
+        self._commands = commands
         self._timers = timers
         self.self_preservation = self_preservation
 
@@ -191,32 +142,32 @@ class LeaseExpiry:
 
     def cancel_lease_check(self, change: LeaseChanged) -> None:
         """Cancel the timer of an ended lease, which could otherwise occupy memory for up to a day."""
-        if self._catalog.get_lease(change.lease) is None:
+        if self._commands.get_lease(change.lease) is None:
             self._timers.cancel_key(change.lease)
 
     def expiry_steps(self, now: float) -> Iterator[None]:
         """Expire the leases that are due, yielding between batches so that other tasks can run."""
-        catalog, self_preservation = self._catalog, self.self_preservation
+        commands, self_preservation = self._commands, self.self_preservation
         kept_before = self_preservation.leases_to_recheck(now)
         overdue: dict[LeaseId, None] = {}
         for leases in self._split_leases(kept_before):
-            overdue.update((lease, None) for lease in leases if catalog.is_lease_overdue(lease, now))
+            overdue.update((lease, None) for lease in leases if commands.is_lease_overdue(lease, now))
             yield
         for leases in self._split_leases(self._timers.pop_due_keys(now)):
-            overdue.update(dict.fromkeys(catalog.find_overdue_leases(leases, now)))
+            overdue.update(dict.fromkeys(commands.find_overdue_leases(leases, now)))
             yield
         if not overdue and not kept_before:
             return
         # Check again, because heartbeats may have arrived between the steps.
-        silent = catalog.find_overdue_leases(overdue, now)
+        silent = commands.find_overdue_leases(overdue, now)
         decision = self_preservation.select_expired_leases(
-            silent, count_leases=catalog.count_expirable_leases, now=now
+            silent, count_leases=commands.count_expirable_leases, now=now
         )
         for leases in self._split_leases(decision.expired):
-            catalog.expire_leases(leases, now)
+            commands.expire_leases(leases, now)
             yield
         for leases in self._split_leases(decision.kept):
-            catalog.expire_leases(leases, now, remove=False)
+            commands.expire_leases(leases, now, remove=False)
             yield
 
     def _split_leases(self, leases: Iterable[LeaseId]) -> Iterator[list[LeaseId]]:
@@ -224,7 +175,7 @@ class LeaseExpiry:
         step: list[LeaseId] = []
         size = 0
         for id_ in leases:
-            lease = self._catalog.get_lease(id_)
+            lease = self._commands.get_lease(id_)
             step.append(id_)
             size += len(lease.entries) if lease is not None else 1
             if size >= ENTRIES_PER_STEP:

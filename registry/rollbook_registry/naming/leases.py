@@ -3,6 +3,9 @@
 Only the replica that owns a lease, its *origin*, can modify it. Each change reaches other replicas and
 snapshots as a ``LeaseWrite`` with the version ``(term, n)``. Writes do not include heartbeat times, so a
 lease receives a full new timeout after a takeover or a restart.
+
+Health check results for persistent instances are entries of an internal lease, ``checker/ORDINAL``, so
+merging, snapshots, and replication handle them like other entries.
 """
 
 from __future__ import annotations

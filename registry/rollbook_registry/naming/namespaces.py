@@ -10,12 +10,12 @@ from rollbook_registry.naming.services import NamespaceUsage
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.naming.state.lease_table import CatalogState
 
 
 def find_namespaces(
-    catalog: CatalogState, with_configs: Iterable[str], can_read: ServiceFilter = any_service
+    catalog: Catalog, with_configs: Iterable[str], can_read: ServiceFilter = any_service
 ) -> set[str]:
     """Return the namespaces that have a record or contain anything that the client can read.
 
@@ -38,7 +38,7 @@ def find_namespaces(
     return {*records.namespaces, *with_services, *with_overrides, *with_configs}
 
 
-def count_readable_usage(catalog: CatalogState, namespace: str, can_read: ServiceFilter) -> NamespaceUsage:
+def count_readable_usage(catalog: Catalog, namespace: str, can_read: ServiceFilter) -> NamespaceUsage:
     """Count the services in a namespace that the client can read, and their instances."""
     if can_read is any_service:
         return catalog.services.namespace_usage(namespace)

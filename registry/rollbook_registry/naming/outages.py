@@ -25,8 +25,8 @@ from rollbook_registry.naming.service_filter import any_service
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
+    from rollbook_registry.naming.event_history import EventHistory
     from rollbook_registry.naming.events import EntryEvent, Event
-    from rollbook_registry.naming.explanations import EventHistory
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.services import Service, ServiceIndex
 

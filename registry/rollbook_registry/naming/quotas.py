@@ -13,30 +13,31 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
-from rollbook.model import limits
-from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID
+from rollbook.model import Entry, limits
+from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID, LeaseEntry
 from rollbook_registry.naming.merge import group_key
 from rollbook_registry.naming.services import (
     METADATA_PAIR_BYTES,
     WIDE_CHARACTER_BYTES,
+    ServiceIndex,
     metadata_size,
     settings_size,
 )
-from rollbook_registry.naming.state.lease_table import CatalogState
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
 
-    from rollbook.model import Entry
     from rollbook.model.identifiers import LeaseId, ServiceKey
     from rollbook.model.records import ServiceSettings
-    from rollbook_registry.naming.leases import LeaseEntry
+    from rollbook_registry.naming.durable_records import DurableRecords
     from rollbook_registry.naming.record_kinds import Namespace
-    from rollbook_registry.naming.state.lease_table import ExpiryTimings
+    from rollbook_registry.naming.state.entry_groups import EntryGroups
+    from rollbook_registry.naming.state.lease_table import LeaseTable
 
 _MAX_INSTANCE_METADATA: Final = (
     limits.MAX_METADATA_BYTES * WIDE_CHARACTER_BYTES + limits.MAX_METADATA_PAIRS * METADATA_PAIR_BYTES
 )
+
 _METADATA_FLAG: Final = "--max-metadata-bytes"
 _SHARE_FLAG: Final = "--ownerless-share"
 
@@ -64,7 +65,7 @@ class Quotas:
     ownerless_share: float = 1.0
 
 
-class QuotaCommands(CatalogState):
+class QuotaChecks:
     """Quota checks that run before a write.
 
     A failed check raises 429 ``limit_reached`` with a message that names the limit and its setting. Pass
@@ -73,14 +74,17 @@ class QuotaCommands(CatalogState):
 
     def __init__(
         self,
-        timings: ExpiryTimings,
-        quotas: Quotas | None = None,
-        *,
-        ordinal: int = 0,
-        has_replicas: bool = True,
+        limits: Quotas,
+        services: ServiceIndex,
+        groups: EntryGroups,
+        durable_records: DurableRecords,
+        leases: LeaseTable,
     ) -> None:
-        super().__init__(timings, ordinal=ordinal, has_replicas=has_replicas)
-        self.quotas = quotas or Quotas()
+        self._services = services
+        self._groups = groups
+        self._durable_records = durable_records
+        self._leases = leases
+        self.limits = limits
         self._reserved: Demand = Counter()
 
     def check_instance_limits(
@@ -118,15 +122,15 @@ class QuotaCommands(CatalogState):
                 count_once((key, entry.ip, entry.port, entry.owner), _INSTANCES, in_namespace)
             else:
                 count_once(entry.ref, _INSTANCES, in_namespace, _PODLESS_INSTANCES)
-            if self.services.get(key) is None:
+            if self._services.get(key) is None:
                 count_once(key, _SERVICES, ("services", entry.namespace))
                 if not entry.owner:
                     count_once((_PODLESS_SERVICES, key), _PODLESS_SERVICES)
         return demand
 
     def check_demand(self, demand: Demand, *, trusted: bool = False) -> None:
-        services, totals, quotas = self.services, self.services.totals, self.quotas
-        in_settings, share = self.durable_records.service_metadata_size, quotas.ownerless_share
+        services, totals, quotas = self._services, self._services.totals, self.limits
+        in_settings, share = self._durable_records.service_metadata_size, quotas.ownerless_share
 
         def check(resource: tuple[str, str], used: int, limit: float, setting: str = "") -> None:
             current = used + self._reserved[resource]
@@ -148,7 +152,7 @@ class QuotaCommands(CatalogState):
         check(_INSTANCES, services.instance_count, quotas.max_instances)
         check(_SERVICES, len(services), quotas.max_services)
         for namespace in dict.fromkeys(namespace for _, namespace in demand if namespace):
-            record = self.durable_records.namespaces.get(namespace)
+            record = self._durable_records.namespaces.get(namespace)
             if record is None:
                 continue
             usage = services.namespace_usage(namespace)
@@ -166,7 +170,7 @@ class QuotaCommands(CatalogState):
 
     def check_service_limits(self, keys: Iterable[ServiceKey], *, trusted: bool = False) -> None:
         """Check that there is room to create these services without instances."""
-        new = [key for key in dict.fromkeys(keys) if self.services.get(key) is None]
+        new = [key for key in dict.fromkeys(keys) if self._services.get(key) is None]
         demand: Demand = Counter(("services", key.namespace) for key in new)
         demand[_SERVICES] = demand[_PODLESS_SERVICES] = len(new)
         # Report the overall limit in preference to the share.
@@ -176,7 +180,7 @@ class QuotaCommands(CatalogState):
     def check_settings_limits(
         self, key: ServiceKey, settings: ServiceSettings, *, trusted: bool = False
     ) -> None:
-        known = self.durable_records.service_settings.get(key)
+        known = self._durable_records.service_settings.get(key)
         more = max(0, settings_size(settings) - settings_size(known))
         self.check_demand(Counter({_METADATA: more, _PODLESS_METADATA: more}), trusted=trusted)
 
@@ -186,19 +190,19 @@ class QuotaCommands(CatalogState):
 
         The block must not await anything, or other requests would be checked against these quotas.
         """
-        stored = self.durable_records.namespaces
-        self.durable_records.namespaces = {**stored, **namespaces}
+        stored = self._durable_records.namespaces
+        self._durable_records.namespaces = {**stored, **namespaces}
         try:
             yield
         finally:
-            self.durable_records.namespaces = stored
+            self._durable_records.namespaces = stored
 
     def _has_room_for_new(self, entries: Collection[Entry]) -> bool:
         """Return whether the entries would fit even if each were a new instance of a new service."""
-        new, quotas, services = len(entries), self.quotas, self.services
+        new, quotas, services = len(entries), self.limits, self._services
         totals, share = services.totals, quotas.ownerless_share
-        metadata = self.durable_records.service_metadata_size + new * _MAX_INSTANCE_METADATA
-        namespaces = self.durable_records.namespaces
+        metadata = self._durable_records.service_metadata_size + new * _MAX_INSTANCE_METADATA
+        namespaces = self._durable_records.namespaces
         return (
             totals.metadata + metadata <= quotas.max_metadata
             and services.instance_count + new <= quotas.max_instances
@@ -215,7 +219,7 @@ class QuotaCommands(CatalogState):
         )
 
     def _metadata_growth(self, entry: Entry) -> int:
-        service = self.services.get(entry.service_key)
+        service = self._services.get(entry.service_key)
         listed = service.instances.get(entry.ref.key) if service is not None else None
         if listed is None or listed.metadata == entry.metadata:
             return 0
@@ -223,7 +227,7 @@ class QuotaCommands(CatalogState):
 
     def _is_known_instance(self, id_: LeaseId, entry: Entry) -> bool:
         """Return whether the instance already counts toward the quotas."""
-        group = self.groups.get(group_key(entry.ref))
+        group = self._groups.get(group_key(entry.ref))
         if group is None:
             return False
         if entry.owner:
@@ -233,13 +237,13 @@ class QuotaCommands(CatalogState):
 
     def _is_duplicate_entry(self, id_: LeaseId, entry: Entry) -> bool:
         """Return whether other leases will keep a copy of the entry, so its metadata counts twice."""
-        group = self.groups.get(group_key(entry.ref)) if not entry.owner else None
+        group = self._groups.get(group_key(entry.ref)) if not entry.owner else None
         return group is not None and not any(self._is_replaced_by(id_, other) for other in group.entries)
 
     def _is_replaced_by(self, id_: LeaseId, other: LeaseEntry) -> bool:
         if other.lease == id_:
             return True
-        lease = self._leases[other.lease]
+        lease = self._leases.by_id[other.lease]
         is_abandoned = other.kind.has_connection and lease.holder is None and not lease.attached
         return id_ != PERSISTENT_LEASE_ID and is_abandoned
 

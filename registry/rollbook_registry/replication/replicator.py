@@ -323,7 +323,9 @@ class Replication:
         self._replicate_recorded_writes()
         now = self._registry.now()
         pods = (
-            [record for record in self._registry.catalog.pod_records(now) if record.uid == pod] if pod else []
+            [record for record in self._registry.catalog.pods.iterate_pod_records(now) if record.uid == pod]
+            if pod
+            else []
         )
         remove = self._protocol.barriers.start_barrier(keys, pods, on_acknowledged, now)
         self._schedule_send()

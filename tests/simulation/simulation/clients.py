@@ -124,7 +124,7 @@ class Publisher(Client):
         self.refused = True
 
     def heartbeat(self, process, now: float) -> None:
-        process.catalog.renew_lease(self.lease, term=self.term, down=frozenset(), now=now)
+        process.catalog.registrations.renew_lease(self.lease, term=self.term, down=frozenset(), now=now)
 
     def lose(self) -> None:
         process, self.process = self.process, None
@@ -137,7 +137,9 @@ class Publisher(Client):
             if self.world.now < process.stalled_until:
                 self.world.at(process.stalled_until, self.closed, process)
                 return
-            process.do(lambda p, now: p.catalog.detach_lease(self.lease, self.holder(process), now))
+            process.do(
+                lambda p, now: p.catalog.registrations.detach_lease(self.lease, self.holder(process), now)
+            )
 
     def holder(self, process) -> object:
         return f"{self.name} at {process.boot}"
@@ -162,7 +164,7 @@ class Publisher(Client):
         self.world.note(self.name, "registered at", process.boot, "term", self.term)
 
     def attach(self, process, now: float) -> int:
-        return process.catalog.attach_lease(
+        return process.catalog.registrations.attach_lease(
             self.lease,
             kind=self.kind,
             term=self.term,
@@ -172,7 +174,7 @@ class Publisher(Client):
         ).term
 
     def register(self, process, now: float) -> None:
-        process.catalog.register_entries(self.lease, self.entries, now)
+        process.catalog.registrations.register_entries(self.lease, self.entries, now)
 
     def on_move_requested(self, process) -> None:
         """An isolated replica asks the client to move. The client returns if it finds no other."""
@@ -202,7 +204,9 @@ class Publisher(Client):
         self.alive = False
         self.world.note(self.name, "releases")
         try:
-            process.node.call(self.name, lambda p, now: p.catalog.release_lease(self.lease, now), ready=False)
+            process.node.call(
+                self.name, lambda p, now: p.catalog.registrations.release_lease(self.lease, now), ready=False
+            )
         except Unreachable:
             return
         self.released = True
@@ -238,7 +242,10 @@ class HttpPublisher(Client):
         try:
             if not self.renew_instance(node, lease, entry):
                 node.call(
-                    self.name, lambda p, now: p.catalog.register_http_instance(lease, entry, term=0, now=now)
+                    self.name,
+                    lambda p, now: p.catalog.http_instances.register_http_instance(
+                        lease, entry, term=0, now=now
+                    ),
                 )
                 self.world.note(self.name, "registered", entry.service, "at", node.name)
         except Unreachable:
@@ -282,7 +289,10 @@ class HttpPublisher(Client):
         for entry in self.entries:
             lease, ref = http_lease_id(entry.ref), entry.ref
             try:
-                node.call(self.name, lambda p, now, i=lease, r=ref: p.catalog.deregister_entries(i, [r], now))
+                node.call(
+                    self.name,
+                    lambda p, now, i=lease, r=ref: p.catalog.registrations.deregister_entries(i, [r], now),
+                )
             except Unreachable:
                 return
         self.released = True
@@ -341,8 +351,8 @@ class Operator(Publisher):
         self.world.note(self.name, "has told", process.boot)
 
     def _report_ended_pods(self, process, now: float) -> None:
-        process.catalog.mark_pods_terminating(self.closed_pods, now)
-        process.catalog.fence_pods(self.fenced_pods, now)
+        process.catalog.pod_removal.mark_pods_terminating(self.closed_pods, now)
+        process.catalog.pod_removal.fence_pods(self.fenced_pods, now)
 
     def end_pod(self, uid: str, *, fence: bool) -> None:
         """A pod is terminating or confirmed gone: its entries are removed, and it is closed or fenced."""
@@ -359,7 +369,9 @@ class Operator(Publisher):
             try:
                 process.node.call(
                     self.name,
-                    lambda p, now: p.catalog.deregister_entries(self.lease, [e.ref for e in gone], now),
+                    lambda p, now: p.catalog.registrations.deregister_entries(
+                        self.lease, [e.ref for e in gone], now
+                    ),
                     ready=False,
                 )
             except (Unreachable, Problem):
@@ -369,10 +381,12 @@ class Operator(Publisher):
         """Register the complete list. Missing entries are removed."""
         lease = process.catalog.get_lease(self.lease)
         wanted = {e.ref for e in self.entries}
-        process.catalog.register_entries(self.lease, self.entries, now)
-        process.catalog.deregister_entries(self.lease, [r for r in lease.entries if r not in wanted], now)
+        process.catalog.registrations.register_entries(self.lease, self.entries, now)
+        process.catalog.registrations.deregister_entries(
+            self.lease, [r for r in lease.entries if r not in wanted], now
+        )
         if self.epoch > Operator.epoch:
-            process.catalog.complete_operator_sync(self.lease, now)
+            process.catalog.registrations.complete_operator_sync(self.lease, now)
 
 
 class Subscriber(Client):

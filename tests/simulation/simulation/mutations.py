@@ -61,16 +61,16 @@ def _without_telling_marks(distro: DistroProtocol) -> None:
 def _resurrecting(distro: DistroProtocol) -> None:
     """Leases of terminating or fenced pods are accepted from peers."""
     catalog = distro._catalog
-    replicate = catalog.apply_lease_writes
+    replicate = catalog.replicated_writes.apply_lease_writes
 
     def forgetful(writes, *, origin, now):
-        pods, catalog.pods = catalog.pods, type(catalog.pods)()
+        catalog.replicated_writes._pods = type(catalog.pods)()
         try:
             return replicate(writes, origin=origin, now=now)
         finally:
-            catalog.pods = pods
+            catalog.replicated_writes._pods = catalog.pods
 
-    catalog.apply_lease_writes = forgetful
+    catalog.replicated_writes.apply_lease_writes = forgetful
 
 
 def _hiding_at_once(distro: DistroProtocol) -> None:
@@ -128,25 +128,25 @@ def _without_forwarding(distro: DistroProtocol) -> None:
 
 def _without_orphans(distro: DistroProtocol) -> None:
     """Leases of a lost replica are treated as if it were alive."""
-    distro._catalog.mark_replica_lost = lambda _origin, _now: None
+    distro._catalog.orphans.mark_replica_lost = lambda _origin, _now: None
     distro.orphans._hide_expired_orphans = lambda _now: None
 
 
 def _forgetting_operators(distro: DistroProtocol) -> None:
     """Operators' entries of a lost replica are hidden like all others."""
-    distro._catalog.take_over_operators = lambda _origin, _now: None
+    distro._catalog.orphans.take_over_operators = lambda _origin, _now: None
 
 
 def _ending_what_is_yielded(distro: DistroProtocol) -> None:
     """A lease that moves to another replica ends."""
     catalog = distro._catalog
-    replicate = catalog.apply_lease_writes
+    replicate = catalog.replicated_writes.apply_lease_writes
 
     def end(writes, *, origin, now):
         released = [msgspec.structs.replace(w, reason="released") if w.yielded else w for w in writes]
         return replicate(released, origin=origin, now=now)
 
-    catalog.apply_lease_writes = end
+    catalog.replicated_writes.apply_lease_writes = end
 
 
 def _losing_a_write(distro: DistroProtocol) -> None:
@@ -190,8 +190,8 @@ def _taking_any_record(distro: DistroProtocol) -> None:
                     held.order = 0
         return real(writes, origin=origin, now=now)
 
-    real = catalog.apply_lease_writes
-    catalog.apply_lease_writes = replicate
+    real = catalog.replicated_writes.apply_lease_writes
+    catalog.replicated_writes.apply_lease_writes = replicate
 
 
 def _believing_hearsay(distro: DistroProtocol) -> None:
@@ -208,12 +208,12 @@ def _believing_hearsay(distro: DistroProtocol) -> None:
 
 def _judging_whom_it_sent_on(distro: DistroProtocol) -> None:
     """An isolated replica removes clients that it has redirected."""
-    distro._catalog.suspend_session_expiry = lambda _now: None
+    distro._catalog.orphans.suspend_session_expiry = lambda _now: None
 
 
 def _without_forbearance(distro: DistroProtocol) -> None:
     """Timeouts of plain HTTP clients do not grow while a replica is unreachable."""
-    distro._catalog.set_http_silence_factor = lambda _times: None
+    distro._catalog.expiry.set_http_silence_factor = lambda _times: None
 
 
 def _refusing_the_next_version(distro: DistroProtocol) -> None:

@@ -10,8 +10,9 @@ import msgspec
 from rollbook.clock import StallAwareClock
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import LeaseDeadline, LeaseWritten, PodsEnded, ServiceChanged
-from rollbook_registry.naming.expiry import LeaseExpiry, SelfPreservation, SelfPreservationLimits
-from rollbook_registry.naming.state.lease_table import ExpiryTimings
+from rollbook_registry.naming.expiry import LeaseExpiry
+from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
+from rollbook_registry.naming.timeouts import ExpiryTimings
 from rollbook_registry.naming.timer_wheel import TimerWheel
 from rollbook_registry.replication.core.bootstrap import SavedReplicaState
 from rollbook_registry.replication.core.distro_config import DistroConfig
@@ -65,7 +66,7 @@ class Process:
         protection = SelfPreservation(
             SelfPreservationLimits(floor=1), random.Random(world.rng.getrandbits(32))
         )
-        self.expiry = LeaseExpiry(self.catalog, TimerWheel(now, tick=TICK), protection)
+        self.expiry = LeaseExpiry(self.catalog.expiry, TimerWheel(now, tick=TICK), protection)
         self.distro = node.make(
             ordinal=node.ordinal,
             boot=boot,
@@ -253,10 +254,10 @@ class Node:
     def image(self, process: Process, now: float) -> SavedReplicaState:
         """Return what a snapshot would hold: every lease with its owner, and the pods."""
         catalog = process.catalog
-        ids = [(lease.origin, lease.id) for lease in catalog._leases.values()]
+        ids = [(lease.origin, lease.id) for lease in catalog.leases.by_id.values()]
         return SavedReplicaState(
-            [(origin, catalog.full_lease_write(id_)) for origin, id_ in ids],
-            list(catalog.pod_records(now)),
+            [(origin, catalog.leases.full_lease_write(id_)) for origin, id_ in ids],
+            list(catalog.pods.iterate_pod_records(now)),
             process.distro.anti_entropy.positions_to_save(),
         )
 

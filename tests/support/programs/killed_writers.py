@@ -20,7 +20,7 @@ from rollbook_registry.discovery.snapshots.core.snapshot_format import MAX_SLICE
 from rollbook_registry.discovery.snapshots.snapshots import SnapshotDirectory, SnapshotEvent, SnapshotManager
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.leases import LeaseKind
-from rollbook_registry.naming.state.lease_table import ExpiryTimings
+from rollbook_registry.naming.timeouts import ExpiryTimings
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.store import SqliteStore
 

@@ -21,9 +21,10 @@ from rollbook_registry.naming.events import (
     PodsEnded,
     ServiceChanged,
 )
-from rollbook_registry.naming.expiry import LeaseExpiry, SelfPreservation, SelfPreservationLimits
+from rollbook_registry.naming.expiry import LeaseExpiry
 from rollbook_registry.naming.leases import EntryRecord, LeaseKind, LeaseWrite, PodRecord, http_lease_id
-from rollbook_registry.naming.state.lease_table import ExpiryTimings
+from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
+from rollbook_registry.naming.timeouts import ExpiryTimings
 from rollbook_registry.naming.timer_wheel import TimerWheel
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
@@ -134,7 +135,7 @@ class SimulatedCatalog:
         self.timer_wheel: TimerWheel[LeaseId] = TimerWheel(self.now, tick=TICK)
         # Self-preservation is off by default, because most tests are about one silent client.
         self.protection = SelfPreservation(protected or SelfPreservationLimits(share=1.0), random.Random(1))
-        self.expiry = LeaseExpiry(self.catalog, self.timer_wheel, self.protection)
+        self.expiry = LeaseExpiry(self.catalog.expiry, self.timer_wheel, self.protection)
         self.events: list = []
         self.writes: list[LeaseWrite | PodsEnded] = []
         """Writes for other replicas, in order."""
@@ -185,13 +186,13 @@ class SimulatedCatalog:
         kind = LeaseKind.OPERATOR if operator else kind
         holder = sys.intern(holder or f"session of {lease}")
         return self.do(
-            lambda c, now: c.attach_lease(
+            lambda c, now: c.registrations.attach_lease(
                 LeaseId(lease), kind=kind, term=term, holder=holder, now=now, epoch=epoch
             )
         )
 
     def register(self, lease, *entries):
-        return self.do(lambda c, now: c.register_entries(LeaseId(lease), entries, now))
+        return self.do(lambda c, now: c.registrations.register_entries(LeaseId(lease), entries, now))
 
     def enter(self, lease, *entries, operator=False, epoch=0):
         """Attach if need be, and register."""
@@ -201,65 +202,77 @@ class SimulatedCatalog:
 
     def register_http(self, entry, *, term=0):
         lease = http_lease_id(entry.ref)
-        return self.do(lambda c, now: c.register_http_instance(lease, entry, term=term, now=now))
+        return self.do(
+            lambda c, now: c.http_instances.register_http_instance(lease, entry, term=term, now=now)
+        )
 
     def send_heartbeat(self, lease="a", *, term=None, down=()):
         if term is None:
             known = self.catalog.get_lease(LeaseId(lease))
             term = known.term if known is not None else 0
-        self.do(lambda c, now: c.renew_lease(LeaseId(lease), term=term, down=frozenset(down), now=now))
+        self.do(
+            lambda c, now: c.registrations.renew_lease(
+                LeaseId(lease), term=term, down=frozenset(down), now=now
+            )
+        )
 
     def send_http_heartbeat(self, ref, *, term=0):
         lease = http_lease_id(ref)
-        self.do(lambda c, now: c.renew_http_instance(lease, ref, term=term, now=now))
+        self.do(lambda c, now: c.http_instances.renew_http_instance(lease, ref, term=term, now=now))
 
     def detach(self, lease="a", holder=None, *, sent_away=False):
         holder = sys.intern(holder or f"session of {lease}")
-        self.do(lambda c, now: c.detach_lease(LeaseId(lease), holder, now, redirected=sent_away))
+        self.do(
+            lambda c, now: c.registrations.detach_lease(LeaseId(lease), holder, now, redirected=sent_away)
+        )
 
     def release(self, lease="a"):
-        self.do(lambda c, now: c.release_lease(LeaseId(lease), now))
+        self.do(lambda c, now: c.registrations.release_lease(LeaseId(lease), now))
 
     def deregister(self, lease, *refs):
-        self.do(lambda c, now: c.deregister_entries(LeaseId(lease), refs, now))
+        self.do(lambda c, now: c.registrations.deregister_entries(LeaseId(lease), refs, now))
 
     def close(self, *uids):
-        self.do(lambda c, now: c.mark_pods_terminating(uids, now))
+        self.do(lambda c, now: c.pod_removal.mark_pods_terminating(uids, now))
 
     def fence(self, *pods):
-        self.do(lambda c, now: c.fence_pods(pods, now))
+        self.do(lambda c, now: c.pod_removal.fence_pods(pods, now))
 
     def synced(self, lease):
-        self.do(lambda c, now: c.complete_operator_sync(LeaseId(lease), now))
+        self.do(lambda c, now: c.registrations.complete_operator_sync(LeaseId(lease), now))
 
     def apply_records(self, *changes):
         self.do(lambda c, now: c.apply_durable_records(changes, now))
 
     def delete(self, ref, *, operators=True):
-        return self.do(lambda c, now: c.deregister_from_all(ref, include_operators=operators, now=now))
+        return self.do(
+            lambda c, now: c.registrations.deregister_from_all(ref, include_operators=operators, now=now)
+        )
 
     # --- other replicas ---
 
     def apply_write(self, write: LeaseWrite, origin: int = 1) -> str:
         """Take another replica's write."""
-        (taken,) = self.do(lambda c, now: c.apply_lease_writes([write], origin=origin, now=now))
+        (taken,) = self.do(
+            lambda c, now: c.replicated_writes.apply_lease_writes([write], origin=origin, now=now)
+        )
         return taken.value
 
     def mark(self, *pods: PodRecord) -> None:
-        self.do(lambda c, now: c.apply_pod_records(pods, now))
+        self.do(lambda c, now: c.pod_removal.apply_pod_records(pods, now))
 
     def orphan(self, origin: int = 1) -> None:
-        self.do(lambda c, now: c.mark_replica_lost(origin, now))
+        self.do(lambda c, now: c.orphans.mark_replica_lost(origin, now))
 
     def adopted(self, origin: int = 1) -> None:
-        self.do(lambda c, now: c.mark_replica_back(origin, now))
+        self.do(lambda c, now: c.orphans.mark_replica_back(origin, now))
 
     def forget(self, *ids: str, origin: int = 1) -> None:
-        self.do(lambda c, now: c.hide_leases([LeaseId(i) for i in ids], origin=origin, now=now))
+        self.do(lambda c, now: c.orphans.hide_leases([LeaseId(i) for i in ids], origin=origin, now=now))
 
     def restore(self, disk: Disk) -> None:
         """Start with a disk's contents."""
-        self.do(lambda c, now: c.restore_leases(list(disk.leases.values()), disk.pods(now), now))
+        self.do(lambda c, now: c.restoration.restore_leases(list(disk.leases.values()), disk.pods(now), now))
 
     # --- time ---
 

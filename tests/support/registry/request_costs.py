@@ -173,7 +173,7 @@ class FilledRegistry:
         catalog = self.registry.catalog
         if catalog.get_service(make_service_key("huge")) is not None:
             return
-        catalog.quotas = dataclasses.replace(catalog.quotas, max_instances=400_000)
+        catalog.quotas.limits = dataclasses.replace(catalog.quotas.limits, max_instances=400_000)
         for n in range(self.count(100_000)):
             entry = Entry(service="huge", ip=f"11.{n >> 16}.{n >> 8 & 255}.{n & 255}", port=80)
             self.registry.core.register_http_instance(http_lease_id(entry.ref), entry)

@@ -52,7 +52,7 @@ async def test_registered_instance_is_found_and_picked(registry, subprotocol):
 
 async def test_refused_registration_is_raised_at_the_caller(registry):
     client = await registry.client()
-    registry.core.apply(lambda c, now: c.mark_pods_terminating(["gone"], now))
+    registry.core.apply(lambda c, now: c.pod_removal.mark_pods_terminating(["gone"], now))
     with pytest.raises(Problem) as refused:
         async with client.register(an_entry(), an_entry(81, owner="gone")):
             pytest.fail("it was taken")

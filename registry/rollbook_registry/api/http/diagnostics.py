@@ -18,7 +18,9 @@ from rollbook_registry.api.http.routes import ResponseSpec, Route
 from rollbook_registry.api.http.service_access import find_service_filter
 from rollbook_registry.api.rejections import merge_rejections
 from rollbook_registry.auth.core.identity import Role
-from rollbook_registry.naming.explanations import MAX_EVENTS_PER_SERVICE, explain_instance, find_drifting_pods
+from rollbook_registry.naming.drift import find_drifting_pods
+from rollbook_registry.naming.event_history import MAX_EVENTS_PER_SERVICE
+from rollbook_registry.naming.explanations import explain_instance
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
 from rollbook_registry.runtime.pacing import paced
 
@@ -28,7 +30,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.routes import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.naming.explanations import PastEvent
+    from rollbook_registry.naming.event_history import PastEvent
     from rollbook_registry.replication.replicator import Replication
     from rollbook_registry.storage.core.interface import RecordStore
 
@@ -166,7 +168,7 @@ class DiagnosticsApi:
         found = find_drifting_pods(
             registry.catalog, registry.now(), stuck_after=registry.settings.stuck_after, can_read=can_read
         )
-        report = {"disagreements": found, "operator_connected": registry.catalog.has_operator}
+        report = {"disagreements": found, "operator_connected": registry.catalog.operators.has_operator}
         return await make_large_response(encode_in_parts(report))
 
     async def list_rejections(self, request: web.Request, _: ParameterValues) -> web.Response:

@@ -389,7 +389,7 @@ class InstancesApi:
             if values[DRY_RUN]:
                 self._check_ephemeral(identity, entry, entry.ref)
                 lease = http_lease_id(entry)
-                self._registry.catalog.check_http_instance(lease, entry, self._registry.now())
+                self._registry.catalog.http_instances.check_http_instance(lease, entry, self._registry.now())
                 return web.Response(status=204)
             return self._register_ephemeral(identity, entry).make_aiohttp_response()
         stored = await self._records_api.write_persistent_instance(
@@ -413,7 +413,7 @@ class InstancesApi:
     def _check_ephemeral(self, identity: ClientIdentity, entry: Entry, ref: EntryRef) -> None:
         permissions.check_can_act_for_owner(identity, entry.owner)
         permissions.check_can_register_in_service(identity, entry.service_key, self._namespace_rules)
-        self._registry.catalog.check_not_refused_by_operator(ref)
+        self._registry.catalog.operators.check_not_refused_by_operator(ref)
 
     def _register_ephemeral(self, identity: ClientIdentity, entry: Entry) -> HttpReply:
         ref = entry.ref
@@ -507,8 +507,8 @@ class InstancesApi:
         entry = check_entry(
             msgspec.structs.replace(held.entry, alive=not held.down, **new), least_port=NO_PORT
         )
-        self._registry.catalog.check_not_refused_by_operator(ref)
-        self._registry.apply(lambda c, now: c.register_entries(lease_id, [entry], now))
+        self._registry.catalog.operators.check_not_refused_by_operator(ref)
+        self._registry.apply(lambda c, now: c.registrations.register_entries(lease_id, [entry], now))
         shown = self._registry.catalog.find_instance(ref, lease_id)
         assert shown is not None  # noqa: S101  # the operator allows it, so it must be listed
         return make_json_response(RegistrationResult(instance=shown, term=held.term))
@@ -553,7 +553,7 @@ class InstancesApi:
             permissions.check_can_act_for_owner(identity, ref.owner)
             operators = permissions.can_remove_operator_entries(identity)
             gone = self._registry.apply(
-                lambda c, now: c.deregister_from_all(ref, include_operators=operators, now=now)
+                lambda c, now: c.registrations.deregister_from_all(ref, include_operators=operators, now=now)
             )
             if not gone and ref in self._registry.catalog.durable_records.persistent_instances:
                 await self._records_api.delete_persistent_instance(request, ref)
@@ -576,8 +576,10 @@ class InstancesApi:
 
 def _register_unknown_instance(catalog: Catalog, lease: LeaseId, entry: Entry, now: float) -> None:
     known = catalog.get_lease(lease)
-    if not catalog.has_http_instance_ended(lease) and (known is None or entry.ref not in known.entries):
-        catalog.register_http_instance(lease, entry, term=0, now=now)
+    if not catalog.ended_leases.has_http_instance_ended(lease) and (
+        known is None or entry.ref not in known.entries
+    ):
+        catalog.http_instances.register_http_instance(lease, entry, term=0, now=now)
 
 
 def _format_entry_ref(ref: EntryRef) -> str:

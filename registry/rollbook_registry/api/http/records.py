@@ -380,7 +380,7 @@ class RecordsApi:
         if deleted:
             await self._record_service.write_records(*deleted)
         deregistered = self._registry.apply(
-            lambda c, now: c.deregister_from_all(
+            lambda c, now: c.registrations.deregister_from_all(
                 ref, include_operators=True, now=now, reason=EventReason.FORCED
             )
         )

@@ -277,7 +277,7 @@ def _check_operator_epoch(request: web.Request) -> None:
         return
     if not (epoch.isascii() and epoch.isdigit() and len(epoch) <= _MAX_EPOCH_DIGITS):
         raise bad_value(EPOCH_HEADER, epoch, "a non-negative integer")
-    request.app[CONTEXT_KEY].registry.catalog.check_operator_epoch(int(epoch))
+    request.app[CONTEXT_KEY].registry.catalog.operators.check_operator_epoch(int(epoch))
 
 
 async def read_request_body(request: web.Request) -> bytes:

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.core.catalog import ConfigCatalog
     from rollbook_registry.configs.core.listener_reports import ConfigClientState
     from rollbook_registry.discovery.subscriptions.progress import ClientSubscription
+    from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.naming.state.lease_table import CatalogState
     from rollbook_registry.replication.client_reports import ClientReport
 
 
@@ -53,7 +53,7 @@ class ClientView(NamedTuple):
 
 
 def build_client_view(
-    catalog: CatalogState,
+    catalog: Catalog,
     configs: ConfigCatalog,
     ip: str,
     reports: Mapping[int, ClientReport | None],

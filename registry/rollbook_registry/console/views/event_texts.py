@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.naming.explanations import PastEvent
+    from rollbook_registry.naming.event_history import PastEvent
 
 EVENT_TEXTS: Final = {
     EventReason.REGISTERED: "registered",

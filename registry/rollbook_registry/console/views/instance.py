@@ -8,7 +8,8 @@ from rollbook.model.identifiers import format_url_host
 from rollbook_registry.console.views.event_texts import group_events
 from rollbook_registry.console.views.publishers import describe_publisher
 from rollbook_registry.naming.authorship import describe_override_creator
-from rollbook_registry.naming.explanations import REMOVAL_REASONS, explain_instance
+from rollbook_registry.naming.event_history import REMOVAL_REASONS
+from rollbook_registry.naming.explanations import explain_instance
 from rollbook_registry.naming.merge import group_key
 
 if TYPE_CHECKING:
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.publishers import Publisher
     from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.explanations import PastEvent
+    from rollbook_registry.naming.event_history import PastEvent
 
 MAX_EVENTS: Final = 50
 

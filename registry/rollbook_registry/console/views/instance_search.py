@@ -9,7 +9,7 @@ from rollbook_registry.console.views.search import find_match
 
 if TYPE_CHECKING:
     from rollbook.model import Instance
-    from rollbook_registry.naming.state.lease_table import CatalogState
+    from rollbook_registry.naming.catalog import Catalog
 
 INSTANCE_HEALTH_CHOICES: Final = ("", "healthy", "unhealthy", "offline")
 
@@ -22,7 +22,7 @@ class InstanceSearch(NamedTuple):
     selector: Selector = MATCH_ALL
     query: dict[str, str] = {}  # noqa: RUF012  # never mutated
 
-    def matches_instance(self, catalog: CatalogState, instance: Instance) -> bool:
+    def matches_instance(self, catalog: Catalog, instance: Instance) -> bool:
         has_health = {
             "": True,
             "healthy": instance.healthy,

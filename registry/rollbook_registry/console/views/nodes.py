@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.console.views.service_list import PageNumbers
+    from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.naming.state.lease_table import CatalogState
 
 INSTANCES_PER_PAGE: Final = 100
 
@@ -68,7 +68,7 @@ class NodeScan:
         self._places: dict[str, _PodPlace] = {}
         self._found: list[tuple[ServiceKey, Instance]] = []
 
-    def scan_steps(self, catalog: CatalogState, can_read: ServiceFilter = any_service) -> Iterator[None]:
+    def scan_steps(self, catalog: Catalog, can_read: ServiceFilter = any_service) -> Iterator[None]:
         """Scan all instances, yielding after each batch so that the caller can let other tasks run."""
         scanned = 0
         for service in list(catalog.services):
@@ -100,7 +100,7 @@ class NodeScan:
         rows = [_make_row(name, places) for name, places in by_name.items()]
         return sorted(rows, key=lambda row: (row.healthy - row.instances, row.name))
 
-    def describe_node(self, catalog: CatalogState, page: int) -> NodeView:
+    def describe_node(self, catalog: Catalog, page: int) -> NodeView:
         self._found.sort(key=lambda found: (found[1].healthy, found[0], found[1].key))
         pages = paginate(len(self._found), page=page, size=INSTANCES_PER_PAGE)
         instances = []

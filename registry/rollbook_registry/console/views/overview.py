@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook_common.program.wording import format_count
 from rollbook_registry.console.views.event_texts import group_events
 from rollbook_registry.console.views.service_list import limit_to_namespace, make_service_row
-from rollbook_registry.naming.explanations import find_drifting_pods
+from rollbook_registry.naming.drift import find_drifting_pods
 from rollbook_registry.naming.service_filter import any_service
 
 if TYPE_CHECKING:
@@ -117,7 +117,7 @@ def build_overview(
     )
     return Overview(
         outages=outages,
-        has_operator=catalog.has_operator,
+        has_operator=catalog.operators.has_operator,
         services=len(readable) + sum(index.get(key) is None for key in down),
         instances=instances,
         healthy=healthy,

@@ -11,8 +11,8 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from rollbook.model import Entry, Instance
+    from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.leases import LeaseEntry
-    from rollbook_registry.naming.state.lease_table import CatalogState
 
 _PUBLISHER_TEXTS: Final = {
     LeaseKind.SESSION: "a sidecar or the SDK",
@@ -40,7 +40,7 @@ class Publisher(NamedTuple):
     origin: str = ""
 
 
-def find_operator_entry(catalog: CatalogState, instance: Instance) -> Entry | None:
+def find_operator_entry(catalog: Catalog, instance: Instance) -> Entry | None:
     """Return the operator's entry for an instance, which records the pod's namespace and node."""
     group = catalog.groups.get(instance.owner) if instance.owner else None
     return _find_kubernetes_entry(group.entries) if group is not None else None

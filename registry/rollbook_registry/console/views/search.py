@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.console.views.service_list import ServiceRow
+    from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.naming.state.lease_table import CatalogState
     from rollbook_registry.runtime.steps import Steps
 
 MAX_FOUND: Final = 50
@@ -51,7 +51,7 @@ class Findings:
         self.more_instances = 0
 
     def search_steps(
-        self, catalog: CatalogState, can_read: ServiceFilter = any_service, down: Collection[ServiceKey] = ()
+        self, catalog: Catalog, can_read: ServiceFilter = any_service, down: Collection[ServiceKey] = ()
     ) -> Steps[None]:
         """Scan the catalog, yielding after each item so that the caller can let other tasks run."""
         wanted = self.text.lower()
@@ -88,7 +88,7 @@ def _is_ip_address(text: str) -> bool:
     return True
 
 
-def find_match(catalog: CatalogState, instance: Instance, wanted: str) -> str:
+def find_match(catalog: Catalog, instance: Instance, wanted: str) -> str:
     """Describe the property that matches the lowercase query, or return an empty string if none does."""
     if wanted in f"{instance.ip}:{instance.port}" or wanted in instance.url_host:
         return "address"

@@ -13,8 +13,9 @@ from rollbook_registry.console.views.service_list import paginate
 from rollbook_registry.console.views.shares import compute_request_shares
 from rollbook_registry.console.views.subscribers import combine_reports
 from rollbook_registry.naming.durable_records import instance_ref
+from rollbook_registry.naming.event_history import REMOVAL_REASONS
 from rollbook_registry.naming.events import EventReason
-from rollbook_registry.naming.explanations import REMOVAL_REASONS, explain_instance
+from rollbook_registry.naming.explanations import explain_instance
 from rollbook_registry.naming.merge import group_key
 from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.runtime.steps import finish_steps
@@ -32,8 +33,8 @@ if TYPE_CHECKING:
     from rollbook_registry.console.views.subscribers import SubscriberView
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.discovery.subscriptions.progress import SubscriberReport
-    from rollbook_registry.naming.explanations import PastEvent
-    from rollbook_registry.naming.state.lease_table import CatalogState
+    from rollbook_registry.naming.catalog import Catalog
+    from rollbook_registry.naming.event_history import PastEvent
 
 INSTANCES_PER_PAGE: Final = 100
 MAX_MISSING: Final = 20
@@ -196,7 +197,7 @@ def _summarize(
 
 
 def _make_instance_row(
-    catalog: CatalogState,
+    catalog: Catalog,
     key: ServiceKey,
     instance: Instance,
     now: float,
@@ -224,7 +225,7 @@ def _find_registration_times(newest_first: Iterable[PastEvent]) -> dict[Instance
     return times
 
 
-def _find_missing(catalog: CatalogState, newest_first: list[PastEvent], now: float) -> list[MissingInstance]:
+def _find_missing(catalog: Catalog, newest_first: list[PastEvent], now: float) -> list[MissingInstance]:
     missing: dict[InstanceKey, MissingInstance] = {}
     seen = set()
     for event in newest_first:

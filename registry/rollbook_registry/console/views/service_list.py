@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.durable_records import DurableRecords
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.naming.state.lease_table import CatalogState
     from rollbook_registry.runtime.steps import Steps
 
 SERVICES_PER_PAGE: Final = 50
@@ -111,14 +111,14 @@ def limit_to_namespace(can_read: ServiceFilter, namespace: str) -> ServiceFilter
     return (lambda key: key.namespace == namespace and can_read(key)) if namespace else can_read
 
 
-def list_with_down(catalog: CatalogState, down: Collection[ServiceKey]) -> list[Service]:
+def list_with_down(catalog: Catalog, down: Collection[ServiceKey]) -> list[Service]:
     """Return all services, plus an empty placeholder for each down service that has left the catalog."""
     index = catalog.services
     return [*index, *(Service(key, ServiceTotals(), 0.0) for key in down if index.get(key) is None)]
 
 
 def find_services(
-    catalog: CatalogState,
+    catalog: Catalog,
     query: ServiceQuery,
     can_read: ServiceFilter = any_service,
     down: Collection[ServiceKey] = (),
@@ -144,7 +144,7 @@ def find_services(
 
 
 def list_services(
-    catalog: CatalogState,
+    catalog: Catalog,
     query: ServiceQuery,
     found: list[Service] | None = None,
     down: Collection[ServiceKey] = (),

@@ -139,11 +139,11 @@ class InstanceChecks:
         lease = self._registry.catalog.get_lease(self._lease_id)
         if lease is None or lease.holder is not self._lease_holder:
             self._registry.apply(
-                lambda c, now: c.attach_lease(
+                lambda c, now: c.registrations.attach_lease(
                     self._lease_id, kind=LeaseKind.CHECKER, term=0, holder=self._lease_holder, now=now
                 )
             )
-        self._registry.apply(lambda c, now: c.register_entries(self._lease_id, entries, now))
+        self._registry.apply(lambda c, now: c.registrations.register_entries(self._lease_id, entries, now))
 
     def find_last_verdict(self, ref: EntryRef) -> bool | None:
         """Return the latest result, even if it came from another replica or predates a restart."""
@@ -157,7 +157,7 @@ class InstanceChecks:
 
     def _remove_results(self, refs: list[EntryRef]) -> None:
         if refs:
-            self._registry.apply(lambda c, now: c.deregister_entries(self._lease_id, refs, now))
+            self._registry.apply(lambda c, now: c.registrations.deregister_entries(self._lease_id, refs, now))
 
 
 def effective_health_check(instance: PersistentInstance, settings: ServiceSettings | None) -> Check | None:

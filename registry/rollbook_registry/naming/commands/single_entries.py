@@ -1,71 +1,94 @@
 """Fast paths for the common case of an entry that shares neither its lease nor its endpoint.
 
 Such an entry cannot conflict with another entry and needs no merging. The results must be identical to those
-of the general code in ``state.py``, and tests compare the two.
+of the general code in ``state/``, and tests compare the two.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from rollbook_registry.naming.events import EntryEvent, EventReason, InstanceRegistered, LeaseWritten
-from rollbook_registry.naming.leases import LeaseKind, make_entry_record, make_lease_write
-from rollbook_registry.naming.merge import make_instance
-from rollbook_registry.naming.state.lease_table import CatalogState, RemovedInstance
+from rollbook_registry.naming.events import EntryEvent, Event, EventReason, InstanceRegistered, LeaseWritten
+from rollbook_registry.naming.leases import (
+    EntryRecord,
+    Lease,
+    LeaseEntry,
+    LeaseKind,
+    LeaseWrite,
+    make_entry_record,
+    make_lease_write,
+)
+from rollbook_registry.naming.merge import ListedInstance, make_instance
+from rollbook_registry.naming.state.ended_leases import EndedLeases, RemovedInstance
 
 if TYPE_CHECKING:
     from rollbook.model import Entry, EntryRef, Instance
     from rollbook.model.identifiers import LeaseId, ServiceKey
-    from rollbook_registry.naming.leases import Lease, LeaseEntry
+    from rollbook_registry.naming.durable_records import DurableRecords
+    from rollbook_registry.naming.services import ServiceIndex
+    from rollbook_registry.naming.state.entry_groups import EntryGroups
+    from rollbook_registry.naming.state.entry_table import EntryTable
+    from rollbook_registry.naming.state.instance_lists import InstanceLists
+    from rollbook_registry.naming.state.lease_table import LeaseTable
 
 # Alias these members because enum lookups are slow in Python 3.11.
 _HTTP: Final = LeaseKind.HTTP
 _DEREGISTERED: Final = EventReason.DEREGISTERED
 
 
-class SingleEntryCommands(CatalogState):
-    def _register_single_entry(self, id_: LeaseId, entry: Entry, ref: EntryRef, term: int, now: float) -> int:
+class SingleEntryCommands:
+    def __init__(
+        self,
+        events: list[Event],
+        services: ServiceIndex,
+        groups: EntryGroups,
+        durable_records: DurableRecords,
+        ended_leases: EndedLeases,
+        instance_lists: InstanceLists,
+        entries: EntryTable,
+        leases: LeaseTable,
+        *,
+        has_replicas: bool,
+    ) -> None:
+        self._events = events
+        self._services = services
+        self._groups = groups
+        self._durable_records = durable_records
+        self._ended_leases = ended_leases
+        self._instance_lists = instance_lists
+        self._entries = entries
+        self._leases = leases
+        self._has_replicas = has_replicas
+
+    def register_single_entry(self, id_: LeaseId, entry: Entry, ref: EntryRef, term: int, now: float) -> int:
         """Create a plain HTTP client's lease with one interned entry, and return the lease's term."""
-        lease = self._create_lease(id_, _HTTP, 0, now)
-        lease.term = max(lease.term, term) + 1
+        term = max(self._ended_leases.forget_lease(id_), term) + 1
+        lease = self._leases.by_id[id_] = Lease(id_, _HTTP, self._leases.ordinal, term, 0, now)
         lease.n = 1
-        key, services = entry.service_key, self.services
-        lease_entry = self._make_lease_entry(lease, entry, ref, None, now)
+        key, services = entry.service_key, self._services
+        lease_entry = self._entries.make_lease_entry(lease, entry, ref, None, now)
         instance = self._store_single_entry(lease, lease_entry, key)
         service = services.get(key) or services.add_service(key, now)
         service.put_instance(instance)
         services.mark_service_changed(service, 1)
-        self._last_version += 1
+        self._instance_lists.last_version += 1
         deadline = now + lease_entry.silence_limit
         self._events.append(
-            InstanceRegistered(key, service.version, self._last_version, (instance,), (), ref, id_, deadline)
+            InstanceRegistered(
+                key, service.version, self._instance_lists.last_version, (instance,), (), ref, id_, deadline
+            )
         )
-        service.log_change(self._last_version, instance.key, now)
-        if self.has_replicas:
+        service.log_change(self._instance_lists.last_version, instance.key, now)
+        if self._has_replicas:
             self._events.append(
                 LeaseWritten(make_lease_write(lease, put=[make_entry_record(lease_entry)], whole=True))
             )
         return lease.term
 
-    def _store_single_entry(self, lease: Lease, lease_entry: LeaseEntry, key: ServiceKey) -> Instance:
-        """Store the entry as ``_store_entry`` would, and return the instance to add to its service."""
-        lease.put_entry(lease_entry)
-        if lease_entry.silent:
-            lease.silent_count = 1
-        if lease_entry.down:
-            lease.down = frozenset((lease_entry.ref,))
-        if self._removed_instances:
-            self._removed_instances.pop(lease.id, None)
-        instance = make_instance(lease_entry, alive=lease_entry.alive)
-        if self.durable_records.overrides:
-            instance = self.durable_records.override_instance(key, instance)
-        self.groups.add_merged_entry(lease_entry, instance)
-        return instance
-
     def deregister_single_entry(self, id_: LeaseId, ref: EntryRef, now: float) -> bool:
         """Remove a plain HTTP client's instance, or return ``False`` if the fast path does not apply."""
-        lease = self._leases.get(id_)
-        if lease is None or lease.kind is not _HTTP or lease.origin != self.ordinal or ref.owner:
+        lease = self._leases.by_id.get(id_)
+        if lease is None or lease.kind is not _HTTP or lease.origin != self._leases.ordinal or ref.owner:
             return False
         lease_entry = lease.find_entry(ref)
         instance = lease_entry.listed_alone if lease_entry is not None else None
@@ -73,11 +96,49 @@ class SingleEntryCommands(CatalogState):
             return False
         key = ref.service_key
         lease.remove_entry(ref)
-        if self._awaiting_successor:
-            self._awaiting_successor.pop((id_, ref), None)
-        self.groups.remove_merged_entry(lease_entry)
-        self._removed_instances[id_] = RemovedInstance(now, _DEREGISTERED)
+        if self._entries.awaiting_successor:
+            self._entries.awaiting_successor.pop((id_, ref), None)
+        self._groups.remove_merged_entry(lease_entry)
+        self._ended_leases.removed_instances[id_] = RemovedInstance(now, _DEREGISTERED)
         self._events.append(EntryEvent(key, lease_entry.ref, id_, _DEREGISTERED))
-        self._remove_lease(lease, _DEREGISTERED, now)
-        self._update_service(key, (), (instance.key,), now)
+        self._leases.remove_lease(lease, _DEREGISTERED, now)
+        self._instance_lists.update_service(key, (), (instance.key,), now)
         return True
+
+    def single_entry_ref(self, write: LeaseWrite) -> EntryRef | None:
+        """Return the ref of a new lease's only entry if it qualifies for :meth:`add_single_entry`.
+
+        That fast path requires an entry without a pod, at an endpoint that no other publisher has registered.
+        """
+        if len(write.put) != 1 or write.ended or write.synced or not write.kind.is_publisher:
+            return None
+        entry = write.put[0].entry
+        if entry.owner:
+            return None
+        ref = entry.ref
+        return ref if ref not in self._groups else None
+
+    def add_single_entry(
+        self, lease: Lease, record: EntryRecord, ref: EntryRef, new_reason: EventReason, now: float
+    ) -> None:
+        lease_entry = self._entries.entry_from_record(lease, record, None, now)
+        key = ref.service_key
+        self._instance_lists.new_groups[ref] = (
+            ListedInstance(key, self._store_single_entry(lease, lease_entry, key)),
+        )
+        self._entries.emit_entry_event(lease_entry, new_reason)
+
+    def _store_single_entry(self, lease: Lease, lease_entry: LeaseEntry, key: ServiceKey) -> Instance:
+        """Store the entry as ``EntryTable.store_entry`` would, and return the instance for its service."""
+        lease.put_entry(lease_entry)
+        if lease_entry.silent:
+            lease.silent_count = 1
+        if lease_entry.down:
+            lease.down = frozenset((lease_entry.ref,))
+        if self._ended_leases.removed_instances:
+            self._ended_leases.removed_instances.pop(lease.id, None)
+        instance = make_instance(lease_entry, alive=lease_entry.alive)
+        if self._durable_records.overrides:
+            instance = self._durable_records.override_instance(key, instance)
+        self._groups.add_merged_entry(lease_entry, instance)
+        return instance

@@ -198,7 +198,7 @@ class AntiEntropy:
         """Remove a peer's unclaimed entries once we have every write that the peer has reported."""
         others = {o: p for o, p in peer.positions.items() if o != self._membership.ordinal and p.boot}
         if self.streams.keys() <= peer.positions.keys() and self.has_positions(others):
-            self._catalog.remove_unclaimed_entries(peer.ordinal, now)
+            self._catalog.superseded.remove_unclaimed_entries(peer.ordinal, now)
 
     def handle_pull(self, peer: ReplicaPeer, pull: PullRequest, now: float) -> None:
         part = self._answer_pull(peer.ordinal, pull, now)
@@ -216,7 +216,7 @@ class AntiEntropy:
         pull.last_activity = now
         pull.tries = 1
         if part.origin == PODS_ORIGIN:
-            self._catalog.apply_pod_records(part.pods, now)
+            self._catalog.pod_removal.apply_pod_records(part.pods, now)
         elif part.whole:
             self._apply_full_part(part, now)
         else:
@@ -234,7 +234,7 @@ class AntiEntropy:
         stream = self.streams.get(part.origin)
         if stream is not None and stream.orphaned_at is not None:
             # Receiving the stream from another peer does not mean that its origin is alive.
-            self._catalog.mark_replica_lost(part.origin, now)
+            self._catalog.orphans.mark_replica_lost(part.origin, now)
         self._record_event(
             ClusterEvent.PULLED_ALL if part.whole else ClusterEvent.PULLED_CHANGES, part.origin
         )
@@ -396,13 +396,15 @@ class AntiEntropy:
         """
         records = self._config.part_entries
         if pull.origin == PODS_ORIGIN:
-            return full_sync.make_pod_parts(list(self._catalog.pod_records(now)), pull.n, max_records=records)
+            return full_sync.make_pod_parts(
+                list(self._catalog.pods.iterate_pod_records(now)), pull.n, max_records=records
+            )
         ended_leases = None
         if peer == pull.origin:
             # If we are ready, the origin ends every saved lease that is missing from our response. If we are
             # provisional, our copy may be missing live leases, so we explicitly list the leases that have
             # ended since we started.
-            ended_leases = {} if self.rank is ReplicaRank.READY else self._catalog.ended_terms()
+            ended_leases = {} if self.rank is ReplicaRank.READY else self._catalog.ended_leases.ended_terms()
             if stream is not None and not stream.may_be_newer_than_disk(StreamPosition(pull.boot, pull.seq)):
                 stream = None
         if stream is None:
@@ -442,7 +444,7 @@ class AntiEntropy:
         if peer is None or peer.rank is not ReplicaRank.PROVISIONAL:
             return
         for write in writes:
-            ended = self._catalog.ended_term(write.id)
+            ended = self._catalog.ended_leases.ended_term(write.id)
             if ended is not None and write.term < ended:
                 stream.ended_elsewhere[write.id] = ended
                 self._rechecks[write.id] = now + RECHECK_DELAY
@@ -479,7 +481,7 @@ class AntiEntropy:
             for write in writes
             if write is not None and (write.ended or stream.has_current_lease(write.id))
         ]
-        results = self._catalog.apply_lease_writes(current, origin=stream.origin, now=now)
+        results = self._catalog.replicated_writes.apply_lease_writes(current, origin=stream.origin, now=now)
         if ReplicationResult.NEEDS_WHOLE in results:
             # These leases belonged to another origin until now, so the catalog needs our full copies of them.
             lacking = {
@@ -498,7 +500,7 @@ class AntiEntropy:
 
     def _apply_copies(self, stream: ReplicationStream, ids: Iterable[LeaseId], now: float) -> None:
         copies = [stream.copies[id_] for id_ in ids if stream.has_current_lease(id_)]
-        self._catalog.apply_lease_writes(
+        self._catalog.replicated_writes.apply_lease_writes(
             (copy.as_lease_write() for copy in copies), origin=stream.origin, now=now
         )
 
@@ -534,7 +536,7 @@ class AntiEntropy:
         origin, _ = self._yielded_leases.pop(id_)
         stream = self.streams.get(origin)
         if stream is None or id_ not in stream.copies:
-            self._catalog.hide_leases([id_], origin=origin, now=now)
+            self._catalog.orphans.hide_leases([id_], origin=origin, now=now)
             self._recheck_lease(id_, now)
 
     def _recheck_lease(self, id_: LeaseId, now: float) -> None:
@@ -545,13 +547,15 @@ class AntiEntropy:
             if stream.has_current_lease(id_):
                 self._apply_copies(stream, [id_], now)
                 if stream.orphaned_at is not None:
-                    self._catalog.mark_replica_lost(stream.origin, now)
+                    self._catalog.orphans.mark_replica_lost(stream.origin, now)
 
     def rebuild_catalog(self, now: float) -> None:
         """Reapply all streams to the catalog. This takes time proportional to the number of leases."""
         for stream in self.streams.values():
-            stray = [i for i in self._catalog.foreign_lease_ids(stream.origin) if i not in stream.copies]
-            self._catalog.hide_leases(stray, origin=stream.origin, now=now)
+            stray = [
+                i for i in self._catalog.orphans.foreign_lease_ids(stream.origin) if i not in stream.copies
+            ]
+            self._catalog.orphans.hide_leases(stray, origin=stream.origin, now=now)
         for stream in self.streams.values():
             self._apply_copies(stream, stream.copies, now)
 

@@ -106,7 +106,7 @@ class ReplicaBarriers:
 
     def handle_barrier_request(self, peer: ReplicaPeer, message: BarrierRequest, now: float) -> None:
         if message.pods:
-            self._catalog.apply_pod_records(message.pods, now)
+            self._catalog.pod_removal.apply_pod_records(message.pods, now)
         barriers = self._peer_barriers.setdefault(peer.ordinal, {})
         barrier = barriers.get(message.n)
         if barrier is None:

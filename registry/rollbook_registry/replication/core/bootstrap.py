@@ -161,7 +161,7 @@ class Bootstrap:
         anti_entropy.find_saved_stream = lambda origin: self._get_saved_streams().get(origin)
         if saved is not None:
             # These pod states are permanent, so they are valid no matter how old the snapshot is.
-            catalog.apply_pod_records(saved.pods, now)
+            catalog.pod_removal.apply_pod_records(saved.pods, now)
         if membership.expected_replicas == {membership.ordinal}:
             self._restore_from_disk(now)
             # There is no peer to wait for, but the clients still have to reconnect.
@@ -257,7 +257,7 @@ class Bootstrap:
             [write for origin, write in writes if origin == self._membership.ordinal], now
         )
         others = [(origin, write) for origin, write in writes if origin != self._membership.ordinal]
-        self._catalog.restore_leases(others, (), now)
+        self._catalog.restoration.restore_leases(others, (), now)
         self._anti_entropy.streams.update({o: s for o, s in streams.items() if o not in known})
 
     def _get_saved_streams(self) -> dict[int, ReplicationStream]:
@@ -270,7 +270,9 @@ class Bootstrap:
 
     def _restore_own_leases(self, writes: list[LeaseWrite], now: float) -> None:
         unknown = [write.id for write in writes if self._catalog.get_lease(write.id) is None]
-        self._catalog.restore_leases([(self._membership.ordinal, write) for write in writes], (), now)
+        self._catalog.restoration.restore_leases(
+            [(self._membership.ordinal, write) for write in writes], (), now
+        )
         for id_ in unknown:
             lease = self._catalog.get_lease(id_)
             if lease is not None:
@@ -372,7 +374,7 @@ class Bootstrap:
         """End the given leases, unless their clients have been active since the restart."""
         silent = [id_ for id_ in ids if self._is_silent_since_restore(id_)]
         if silent:
-            self._catalog.end_overruled_leases(silent, now)
+            self._catalog.restoration.end_overruled_leases(silent, now)
             self._outbox.record_cluster_event(
                 ClusterEvent.DISK_OVERRULED, self._membership.ordinal, len(silent)
             )

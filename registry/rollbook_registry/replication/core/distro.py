@@ -181,7 +181,7 @@ class DistroProtocol:
                 if message.boot == peer.boot:
                     self.comparison.handle_digest(peer, message, now)
             case PodUpdates(pods=pods):
-                self._catalog.apply_pod_records(pods, now)
+                self._catalog.pod_removal.apply_pod_records(pods, now)
             case PullRequest():
                 self.anti_entropy.handle_pull(peer, message, now)
             case PullPart():

@@ -49,7 +49,7 @@ class HeartbeatForwarder:
         ):
             # While this replica is still the lease's origin, apply the heartbeat locally even if it is also
             # forwarded. Invalid heartbeats take this path too, so that the catalog raises the error.
-            self._catalog.renew_http_instance(lease, ref, term=term, now=now)
+            self._catalog.http_instances.renew_http_instance(lease, ref, term=term, now=now)
         if owner != self._membership.ordinal:
             self._route_heartbeat(
                 HttpHeartbeat(lease, ref), now, sender=self._membership.ordinal, relayed=False
@@ -76,7 +76,7 @@ class HeartbeatForwarder:
             self._batches.setdefault((way, sender != self._membership.ordinal), {})[heartbeat] = None
             return
         try:
-            self._catalog.renew_http_instance(heartbeat.lease, heartbeat.ref, term=0, now=now)
+            self._catalog.http_instances.renew_http_instance(heartbeat.lease, heartbeat.ref, term=0, now=now)
         except Problem:
             # The lease has ended or has not been replicated here yet. If it has ended, the client finds out
             # at its next heartbeat.

@@ -73,17 +73,17 @@ class OrphanedLeases:
             is_alive = self._is_origin_alive(stream.origin, stream.boot, now)
             if stream.orphaned_at is None and not is_alive:
                 stream.orphaned_at = now
-                self._catalog.mark_replica_lost(stream.origin, now)
+                self._catalog.orphans.mark_replica_lost(stream.origin, now)
                 self._outbox.record_cluster_event(ClusterEvent.ORPHANED, stream.origin, len(stream.copies))
             elif stream.orphaned_at is not None and is_alive and stream.complete:
                 stream.orphaned_at = None
                 self._anti_entropy.recheck_returned_origin(stream, now)
-                self._catalog.mark_replica_back(stream.origin, now)
+                self._catalog.orphans.mark_replica_back(stream.origin, now)
                 self._outbox.record_cluster_event(ClusterEvent.ADOPTED, stream.origin, len(stream.copies))
 
     def remove_orphans(self, stream: ReplicationStream, now: float) -> None:
-        ids = self._catalog.foreign_lease_ids(stream.origin)
-        self._catalog.hide_leases(ids, origin=stream.origin, now=now)
+        ids = self._catalog.orphans.foreign_lease_ids(stream.origin)
+        self._catalog.orphans.hide_leases(ids, origin=stream.origin, now=now)
         del self._anti_entropy.streams[stream.origin]
         self._outbox.record_cluster_event(ClusterEvent.HIDDEN, stream.origin, len(ids))
 
@@ -110,7 +110,7 @@ class OrphanedLeases:
             return
         if unheard != self._unheard_replicas:
             self._unheard_replicas = unheard
-            self._catalog.set_http_silence_factor(1.0 + TIMEOUT_FACTOR_PER_REPLICA * unheard)
+            self._catalog.expiry.set_http_silence_factor(1.0 + TIMEOUT_FACTOR_PER_REPLICA * unheard)
 
     def _update_majority(self, now: float) -> None:
         if self._membership.is_majority(self._membership.serving_replicas(now)):
@@ -119,7 +119,7 @@ class OrphanedLeases:
                 self._majority_since = now
             if self._isolated:
                 self._isolated = False
-                self._catalog.resume_session_expiry(now)
+                self._catalog.orphans.resume_session_expiry(now)
             return
         self._majority_since = None
         if self._minority_since is None:
@@ -129,7 +129,7 @@ class OrphanedLeases:
             if self._anti_entropy.rank.serves:
                 self._outbox.record_cluster_event(ClusterEvent.ISOLATED, self._membership.ordinal)
                 if self._membership.count_unheard_replicas(now):
-                    self._catalog.suspend_session_expiry(now)
+                    self._catalog.orphans.suspend_session_expiry(now)
 
     def _hide_expired_orphans(self, now: float) -> None:
         """Hide orphans whose time has run out. Operator leases are taken over instead of being hidden.
@@ -148,7 +148,7 @@ class OrphanedLeases:
         if self._majority_since is None:
             if now < self._next_hide_attempt:
                 return
-            left = sum(len(self._catalog.foreign_lease_ids(s.origin)) for s in due)
+            left = sum(len(self._catalog.orphans.foreign_lease_ids(s.origin)) for s in due)
             if (
                 self._membership.count_unheard_replicas(now)
                 or left > self._hide_share * self._catalog.lease_count
@@ -161,5 +161,5 @@ class OrphanedLeases:
                 )
                 return
         for stream in due:
-            self._catalog.take_over_operators(stream.origin, now)
+            self._catalog.orphans.take_over_operators(stream.origin, now)
             self.remove_orphans(stream, now)

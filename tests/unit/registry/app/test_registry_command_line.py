@@ -190,7 +190,9 @@ async def test_disagreements_are_reported(registry):
         "Drift cannot be detected: no Kubernetes operator is connected to this registry.\n"
     )
     began = time.monotonic()
-    registry.core.apply(lambda c, now: c.fence_pods([protocol.GonePod(uid="u", ips=["10.0.0.1"])], now))
+    registry.core.apply(
+        lambda c, now: c.pod_removal.fence_pods([protocol.GonePod(uid="u", ips=["10.0.0.1"])], now)
+    )
     await registry.problem("POST", INSTANCES, json={**BODY, "owner": "u"})
     header, line = (await output_of(registry, "disagreements")).splitlines()
     assert header.split()[:2] == ["KIND", "AGE"]

@@ -201,7 +201,7 @@ async def test_the_overview_says_why_a_replica_differs(registry, member, why):
 async def test_the_overview_names_pods_that_kubernetes_sees_otherwise(registry):
     fill_with_pods(registry)
     core = registry.server.registry
-    core.apply(lambda c, now: c.fence_pods([GonePod(uid="uid-0", ips=["10.244.0.17"])], now))
+    core.apply(lambda c, now: c.pod_removal.fence_pods([GonePod(uid="uid-0", ips=["10.244.0.17"])], now))
     view = build_overview(core, None, core.now() + 600)
     assert {pod.because for pod in view.drift} == {
         "the pod has been terminating for too long",

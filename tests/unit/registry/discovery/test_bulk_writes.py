@@ -30,7 +30,9 @@ def list_ports(registry):
 
 def begin_registration(registry, entries):
     """Run a registration until its first instances are listed, and return the remaining steps."""
-    registry.core.apply(lambda c, now: c.attach_lease("a", kind=LeaseKind.SESSION, term=0, holder=1, now=now))
+    registry.core.apply(
+        lambda c, now: c.registrations.attach_lease("a", kind=LeaseKind.SESSION, term=0, holder=1, now=now)
+    )
     steps = register_in_steps(registry.core, "a", entries, check_holder=lambda: None)
     while not list_ports(registry):
         next(steps)
@@ -61,7 +63,7 @@ async def test_other_clients_cannot_take_the_room_of_an_accepted_registration(st
 async def test_losing_the_lease_frees_the_reserved_room(start):
     registry = await start(max_instances=1200)
     steps = begin_registration(registry, make_entries(1200))
-    registry.core.apply(lambda c, now: c.release_lease("a", now))
+    registry.core.apply(lambda c, now: c.registrations.release_lease("a", now))
     with pytest.raises(Problem, match="has ended"):
         finish_steps(steps)
     register_others(registry, 1200)
@@ -72,7 +74,7 @@ async def test_a_pod_that_ends_between_steps_is_not_registered(start):
     registry = await start()
     late = Entry(service="orders", ip="10.0.0.2", port=9999, owner="pod-1")
     steps = begin_registration(registry, [*make_entries(600, alive=False), late])
-    registry.core.apply(lambda c, now: c.mark_pods_terminating(["pod-1"], now))
+    registry.core.apply(lambda c, now: c.pod_removal.mark_pods_terminating(["pod-1"], now))
     finish_steps(steps)
     assert list_ports(registry) == set(range(1, 601))
     assert registry.catalog.get_lease("a").down == frozenset(e.ref for e in make_entries(600))

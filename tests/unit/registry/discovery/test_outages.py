@@ -67,11 +67,15 @@ def register(registry, port=8080, **fields):
 
 
 def deregister(registry, entry):
-    registry.core.apply(lambda c, now: c.deregister_entries(http_lease_id(entry), [entry.ref], now))
+    registry.core.apply(
+        lambda c, now: c.registrations.deregister_entries(http_lease_id(entry), [entry.ref], now)
+    )
 
 
 def expire(registry, entry, *, remove=True):
-    registry.core.apply(lambda c, now: c.expire_leases([http_lease_id(entry)], now + 1000, remove=remove))
+    registry.core.apply(
+        lambda c, now: c.expiry.expire_leases([http_lease_id(entry)], now + 1000, remove=remove)
+    )
 
 
 async def subscribe(registry, service="orders"):
@@ -349,7 +353,7 @@ async def test_drift_is_ruled_out_only_while_an_operator_is_connected(registry):
     await operator.register(an_entry(owner="pod", ready=True))
     assert "No drift detected" in (await run_command("--at", registry.url, "drift"))[1]
     await operator.ws.close()
-    await until(lambda: not registry.catalog.has_operator)
+    await until(lambda: not registry.catalog.operators.has_operator)
     assert (await registry.request("GET", "/drift"))[1] == {"disagreements": [], "operator_connected": False}
 
 

@@ -40,8 +40,10 @@ def make(time):
 
 
 def enter(registry, *entries):
-    registry.apply(lambda c, now: c.attach_lease("a", kind=LeaseKind.SESSION, term=0, holder="s", now=now))
-    registry.apply(lambda c, now: c.register_entries("a", entries, now))
+    registry.apply(
+        lambda c, now: c.registrations.attach_lease("a", kind=LeaseKind.SESSION, term=0, holder="s", now=now)
+    )
+    registry.apply(lambda c, now: c.registrations.register_entries("a", entries, now))
     return registry.catalog.get_service(ORDERS)
 
 
@@ -83,7 +85,7 @@ def test_time_of_a_stall_does_not_count_as_silence(make, time):
     list(registry.maintenance_steps())
     assert service.healthy == 1
     # The beats that had piled up meanwhile are read, and all is well.
-    registry.apply(lambda c, now: c.renew_lease("a", term=1, down=frozenset(), now=now))
+    registry.apply(lambda c, now: c.registrations.renew_lease("a", term=1, down=frozenset(), now=now))
     run(registry, time, 14.0)
     assert service.healthy == 1
     assert registry.metrics.uncounted_seconds._value.get() == pytest.approx(3599.0)
@@ -107,7 +109,7 @@ def test_a_refused_command_changes_nothing_and_is_raised(make):
     service = enter(registry, an_entry())
     number = service.version
     with pytest.raises(Problem):
-        registry.apply(lambda c, now: c.register_entries("unknown", [an_entry(81)], now))
+        registry.apply(lambda c, now: c.registrations.register_entries("unknown", [an_entry(81)], now))
     assert service.version == number
 
 
@@ -135,7 +137,7 @@ async def test_deferred_commands_run_in_order_and_continue_after_a_refusal(make)
     registry = make()
     done = []
     registry.defer_command(lambda c, now: done.append(1))
-    registry.defer_command(lambda c, now: c.register_entries("unknown", [an_entry()], now))
+    registry.defer_command(lambda c, now: c.registrations.register_entries("unknown", [an_entry()], now))
     running = asyncio.create_task(registry.run_background_tasks())
     last = asyncio.Event()
     registry.defer_command(lambda c, now: (done.append(2), last.set()))
@@ -185,7 +187,12 @@ def test_all_events_of_a_command_are_passed_on_before_its_response(make):
     enter(registry, an_entry(1), an_entry(2, ip="10.0.0.2"))
     assert events == ["LeaseWritten", "flush", "LeaseWritten", "flush"]
     events.clear()
-    registry.apply(lambda c, now: (c.mark_pods_terminating(["p", "q"], now), c.release_lease("a", now)))
+    registry.apply(
+        lambda c, now: (
+            c.pod_removal.mark_pods_terminating(["p", "q"], now),
+            c.registrations.release_lease("a", now),
+        )
+    )
     assert events == ["PodsEnded", "LeaseWritten", "flush"]
 
 

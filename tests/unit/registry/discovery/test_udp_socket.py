@@ -147,13 +147,17 @@ def enter(registry, *ports, **fields):
     for port in ports:
         entry = an_entry(port=port, **fields)
         registry.core.apply(
-            lambda c, now, e=entry: c.register_http_instance(http_lease_id(e.ref), e, term=0, now=now)
+            lambda c, now, e=entry: c.http_instances.register_http_instance(
+                http_lease_id(e.ref), e, term=0, now=now
+            )
         )
 
 
 def deregister(registry, port):
     ref = an_entry(port=port).ref
-    registry.core.apply(lambda c, now: c.deregister_from_all(ref, include_operators=True, now=now))
+    registry.core.apply(
+        lambda c, now: c.registrations.deregister_from_all(ref, include_operators=True, now=now)
+    )
 
 
 def counted(registry, outcome):

@@ -22,7 +22,6 @@ from tests.support.registry.catalog_oracle import CHECKER, OPERATOR, SESSION, Or
 from rollbook.model.records import PersistentInstance, ServiceSettings
 from rollbook.protocol import GonePod
 from rollbook_registry.naming.events import PodsEnded
-from rollbook_registry.naming.expiry import SelfPreservationLimits
 from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID, LeaseKind, http_lease_id
 from rollbook_registry.naming.merge import group_key
 from rollbook_registry.naming.quotas import Quotas
@@ -34,6 +33,7 @@ from rollbook_registry.naming.record_kinds import (
     PersistentInstanceChange,
     ServiceSettingsChange,
 )
+from rollbook_registry.naming.self_preservation import SelfPreservationLimits
 
 SESSIONS = ("a", "b", "c")
 OPERATORS = ("op1", "op2")
@@ -148,7 +148,7 @@ class CatalogMachine(RuleBasedStateMachine):
     @rule(name=operators, ahead=st.integers(-1, 1))
     def attach_operator(self, name, ahead):
         epoch = self.epoch + ahead
-        if epoch < self.epoch and self.state.catalog._operator_epoch < self.epoch:
+        if epoch < self.epoch and self.state.catalog.operators.epoch < self.epoch:
             # Restarted, it may have forgotten an operator that had entered nothing; the Lease has not.
             return
         attachment, code = tried(lambda: self.state.attach(name, operator=True, epoch=epoch))
@@ -370,10 +370,10 @@ class CatalogMachine(RuleBasedStateMachine):
         self.oracle.restart()
         # Of operators whose leases are no more a restarted registry knows nothing.
         held = [epoch for kind, epoch in self.oracle.kinds.values() if kind == OPERATOR]
-        assert max(held, default=0) <= self.state.catalog._operator_epoch <= self.epoch
+        assert max(held, default=0) <= self.state.catalog.operators.epoch <= self.epoch
         # A registry forgets operators that had entered nothing; another one may remember that one had
         # completed its initial sync. Epochs never go back: they come from a Lease.
-        self.epoch = max(self.state.catalog._operator_epoch, self.follower.catalog._synced_epoch)
+        self.epoch = max(self.state.catalog.operators.epoch, self.follower.catalog.operators.synced_epoch)
         self.terms = defaultdict(int, {id_: w.term for id_, (_, w) in former.disk.leases.items()})
         self.past.clear()
         self.window = None
@@ -391,9 +391,12 @@ class CatalogMachine(RuleBasedStateMachine):
             *(PersistentInstanceChange(ref, d) for ref, d in records.persistent_instances.items()),
             *(OverrideChange(ref, o) for ref, o in records.overrides.items()),
         )
-        self.follower.mark(*self.state.catalog.pod_records(self.state.now))
-        for id_ in list(self.state.catalog.own_lease_ids()):
-            assert self.follower.apply_write(self.state.catalog.full_lease_write(id_), origin=0) == "taken"
+        self.follower.mark(*self.state.catalog.pods.iterate_pod_records(self.state.now))
+        for id_ in list(self.state.catalog.leases.own_lease_ids()):
+            assert (
+                self.follower.apply_write(self.state.catalog.leases.full_lease_write(id_), origin=0)
+                == "taken"
+            )
 
     def deliver(self):
         writes, self.state.writes = self.state.writes, []
@@ -404,12 +407,12 @@ class CatalogMachine(RuleBasedStateMachine):
             else:
                 assert self.follower.apply_write(event, origin=0) == "taken"
         # There is no third replica whose writes about the same entries could still arrive.
-        self.follower.do(lambda catalog, now: catalog.remove_unclaimed_entries(0, now))
+        self.follower.do(lambda catalog, now: catalog.superseded.remove_unclaimed_entries(0, now))
 
     # --- what holds at any time -------------------------------------------------------------------------
 
     def held(self):
-        leases = self.state.catalog._leases.values()
+        leases = self.state.catalog.leases.by_id.values()
         return [(lease, ref, held) for lease in leases for ref, held in lease.entries.items()]
 
     @invariant()
@@ -433,7 +436,7 @@ class CatalogMachine(RuleBasedStateMachine):
             for name, s in self.oracle.said.items()
             if s.kind != CHECKER
         }
-        leases = self.state.catalog._leases
+        leases = self.state.catalog.leases.by_id
         assert set(leases) - {PERSISTENT_LEASE_ID} == set(self.oracle.kinds), (set(leases), self.oracle.kinds)
         for lease in leases.values():
             assert (lease.holder is not None) is (lease.id in self.oracle.holders)
@@ -446,17 +449,19 @@ class CatalogMachine(RuleBasedStateMachine):
         self.deliver()
         assert self.follower.listed_instances() == self.state.listed_instances()
         ours, theirs = self.state.catalog, self.follower.catalog
-        assert {i: ours.full_lease_write(i) for i in ours.own_lease_ids()} == {
-            i: theirs.full_lease_write(i) for i in theirs._leases if i != PERSISTENT_LEASE_ID
+        assert {i: ours.leases.full_lease_write(i) for i in ours.leases.own_lease_ids()} == {
+            i: theirs.leases.full_lease_write(i) for i in theirs.leases.by_id if i != PERSISTENT_LEASE_ID
         }
-        assert list(theirs.own_lease_ids()) == []
+        assert list(theirs.leases.own_lease_ids()) == []
         assert self.follower.writes == [] or all(isinstance(t, PodsEnded) for t in self.follower.writes)
 
     @invariant()
     def the_disk_holds_each_lease_whole(self):
         catalog = self.state.catalog
         on_disk = {id_: _sorted(w) for id_, (_, w) in self.state.disk.leases.items()}
-        assert on_disk == {id_: _sorted(catalog.full_lease_write(id_)) for id_ in catalog.own_lease_ids()}
+        assert on_disk == {
+            id_: _sorted(catalog.leases.full_lease_write(id_)) for id_ in catalog.leases.own_lease_ids()
+        }
         assert {p.uid for p in self.state.disk.pods(0.0)} == self.oracle.ended_pods
 
     @invariant()
@@ -512,13 +517,13 @@ class CatalogMachine(RuleBasedStateMachine):
             self.state.wait(610.0)
         catalog = self.state.catalog
         assert self.held() == []
-        assert set(catalog._leases) <= {CHECKS}
-        assert (catalog._ended, catalog._removed_instances) == ({}, {})
+        assert set(catalog.leases.by_id) <= {CHECKS}
+        assert (catalog.ended_leases._ended, catalog.ended_leases.removed_instances) == ({}, {})
         assert (
             catalog.groups._groups,
             catalog.groups._at_address,
             catalog.groups.pending_merges,
-            catalog._empty_services,
+            catalog.instance_lists._empty_services,
         ) == ({}, {}, {}, {})
         assert len(catalog.services) == 0
         assert catalog.catalog_digest == 0

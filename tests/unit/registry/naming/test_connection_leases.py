@@ -31,7 +31,7 @@ def publish(state, lease, *entries, service=ORDERS):
     def replace_entries(catalog, now):
         known = catalog.get_lease(lease)
         former = [e.entry for e in known.entries.values() if e.ref.service_key == service] if known else []
-        return catalog.register_entries(lease, entries, now, replaced=former)
+        return catalog.registrations.register_entries(lease, entries, now, replaced=former)
 
     return state.do(replace_entries)
 
@@ -172,10 +172,10 @@ def test_a_deregistered_instance_differs_from_an_expired_one(state):
     state.deregister(http_lease_id(a_ref(1)), a_ref(1))
     at = state.now
     state.wait(30.0)
-    out = state.catalog.was_deregistered
+    out = state.catalog.ended_leases.was_deregistered
     assert out(http_lease_id(a_ref(1)), since=at)
     assert not out(http_lease_id(a_ref(1)), since=at + TICK)
-    assert state.catalog.has_http_instance_ended(http_lease_id(a_ref(2)))
+    assert state.catalog.ended_leases.has_http_instance_ended(http_lease_id(a_ref(2)))
     assert not out(http_lease_id(a_ref(2)), since=0.0)
     state.register_http(an_entry(1))
     assert not out(http_lease_id(a_ref(1)), since=0.0)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from tests.support.registry.catalog import a_ref, key_of
 
 from rollbook.model.identifiers import LeaseId
+from rollbook_registry.naming.event_history import MAX_EVENTS_PER_SERVICE, EventHistory
 from rollbook_registry.naming.events import EntryEvent, EventReason
-from rollbook_registry.naming.explanations import MAX_EVENTS_PER_SERVICE, EventHistory
 
 
 def note(history, service, n, reason=EventReason.REGISTERED):

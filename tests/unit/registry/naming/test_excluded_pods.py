@@ -97,7 +97,7 @@ def test_another_replica_keeps_the_exclusion_after_the_operators_replica_is_lost
     assert other.shown() == {}
     other.orphan(0)
     assert other.shown() == {}
-    other.do(lambda catalog, now: catalog.take_over_operators(0, now))
+    other.do(lambda catalog, now: catalog.orphans.take_over_operators(0, now))
     other.wait(3600.0, "sidecar")
     assert other.shown() == {}
 
@@ -116,7 +116,7 @@ def test_only_an_operator_can_exclude_a_pod(state):
 def test_an_excluded_pod_is_not_checked_while_its_operator_is_silent(state):
     state.register("operator", out())
     state.wait(60.0, "sidecar")
-    assert state.catalog.unverified_entries() == {}
+    assert state.catalog.operators.unverified_entries() == {}
 
 
 def test_the_reason_is_explained(state):

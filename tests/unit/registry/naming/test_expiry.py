@@ -8,9 +8,10 @@ import pytest
 from tests.support.registry.catalog import TICK, SimulatedCatalog, a_ref, an_entry
 
 from rollbook.errors import Problem
-from rollbook_registry.naming.expiry import ENTRIES_PER_STEP, SelfPreservationLimits
+from rollbook_registry.naming.expiry import ENTRIES_PER_STEP
 from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.naming.state.lease_table import MIN_HTTP_TIMEOUT
+from rollbook_registry.naming.self_preservation import SelfPreservationLimits
+from rollbook_registry.naming.timeouts import MIN_HTTP_TIMEOUT
 
 UNHEALTHY, REMOVE = "preserved.heart.beat.timeout", "preserved.ip.delete.timeout"
 
@@ -67,7 +68,7 @@ def test_the_provider_recovers_after_the_removal_time(state):
             state.send_heartbeat("a", term=late)
         assert refused.value.code == "lease_ended"
     assert state.take() == []
-    assert state.catalog.ended_term("a") == term
+    assert state.catalog.ended_leases.ended_term("a") == term
     with pytest.raises(Problem) as refused:
         state.register("a", an_entry())
     assert refused.value.code == "lease_ended"
@@ -227,13 +228,15 @@ def test_a_late_heartbeat_of_a_plain_http_client_gets_lease_ended(state, how, be
             if beside:
                 state.send_http_heartbeat(a_ref(service="invoices"))
     else:
-        state.do(lambda c, now: c.deregister_from_all(a_ref(), include_operators=False, now=now))
+        state.do(
+            lambda c, now: c.registrations.deregister_from_all(a_ref(), include_operators=False, now=now)
+        )
     assert state.shown() == {}
     for given in (0, term):
         with pytest.raises(Problem) as refused:
             state.send_http_heartbeat(a_ref(), term=given)
         assert refused.value.code == "lease_ended"
-    assert state.catalog.has_http_instance_ended(http_lease_id(a_ref()))
+    assert state.catalog.ended_leases.has_http_instance_ended(http_lease_id(a_ref()))
     assert state.register_http(an_entry()) > term
     state.send_http_heartbeat(a_ref())
     assert state.only().healthy
@@ -243,9 +246,9 @@ def test_an_ended_lease_is_forgotten_after_ten_minutes(state):
     state.register_http(an_entry())
     state.enter("a", an_entry(81))
     state.wait(35.0)
-    assert state.catalog.ended_term("a") == 1
+    assert state.catalog.ended_leases.ended_term("a") == 1
     state.wait(600.0)
-    assert state.catalog.ended_term("a") is None
+    assert state.catalog.ended_leases.ended_term("a") is None
     with pytest.raises(Problem) as refused:
         state.send_http_heartbeat(a_ref())
     assert refused.value.code == "unknown_instance"
@@ -383,18 +386,18 @@ def test_a_heartbeat_before_the_removal_prevents_it(state):
 
 
 def test_ends_are_remembered_for_ten_minutes_and_of_the_last_hundred_thousand(state, monkeypatch):
-    monkeypatch.setattr("rollbook_registry.naming.state.lease_table.MAX_ENDED_LEASES", 200)
+    monkeypatch.setattr("rollbook_registry.naming.state.ended_leases.MAX_ENDED_LEASES", 200)
     refs = [a_ref(port=port) for port in range(1, 302)]
     for ref in refs:
         state.register_http(an_entry(port=ref.port))
         state.delete(ref)
-    remembered = [state.catalog.has_http_instance_ended(http_lease_id(ref)) for ref in refs]
+    remembered = [state.catalog.ended_leases.has_http_instance_ended(http_lease_id(ref)) for ref in refs]
     # A hundredth goes at once: two.
     assert remembered == [False] * 102 + [True] * 199
     state.wait(600.0 - TICK)
-    assert state.catalog.has_http_instance_ended(http_lease_id(refs[-1]))
+    assert state.catalog.ended_leases.has_http_instance_ended(http_lease_id(refs[-1]))
     state.wait(TICK)
-    assert not state.catalog.has_http_instance_ended(http_lease_id(refs[-1]))
+    assert not state.catalog.ended_leases.has_http_instance_ended(http_lease_id(refs[-1]))
 
 
 def test_a_heartbeat_between_two_steps_ends_the_silence(state):
@@ -422,10 +425,10 @@ def test_leases_kept_by_self_preservation_expire_after_it():
         state.register_http(an_entry(port))
     state.wait(40.0)
     assert len(state.keys()) == 1
-    state.catalog.set_http_silence_factor(7.0)
+    state.catalog.expiry.set_http_silence_factor(7.0)
     state.wait(60.0)
     assert len(state.keys()) == 1
-    state.catalog.set_http_silence_factor(1.0)
+    state.catalog.expiry.set_http_silence_factor(1.0)
     state.wait(60.0)
     assert state.keys() == []
 

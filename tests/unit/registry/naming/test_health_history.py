@@ -32,7 +32,9 @@ class World:
 
     def deregister(self, **fields):
         entry = an_entry(**fields)
-        self.registry.apply(lambda c, now: c.deregister_single_entry(http_lease_id(entry), entry.ref, now))
+        self.registry.apply(
+            lambda c, now: c.single_entries.deregister_single_entry(http_lease_id(entry), entry.ref, now)
+        )
 
     def remove_empty_services(self):
         self.registry.apply(lambda c, now: c.clean_up(now + 100_000))

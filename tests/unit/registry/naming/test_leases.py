@@ -12,7 +12,7 @@ from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 from rollbook_registry.naming.record_kinds import Override, OverrideChange
-from rollbook_registry.naming.state.lease_table import ExpiryTimings
+from rollbook_registry.naming.timeouts import ExpiryTimings
 
 
 @pytest.fixture
@@ -181,14 +181,18 @@ def test_deregistering_from_all_removes_an_instance_of_any_publisher(state):
     state.enter("a", an_entry(owner="u"))
     state.register_http(an_entry(owner="u"))
     state.enter("operator", an_entry(owner="u"), operator=True)
-    gone = state.do(lambda c, now: c.deregister_from_all(a_ref(owner="u"), include_operators=False, now=now))
+    gone = state.do(
+        lambda c, now: c.registrations.deregister_from_all(a_ref(owner="u"), include_operators=False, now=now)
+    )
     assert gone
     # Only the operator's registration is left, and only an authorized client may remove it.
     assert len(state.shown()) == 1
     assert state.catalog.get_lease(http_lease_id(a_ref(owner="u"))) is None
     for expected in (True, False):
         gone = state.do(
-            lambda c, now: c.deregister_from_all(a_ref(owner="u"), include_operators=True, now=now)
+            lambda c, now: c.registrations.deregister_from_all(
+                a_ref(owner="u"), include_operators=True, now=now
+            )
         )
         assert gone is expected
     assert state.shown() == {}
@@ -232,7 +236,7 @@ def test_an_operator_that_was_replaced_may_not_write_any_more(state):
     with pytest.raises(Problem):
         state.synced("old")
     with pytest.raises(Problem):
-        state.catalog.check_operator_epoch(1)
+        state.catalog.operators.check_operator_epoch(1)
     assert state.only().weight == 1.0
 
 
@@ -270,12 +274,16 @@ def test_a_complete_sync_keeps_entries_of_pods(state):
 class _LongWay(Catalog):
     """Enters what is first in its lease and its group as it enters everything else."""
 
-    def _register_single_entry(self, id_, entry, ref, term, now):
-        lease = self._acquire_lease(id_, kind=LeaseKind.HTTP, term=term, epoch=0, now=now)
-        held = self._register_entry(lease, entry, now)
-        self._remove_superseded_entries(lease, (held,), now)
-        self._schedule_expiry(lease, (held,))
-        self._commit_command(now)
+    def __init__(self, timings):
+        super().__init__(timings)
+        self.single_entries.register_single_entry = self._register
+
+    def _register(self, id_, entry, ref, term, now):
+        lease = self.leases.acquire_lease(id_, kind=LeaseKind.HTTP, term=term, epoch=0, now=now)
+        held = self.leases._entries.register_entry(lease, entry, now)
+        self.superseded.remove_superseded_entries(lease, (held,), now)
+        self.leases.schedule_expiry(lease, (held,))
+        self.leases.commit_command(now)
         return lease.term
 
 
@@ -299,19 +307,25 @@ def test_a_plain_clients_first_registration_has_the_result_of_any_other(entry):
         catalog.apply_durable_records([OverrideChange(an_entry(owner="u").ref, override)], 0.0)
         for now in (1.0, 2.0):
             # The second time its former term and its removal are remembered.
-            catalog.register_http_instance(lease, entry, term=2, now=now)
+            catalog.http_instances.register_http_instance(lease, entry, term=2, now=now)
             known = catalog.get_lease(lease)
             state = (
                 known.down,
                 known.silent_count,
                 known.last_heartbeat,
-                catalog.has_http_instance_ended(lease),
+                catalog.ended_leases.has_http_instance_ended(lease),
             )
             there = catalog.groups.groups_at_address(entry.ip)
             results.append(
-                (catalog.take_events(), catalog.full_lease_write(lease), catalog.catalog_digest, state, there)
+                (
+                    catalog.take_events(),
+                    catalog.leases.full_lease_write(lease),
+                    catalog.catalog_digest,
+                    state,
+                    there,
+                )
             )
-            catalog.deregister_entries(lease, [entry.ref], now)
+            catalog.registrations.deregister_entries(lease, [entry.ref], now)
             catalog.take_events()
     assert results[:2] == results[2:]
     assert results[0][2] != 0
@@ -338,25 +352,28 @@ STEPS = st.lists(
 @given(steps=STEPS, has_replicas=st.booleans())
 def test_a_plain_clients_deregistration_has_the_result_of_any_other(steps, has_replicas):
     def play(catalog, *, fast):
-        catalog.attach_lease("s", kind=LeaseKind.SESSION, term=0, holder="s", now=0.0)
+        catalog.registrations.attach_lease("s", kind=LeaseKind.SESSION, term=0, holder="s", now=0.0)
         for number, (step, entry) in enumerate(steps):
             now, lease, ref = float(number), http_lease_id(entry), entry.ref
             if step == "register":
-                catalog.register_http_instance(lease, entry, term=0, now=now)
+                catalog.http_instances.register_http_instance(lease, entry, term=0, now=now)
             elif step == "session":
-                catalog.register_entries("s", [entry], now)
+                catalog.registrations.register_entries("s", [entry], now)
             elif step == "release":
-                catalog.deregister_entries("s", [ref], now)
+                catalog.registrations.deregister_entries("s", [ref], now)
             elif step == "override":
                 catalog.apply_durable_records([OverrideChange(ref, Override(metadata={"b": "2"}))], now)
-            elif not (fast and catalog.deregister_single_entry(lease, ref, now)):
-                catalog.deregister_entries(lease, [ref], now)
+            elif not (fast and catalog.single_entries.deregister_single_entry(lease, ref, now)):
+                catalog.registrations.deregister_entries(lease, [ref], now)
             totals = catalog.services.totals
             yield (
                 catalog.take_events(),
                 (catalog.catalog_digest, catalog.lease_count, catalog.services.instance_count),
                 (totals.metadata, totals.ownerless, totals.ownerless_metadata),
-                (catalog.ended_term(lease), catalog.was_deregistered(lease, since=now)),
+                (
+                    catalog.ended_leases.ended_term(lease),
+                    catalog.ended_leases.was_deregistered(lease, since=now),
+                ),
                 (set(catalog.groups.groups_at_address(entry.ip)), ref in catalog.groups),
             )
 
@@ -369,6 +386,9 @@ def test_only_an_instance_without_other_publishers_is_deregistered_on_the_fast_p
     state.enter("a", shared)
     for entry, is_fast in ((alone, True), (shared, False)):
         state.register_http(entry)
-        assert state.catalog.deregister_single_entry(http_lease_id(entry), entry.ref, state.now) is is_fast
+        assert (
+            state.catalog.single_entries.deregister_single_entry(http_lease_id(entry), entry.ref, state.now)
+            is is_fast
+        )
     state.drain()
     assert state.only().port == 81

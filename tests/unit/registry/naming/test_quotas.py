@@ -109,8 +109,8 @@ def test_a_check_result_is_never_refused(state):
 def test_a_persistent_instance_is_checked_before_it_is_written(state):
     entries = [an_entry(p, ephemeral=False) for p in (1, 2, 3, 4)]
     state.apply_records(*(PersistentInstanceChange(e.ref, PersistentInstance(entry=e)) for e in entries[:3]))
-    state.catalog.check_instance_limits(PERSISTENT_LEASE_ID, entries[:3])
-    refused(state.catalog.check_instance_limits, PERSISTENT_LEASE_ID, entries[3:])
+    state.catalog.quotas.check_instance_limits(PERSISTENT_LEASE_ID, entries[:3])
+    refused(state.catalog.quotas.check_instance_limits, PERSISTENT_LEASE_ID, entries[3:])
 
 
 def test_services_count_even_without_instances(state):
@@ -161,7 +161,7 @@ def test_replicated_instances_are_never_refused(state):
     """Their clients got the response that they are registered."""
     other = SimulatedCatalog(ordinal=1)
     other.enter("b", *(an_entry(p) for p in range(1, 6)))
-    assert state.apply_write(other.catalog.full_lease_write("b"), origin=1) == "taken"
+    assert state.apply_write(other.catalog.leases.full_lease_write("b"), origin=1) == "taken"
     assert len(state.shown()) == 5
 
 
@@ -171,7 +171,7 @@ LARGE = {"x": "y" * 1000}
 
 
 def test_metadata_have_a_limit_in_bytes(state):
-    state.catalog.quotas = Quotas(max_metadata=2500)
+    state.catalog.quotas.limits = Quotas(max_metadata=2500)
     state.enter("a", an_entry(1, metadata=LARGE), an_entry(2, metadata=LARGE))
     problem = refused(state.register, "a", an_entry(3, metadata=LARGE))
     assert "quota exceeded for bytes of metadata:" in problem.detail
@@ -191,26 +191,26 @@ def test_metadata_have_a_limit_in_bytes(state):
 
 @pytest.mark.parametrize("text", ["x" * 7996 + "😀", "中" * 2666], ids=["emoji", "Chinese"])
 def test_non_ascii_metadata_counts_with_its_size_in_memory(state, text):
-    state.catalog.quotas = Quotas(max_metadata=sys.getsizeof(text) + len(text.encode()) - 100)
+    state.catalog.quotas.limits = Quotas(max_metadata=sys.getsizeof(text) + len(text.encode()) - 100)
     state.enter("a", an_entry(1))
     assert "--max-metadata-bytes" in refused(state.register, "a", an_entry(2, metadata={"a": text})).detail
     assert "--max-metadata-bytes" in refused(state.register, "a", an_entry(2, metadata={text: "a"})).detail
 
 
 def test_metadata_of_services_count_too(state):
-    state.catalog.quotas = Quotas(max_metadata=2500)
+    state.catalog.quotas.limits = Quotas(max_metadata=2500)
     key, settings = make_service_key("bills"), ServiceSettings(metadata=LARGE)
     state.apply_records(ServiceSettingsChange(key, settings))
     state.enter("a", an_entry(1, metadata=LARGE))
-    refused(state.catalog.check_settings_limits, make_service_key("carts"), settings)
-    state.catalog.check_settings_limits(key, settings)
+    refused(state.catalog.quotas.check_settings_limits, make_service_key("carts"), settings)
+    state.catalog.quotas.check_settings_limits(key, settings)
     refused(state.register, "a", an_entry(2, metadata=LARGE))
     state.apply_records(ServiceSettingsChange(key, None))
     state.register("a", an_entry(2, metadata=LARGE))
 
 
 def test_instances_without_a_pod_leave_quota_for_pods(state):
-    state.catalog.quotas = Quotas(max_instances=4, max_metadata=10_000, ownerless_share=0.5)
+    state.catalog.quotas.limits = Quotas(max_instances=4, max_metadata=10_000, ownerless_share=0.5)
     state.register_http(an_entry(1))
     state.register_http(an_entry(2))
     problem = refused(state.register_http, an_entry(3))
@@ -222,15 +222,17 @@ def test_instances_without_a_pod_leave_quota_for_pods(state):
     state.enter("a", an_entry(3, owner="u"), an_entry(4, owner="v"))
     state.deregister("a", a_ref(3, owner="u"))
     # An administrator may take what is left.
-    state.catalog.check_instance_limits(PERSISTENT_LEASE_ID, [an_entry(5)], trusted=True)
-    refused(state.catalog.check_instance_limits, PERSISTENT_LEASE_ID, [an_entry(5)])
+    state.catalog.quotas.check_instance_limits(PERSISTENT_LEASE_ID, [an_entry(5)], trusted=True)
+    refused(state.catalog.quotas.check_instance_limits, PERSISTENT_LEASE_ID, [an_entry(5)])
 
 
 def test_metadata_of_clusters_count_like_their_services(state):
-    state.catalog.quotas = Quotas(max_metadata=2500)
+    state.catalog.quotas.limits = Quotas(max_metadata=2500)
     clusters = {name: ClusterSettings(metadata=LARGE) for name in ("a", "b", "c")}
     refused(
-        state.catalog.check_settings_limits, make_service_key("bills"), ServiceSettings(clusters=clusters)
+        state.catalog.quotas.check_settings_limits,
+        make_service_key("bills"),
+        ServiceSettings(clusters=clusters),
     )
     del clusters["c"]
     state.apply_records(ServiceSettingsChange(make_service_key("bills"), ServiceSettings(clusters=clusters)))
@@ -240,8 +242,11 @@ def test_metadata_of_clusters_count_like_their_services(state):
 
 
 def test_services_without_a_pod_leave_quota_for_pods(state):
-    state.catalog.quotas = Quotas(max_services=4, max_metadata=4000, ownerless_share=0.5)
-    check_settings, check_services = state.catalog.check_settings_limits, state.catalog.check_service_limits
+    state.catalog.quotas.limits = Quotas(max_services=4, max_metadata=4000, ownerless_share=0.5)
+    check_settings, check_services = (
+        state.catalog.quotas.check_settings_limits,
+        state.catalog.quotas.check_service_limits,
+    )
     state.register_http(an_entry(1, service="one"))
     state.apply_records(ServiceSettingsChange(make_service_key("two"), ServiceSettings(metadata=LARGE)))
     problem = refused(state.register_http, an_entry(1, service="three"))
@@ -261,7 +266,7 @@ def test_services_without_a_pod_leave_quota_for_pods(state):
 
 
 def test_metadata_of_several_clients_about_one_instance_count_for_each(state):
-    state.catalog.quotas = Quotas(max_metadata=3600)
+    state.catalog.quotas.limits = Quotas(max_metadata=3600)
     same = an_entry(1, metadata=LARGE)
     for client in "abc":
         state.enter(client, same)

@@ -9,7 +9,7 @@ from tests.support.registry.catalog import TICK, SimulatedCatalog, a_ref, a_writ
 
 from rollbook.protocol import GonePod
 from rollbook_registry.naming.events import EventReason
-from rollbook_registry.naming.expiry import SelfPreservation, SelfPreservationLimits
+from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
 
 WINDOW = 60.0
 
@@ -136,7 +136,7 @@ def test_confirmed_ends_reduce_the_base_and_use_no_budget(end):
                 state.apply_write(a_write(an_entry(n + 1, ip="10.0.0.2"), lease=f"lease-{n}", term=2))
     if end == "address":
         state.fence(GonePod(uid="gone", ips=["10.0.0.2"]))
-    assert state.catalog.count_expirable_leases() == 50
+    assert state.catalog.expiry.count_expirable_leases() == 50
     state.take()
     state.wait(30.0)
     # A fifth of the 51 that it has come to since the window began, and not of 101; one was used before.
@@ -266,16 +266,20 @@ def test_the_rest_of_a_kept_lease_is_still_listened_to():
 
 def test_a_plain_http_clients_lease_is_counted_once_despite_its_other_heartbeats():
     state = crowd(100, floor=1, share=0.01)
-    state.do(lambda c, now: c.register_http_instance("http/10.0.0.1:600", an_entry(600), term=0, now=now))
     state.do(
-        lambda c, now: c.register_http_instance(
+        lambda c, now: c.http_instances.register_http_instance(
+            "http/10.0.0.1:600", an_entry(600), term=0, now=now
+        )
+    )
+    state.do(
+        lambda c, now: c.http_instances.register_http_instance(
             "http/10.0.0.1:600", an_entry(600, cluster="z"), term=0, now=now
         )
     )
     for _ in range(12):
         state.wait(5.0)
         state.do(
-            lambda c, now: c.renew_http_instance(
+            lambda c, now: c.http_instances.renew_http_instance(
                 "http/10.0.0.1:600", a_ref(600, cluster="z"), term=0, now=now
             )
         )

@@ -8,7 +8,7 @@ from rollbook.model import Entry
 from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.leases import LeaseKind
-from rollbook_registry.naming.state.lease_table import ExpiryTimings
+from rollbook_registry.naming.timeouts import ExpiryTimings
 
 SIDECAR, OPERATOR = LeaseId("sidecar"), LeaseId("operator")
 ORDERS = Entry(service="orders", ip="10.0.0.1", port=80, owner="uid-1")
@@ -27,17 +27,19 @@ def _healthy(catalog):
 @pytest.fixture
 def catalog():
     catalog = Catalog(ExpiryTimings())
-    catalog.attach_lease(SIDECAR, kind=LeaseKind.SESSION, term=0, holder=object(), now=0.0)
-    catalog.attach_lease(OPERATOR, kind=LeaseKind.OPERATOR, term=0, holder=object(), now=0.0, epoch=1)
+    catalog.registrations.attach_lease(SIDECAR, kind=LeaseKind.SESSION, term=0, holder=object(), now=0.0)
+    catalog.registrations.attach_lease(
+        OPERATOR, kind=LeaseKind.OPERATOR, term=0, holder=object(), now=0.0, epoch=1
+    )
     return catalog
 
 
 def _operator(catalog, **fields):
-    catalog.register_entries(OPERATOR, [_entry(beats_required=True, **fields)], 1.0)
+    catalog.registrations.register_entries(OPERATOR, [_entry(beats_required=True, **fields)], 1.0)
 
 
 def test_a_probed_readiness_counts_until_the_first_verdict(catalog):
-    catalog.register_entries(SIDECAR, [_entry(alive=None)], 1.0)
+    catalog.registrations.register_entries(SIDECAR, [_entry(alive=None)], 1.0)
     _operator(catalog, ready=False, probed=True)
     assert _healthy(catalog) == [False]
     _operator(catalog, ready=True, probed=True)
@@ -45,30 +47,30 @@ def test_a_probed_readiness_counts_until_the_first_verdict(catalog):
 
 
 def test_a_readiness_without_a_probe_does_not_count_for_the_application(catalog):
-    catalog.register_entries(SIDECAR, [_entry(alive=None)], 1.0)
+    catalog.registrations.register_entries(SIDECAR, [_entry(alive=None)], 1.0)
     _operator(catalog, ready=True, probed=False)
     assert _healthy(catalog) == [False]
-    catalog.renew_lease(SIDECAR, term=1, down=frozenset(), now=2.0)
+    catalog.registrations.renew_lease(SIDECAR, term=1, down=frozenset(), now=2.0)
     assert _healthy(catalog) == [True]
 
 
 def test_after_the_first_verdict_only_verdicts_count(catalog):
-    catalog.register_entries(SIDECAR, [_entry(alive=None)], 1.0)
+    catalog.registrations.register_entries(SIDECAR, [_entry(alive=None)], 1.0)
     _operator(catalog, ready=True, probed=True)
-    catalog.renew_lease(SIDECAR, term=1, down=frozenset(), now=2.0)
-    catalog.renew_lease(SIDECAR, term=1, down=frozenset({ORDERS.ref}), now=3.0)
+    catalog.registrations.renew_lease(SIDECAR, term=1, down=frozenset(), now=2.0)
+    catalog.registrations.renew_lease(SIDECAR, term=1, down=frozenset({ORDERS.ref}), now=3.0)
     assert _healthy(catalog) == [False]
-    catalog.register_entries(SIDECAR, [_entry(alive=False)], 4.0)
+    catalog.registrations.register_entries(SIDECAR, [_entry(alive=False)], 4.0)
     assert _healthy(catalog) == [False]
 
 
 def test_without_an_operator_an_unproven_application_is_not_alive(catalog):
-    catalog.register_entries(SIDECAR, [_entry(alive=None)], 1.0)
+    catalog.registrations.register_entries(SIDECAR, [_entry(alive=None)], 1.0)
     assert _healthy(catalog) == [False]
 
 
 def test_a_sidecar_that_falls_silent_before_its_first_verdict_is_not_alive(catalog):
-    catalog.register_entries(SIDECAR, [_entry(alive=None)], 1.0)
+    catalog.registrations.register_entries(SIDECAR, [_entry(alive=None)], 1.0)
     _operator(catalog, ready=True, probed=True)
-    catalog.expire_leases([SIDECAR], 16.0)
+    catalog.expiry.expire_leases([SIDECAR], 16.0)
     assert _healthy(catalog) == [False]

@@ -71,8 +71,8 @@ class Replicas(RuleBasedStateMachine):
             # The whole record is requested; it is sent in order with the owner's other writes.
             self.post()
             owner = self.replicas[origin].catalog
-            if message.id in set(owner.own_lease_ids()):
-                self.links[link].append(owner.full_lease_write(message.id))
+            if message.id in set(owner.leases.own_lease_ids()):
+                self.links[link].append(owner.leases.full_lease_write(message.id))
         self.post()
 
     @rule(a=replicas, b=replicas, most=st.integers(1, 4))
@@ -214,16 +214,16 @@ class Replicas(RuleBasedStateMachine):
     def all_agree(self):
         lists = [replica.listed_instances() for replica in self.replicas]
         assert lists[0] == lists[1] == lists[2]
-        owned = [dict.fromkeys(r.catalog.own_lease_ids(), n) for n, r in enumerate(self.replicas)]
+        owned = [dict.fromkeys(r.catalog.leases.own_lease_ids(), n) for n, r in enumerate(self.replicas)]
         owners = {**owned[0], **owned[1], **owned[2]}
         assert len(owners) == sum(map(len, owned)), "each lease has one owner"
         for replica in self.replicas:
-            assert {id_: lease.origin for id_, lease in replica.catalog._leases.items()} == owners
-            assert not any(lease.orphan for lease in replica.catalog._leases.values())
+            assert {id_: lease.origin for id_, lease in replica.catalog.leases.by_id.items()} == owners
+            assert not any(lease.orphan for lease in replica.catalog.leases.by_id.values())
             for id_, n in owners.items():
                 ours, theirs = (
-                    replica.catalog.full_lease_write(id_),
-                    self.replicas[n].catalog.full_lease_write(id_),
+                    replica.catalog.leases.full_lease_write(id_),
+                    self.replicas[n].catalog.leases.full_lease_write(id_),
                 )
                 assert _facts(ours) == _facts(theirs)
             for uid in self.ended:

@@ -15,7 +15,7 @@ from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import EntryEvent, LeaseWritten, PodsEnded, ServiceChanged
 from rollbook_registry.naming.leases import EntryRecord, LeaseKind, PodRecord, http_lease_id
 from rollbook_registry.naming.record_kinds import Override, OverrideChange, PersistentInstanceChange
-from rollbook_registry.naming.state.lease_table import ExpiryTimings
+from rollbook_registry.naming.timeouts import ExpiryTimings
 
 HTTP = http_lease_id(a_ref())
 
@@ -40,15 +40,16 @@ def test_writes_of_another_replica_are_listed_and_not_forwarded(state):
     assert state.apply_write(a_write(an_entry(weight=3.0))) == "taken"
     assert state.only().weight == 3.0
     assert state.catalog.get_lease("a").origin == 1
-    assert list(state.catalog.own_lease_ids()) == []
+    assert list(state.catalog.leases.own_lease_ids()) == []
     assert written(state) == []
 
 
 class _LongWay(Catalog):
     """Applies first entries without the shortcut for them."""
 
-    def _single_entry_ref(self, write):
-        return None
+    def __init__(self, timings):
+        super().__init__(timings)
+        self.single_entries.single_entry_ref = lambda _write: None
 
 
 def _outcome(catalog):
@@ -68,7 +69,7 @@ def _outcome(catalog):
         if lease is not None
     }
     state = {id_: (_fields(lease), entries) for id_, (lease, entries) in state.items()}
-    records = [catalog.full_lease_write(id_) for id_ in leases]
+    records = [catalog.leases.full_lease_write(id_) for id_ in leases]
     lists = {service.key: (dict(service.instances), service.healthy) for service in catalog.services}
     return changed, others, state, records, lists, catalog.services.instance_count, catalog.catalog_digest
 
@@ -125,9 +126,11 @@ def test_first_entries_have_the_result_of_any_others_when_applied_at_once(comman
     for now, (command, origin, writes) in enumerate(commands, 1):
         for catalog in (short, long):
             if command == "replicate":
-                catalog.apply_lease_writes(writes, origin=origin or 1, now=float(now))
+                catalog.replicated_writes.apply_lease_writes(writes, origin=origin or 1, now=float(now))
             else:
-                catalog.restore_leases([(origin, w) for w in writes if not w.ended], (), float(now))
+                catalog.restoration.restore_leases(
+                    [(origin, w) for w in writes if not w.ended], (), float(now)
+                )
         assert _outcome(short) == _outcome(long)
 
 
@@ -150,16 +153,20 @@ def test_the_first_entry_for_an_endpoint_has_the_result_of_any_other(way):
     for make in (Catalog, _LongWay):
         catalog = make(ExpiryTimings())
         catalog.apply_durable_records([OverrideChange(a_ref(83), Override(weight=7.0))], 0.0)
-        catalog.apply_lease_writes([first], origin=1, now=1.0)
+        catalog.replicated_writes.apply_lease_writes([first], origin=1, now=1.0)
         # Its client was here before, and has named as down what it had yet to enter.
-        term = catalog.attach_lease("i", kind=LeaseKind.SESSION, term=0, holder=object(), now=1.0).term
-        catalog.renew_lease("i", term=term, down=frozenset([a_ref(87)]), now=1.0)
+        term = catalog.registrations.attach_lease(
+            "i", kind=LeaseKind.SESSION, term=0, holder=object(), now=1.0
+        ).term
+        catalog.registrations.renew_lease("i", term=term, down=frozenset([a_ref(87)]), now=1.0)
         catalog.take_events()
         if way == "replicated":
-            catalog.apply_lease_writes(writes, origin=1, now=2.0)
+            catalog.replicated_writes.apply_lease_writes(writes, origin=1, now=2.0)
         else:
             origin = 0 if "own" in way else 1
-            catalog.restore_leases([(origin, write) for write in writes if not write.ended], (), 2.0)
+            catalog.restoration.restore_leases(
+                [(origin, write) for write in writes if not write.ended], (), 2.0
+            )
         found.append(_outcome(catalog))
     assert found[0] == found[1]
 
@@ -407,9 +414,9 @@ def test_forgetting_hides_a_lost_replicas_leases_and_remembers_no_end(state):
     state.forget("a", "http/10.0.0.1:81")
     assert state.shown() == {}
     assert state.reasons().count("hidden") == 4
-    assert state.catalog.ended_term("a") is None
+    assert state.catalog.ended_leases.ended_term("a") is None
     # A heartbeat gets unknown_instance, not lease_ended, so the client registers at once.
-    assert not state.catalog.has_http_instance_ended("http/10.0.0.1:81")
+    assert not state.catalog.ended_leases.has_http_instance_ended("http/10.0.0.1:81")
     assert state.apply_write(a_write(an_entry())) == "taken"
 
 
@@ -436,7 +443,7 @@ def test_a_lease_that_was_taken_over_and_ended_at_once_ends_at_its_former_owner(
     """A plain HTTP client's instance may be taken out at any replica."""
     owner = SimulatedCatalog(ordinal=1)
     owner.register_http(an_entry())
-    state.apply_write(owner.catalog.full_lease_write(HTTP), origin=1)
+    state.apply_write(owner.catalog.leases.full_lease_write(HTTP), origin=1)
     state.take()
     assert state.delete(a_ref())
     (write,) = written(state)
@@ -488,9 +495,9 @@ def test_a_superseded_entry_stays_until_its_successors_replica_writes(state):
 
 def test_a_superseded_entry_without_a_successor_is_removed_after_all_writes(state):
     supersede_entries(state)
-    state.do(lambda c, now: c.remove_unclaimed_entries(2, now))
+    state.do(lambda c, now: c.superseded.remove_unclaimed_entries(2, now))
     assert len(state.shown()) == 2
-    state.do(lambda c, now: c.remove_unclaimed_entries(1, now))
+    state.do(lambda c, now: c.superseded.remove_unclaimed_entries(1, now))
     assert state.shown() == {}
     assert state.catalog.lease_count == 0
 
@@ -603,7 +610,7 @@ def test_entries_of_terminating_or_fenced_pods_are_not_restored(state):
     with pytest.raises(Problem) as refused:
         new.enter("a", an_entry(owner="v"))
     assert refused.value.code == "pod_gone"
-    assert {p.uid for p in new.catalog.pod_records(new.now)} == {"u", "v"}
+    assert {p.uid for p in new.catalog.pods.iterate_pod_records(new.now)} == {"u", "v"}
 
 
 def test_of_two_processes_at_one_endpoint_a_restart_ends_neither(state):
@@ -620,7 +627,7 @@ def test_leases_of_other_replicas_are_restored_as_orphans(state):
     state.restore(disk)
     assert state.only().healthy
     assert state.catalog.get_lease("a").orphan
-    assert list(state.catalog.own_lease_ids()) == []
+    assert list(state.catalog.leases.own_lease_ids()) == []
     state.adopted(1)
     assert not state.catalog.get_lease("a").orphan
 
@@ -715,9 +722,9 @@ def test_a_list_that_was_complete_under_another_epoch_need_not_be_any_more(state
     state.enter("op", an_entry(owner="u"), operator=True, epoch=1)
     state.synced("op")
     state.attach("op", operator=True, epoch=2)
-    assert not state.catalog.full_lease_write("op").synced
+    assert not state.catalog.leases.full_lease_write("op").synced
     state.synced("op")
-    assert state.catalog.full_lease_write("op").synced
+    assert state.catalog.leases.full_lease_write("op").synced
 
 
 def test_entries_of_an_older_epoch_stay_older_at_other_replicas(state):
@@ -725,8 +732,8 @@ def test_entries_of_an_older_epoch_stay_older_at_other_replicas(state):
     state.enter("second", an_entry(owner="u", weight=2.0), operator=True, epoch=2)
     state.attach("first", operator=True, epoch=3)
     follower = SimulatedCatalog(ordinal=1)
-    for id_ in state.catalog.own_lease_ids():
-        follower.apply_write(state.catalog.full_lease_write(id_), origin=0)
+    for id_ in state.catalog.leases.own_lease_ids():
+        follower.apply_write(state.catalog.leases.full_lease_write(id_), origin=0)
     assert follower.only().weight == state.only().weight == 2.0
 
 
@@ -739,8 +746,8 @@ def test_of_operators_at_two_replicas_the_higher_epoch_wins_in_any_order(state):
     state.apply_write(new, origin=2)
     assert state.only().weight == 2.0
     third = SimulatedCatalog(ordinal=3)
-    third.apply_write(state.catalog.full_lease_write("old"), origin=1)
-    third.apply_write(state.catalog.full_lease_write("new"), origin=2)
+    third.apply_write(state.catalog.leases.full_lease_write("old"), origin=1)
+    third.apply_write(state.catalog.leases.full_lease_write("new"), origin=2)
     assert third.only().weight == 2.0
 
 
@@ -770,7 +777,7 @@ def test_one_check_may_find_a_silent_and_an_expired_entry(state):
     state.wait(4.0)
     (write,) = written(state)
     assert ([r.entry.port for r in write.put], [ref.port for ref in write.drop]) == ([8080], [81])
-    assert list(state.disk.leases["a"][1].put) == list(state.catalog.full_lease_write("a").put)
+    assert list(state.disk.leases["a"][1].put) == list(state.catalog.leases.full_lease_write("a").put)
 
 
 def test_a_replicated_recovery_is_one_event(state):

@@ -76,7 +76,7 @@ async def test_a_session_continues_at_another_replica(cluster, three):
 
 
 async def test_a_terminating_pod_is_refused_by_all_replicas(three):
-    three[0].core.apply(lambda c, now: c.apply_pod_records([PodRecord(uid="u1")], now))
+    three[0].core.apply(lambda c, now: c.pod_removal.apply_pod_records([PodRecord(uid="u1")], now))
     await until(lambda: all(r.catalog.pods.pod_state("u1") == "closed" for r in three))
     problem = await three[2].problem("POST", INSTANCES, json={**BODY, "owner": "u1"})
     assert problem["code"] == "pod_terminating"
@@ -190,7 +190,9 @@ async def test_a_starting_replica_copies_the_catalog(cluster):
     first, second = await cluster.ready(0, 1)
     for port in range(1000, 2000):
         first.core.apply(
-            lambda c, now, p=port: c.register_http_instance(f"http/{p}", an_entry(p), term=0, now=now)
+            lambda c, now, p=port: c.http_instances.register_http_instance(
+                f"http/{p}", an_entry(p), term=0, now=now
+            )
         )
     await until(lambda: len(second.ports()) == 1000)
     third = (await cluster.ready(2))[0]
@@ -252,8 +254,8 @@ async def test_sessions_of_a_stopping_replica_continue_at_another(three):
         followed = await other.subscribe("orders")
         async with client.register(an_entry(8080)):
             await until(lambda: len(followed.instances) == 1)
-            (lease,) = (lease for r in three for lease in r.catalog.own_lease_ids())
-            home = next(r for r in three if lease in set(r.catalog.own_lease_ids()))
+            (lease,) = (lease for r in three for lease in r.catalog.leases.own_lease_ids())
+            home = next(r for r in three if lease in set(r.catalog.leases.own_lease_ids()))
             shown = []
 
             async def note():

@@ -13,7 +13,7 @@ from rollbook.protocol import GonePod
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import LeaseDeadline, LeaseWritten, PodsEnded, ServiceChanged
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
-from rollbook_registry.naming.state.lease_table import ExpiryTimings
+from rollbook_registry.naming.timeouts import ExpiryTimings
 from rollbook_registry.replication.core import distro, membership
 from rollbook_registry.replication.core.bootstrap import ReadinessReason, SavedReplicaState
 from rollbook_registry.replication.core.distro import DIGESTS_PER_TICK, DistroProtocol
@@ -81,8 +81,12 @@ class Replica:
 
     def enter(self, lease, *entries, kind=LeaseKind.SESSION):
         now = self.net.now
-        self.do(lambda r: r.catalog.attach_lease(lease, kind=kind, term=0, holder=lease, now=now, epoch=1))
-        self.do(lambda r: r.catalog.register_entries(lease, entries, now))
+        self.do(
+            lambda r: r.catalog.registrations.attach_lease(
+                lease, kind=kind, term=0, holder=lease, now=now, epoch=1
+            )
+        )
+        self.do(lambda r: r.catalog.registrations.register_entries(lease, entries, now))
 
     @property
     def shown(self):
@@ -331,7 +335,7 @@ def test_different_lists_of_equal_leases_are_reported_and_rebuilt(three):
     three.carry()
     three.run(6.0)
     lost = three.replicas[1]
-    lost.do(lambda r: r.catalog.hide_leases(["a"], origin=0, now=three.now))
+    lost.do(lambda r: r.catalog.orphans.hide_leases(["a"], origin=0, now=three.now))
     assert 8080 not in lost.shown
     three.run(25.0)
     assert 8080 in lost.shown
@@ -351,7 +355,7 @@ def test_lists_are_not_compared_between_merge_rule_versions(monkeypatch):
     net.replicas[0].enter("a", an_entry())
     net.run(6.0)
     hides = net.replicas[2]
-    hides.do(lambda r: r.catalog.hide_leases(["a"], origin=0, now=net.now))
+    hides.do(lambda r: r.catalog.orphans.hide_leases(["a"], origin=0, now=net.now))
     net.run(25.0)
     assert 8080 not in hides.shown
     assert not any(r.distro.outbox.event_counts[ClusterEvent.LISTS_DIVERGED] for r in net.replicas.values())
@@ -463,7 +467,7 @@ def test_a_minority_hides_no_orphans_of_replicas_that_may_be_alive(three):
 
 def silence(replica, lease, now):
     """Effect of a lease's silence: ``None``, ``"turns"`` or ``"goes"``."""
-    if replica.do(lambda r: r.catalog.find_overdue_leases([lease], now)):
+    if replica.do(lambda r: r.catalog.expiry.find_overdue_leases([lease], now)):
         return "goes"
     held = replica.catalog.get_lease(lease).entries.values()
     return "turns" if any(h.silent for h in held) else None
@@ -477,7 +481,7 @@ def test_redirected_clients_stay_listed_until_the_peers_are_heard_again(three):
     three.isolate(2)
     three.run(13.0)
     # Sent before it died.
-    alone.do(lambda r: r.catalog.renew_lease("a", term=1, down=frozenset(), now=three.now))
+    alone.do(lambda r: r.catalog.registrations.renew_lease("a", term=1, down=frozenset(), now=three.now))
     # One client comes back, because there is no other replica; the other may be anywhere.
     alone.enter("b", an_entry(2))
     three.run(600.0)
@@ -495,7 +499,7 @@ def test_http_clients_get_longer_timeouts_while_a_replica_is_unheard(three, dead
     here = three.replicas[0]
     entry = an_entry()
     lease = http_lease_id(entry.ref)
-    here.do(lambda r: r.catalog.register_http_instance(lease, entry, term=0, now=three.now))
+    here.do(lambda r: r.catalog.http_instances.register_http_instance(lease, entry, term=0, now=three.now))
     three.carry()
     if dead:
         three.kill(2, seen=True)
@@ -513,7 +517,7 @@ def test_longer_timeouts_end_after_all_clients_sent_a_heartbeat(three):
     here = three.replicas[0]
     entry = an_entry()
     lease = http_lease_id(entry.ref)
-    here.do(lambda r: r.catalog.register_http_instance(lease, entry, term=0, now=three.now))
+    here.do(lambda r: r.catalog.http_instances.register_http_instance(lease, entry, term=0, now=three.now))
     three.carry()
     three.isolate(2)
     three.run(20.0)
@@ -528,12 +532,14 @@ def test_leases_with_longer_timeouts_are_checked_as_often(three):
     here = three.replicas[0]
     entry = an_entry()
     here.do(
-        lambda r: r.catalog.register_http_instance(http_lease_id(entry.ref), entry, term=0, now=three.now)
+        lambda r: r.catalog.http_instances.register_http_instance(
+            http_lease_id(entry.ref), entry, term=0, now=three.now
+        )
     )
     three.carry()
     three.isolate(2)
     three.run(16.0)
-    here.catalog.find_overdue_leases([http_lease_id(entry.ref)], three.now)
+    here.catalog.expiry.find_overdue_leases([http_lease_id(entry.ref)], three.now)
     (again,) = [e for e in here.catalog.take_events() if isinstance(e, LeaseDeadline)]
     assert again.at <= three.now + 15.0
 
@@ -574,7 +580,7 @@ def test_a_client_that_returns_with_a_new_lease_is_listed_everywhere(three, stay
     former, present, third = three.replicas.values()
     former.enter("before", an_entry(1))
     three.carry()
-    former.do(lambda r: r.catalog.detach_lease("before", "before", three.now))
+    former.do(lambda r: r.catalog.registrations.detach_lease("before", "before", three.now))
     three.carry()
     # The third replica gets the end of the lease before the new lease.
     three.cut.add((1, 2))
@@ -583,7 +589,7 @@ def test_a_client_that_returns_with_a_new_lease_is_listed_everywhere(three, stay
     assert former.catalog.get_lease("before") is None
     assert set(third.shown) == {1}
     if not stays:
-        present.do(lambda r: r.catalog.release_lease("after", three.now))
+        present.do(lambda r: r.catalog.registrations.release_lease("after", three.now))
         three.carry()
         assert former.shown == {}
     three.cut.clear()
@@ -645,7 +651,7 @@ def test_an_empty_replica_waits_for_a_peers_snapshot(net):
     net.start(1)
     net.run(8.0)
     donor.enter("a", an_entry())
-    saved = SavedReplicaState([(0, donor.catalog.full_lease_write("a"))], [])
+    saved = SavedReplicaState([(0, donor.catalog.leases.full_lease_write("a"))], [])
     net.replicas.clear()
     empty = net.start(1, boot="1.2", bootstrap_wait=1.0)
     net.start(0, boot="0.2", saved=saved)
@@ -733,7 +739,7 @@ def test_a_change_that_arrives_before_its_lease_leaves_no_gap(net):
             assert ordinal == 0
             (write,) = [w for w in message.writes if w.id == "lease5"]
             one = net.replicas[1]
-            one.do(lambda r: r.catalog.register_entries("lease5", [an_entry(6, weight=7)], now))
+            one.do(lambda r: r.catalog.registrations.register_entries("lease5", [an_entry(6, weight=7)], now))
             (change,) = [m for to, m in one.out if to == 2 and isinstance(m, LeaseChanges)]
             assert change.writes[0].version > write.version
             receive(1, change, now)
@@ -766,13 +772,13 @@ def test_own_leases_are_restored_part_by_part(net):
     net.run(3.0)
     again = net.start(0, boot="0.2", part_entries=4)
     steps = []
-    restore = again.catalog.restore_leases
+    restore = again.catalog.restoration.restore_leases
 
     def counted(writes, pods, now):
         steps.append(sum(len(write.put) for _, write in writes))
         restore(writes, pods, now)
 
-    again.catalog.restore_leases = counted
+    again.catalog.restoration.restore_leases = counted
     net.run(1.0)
     assert set(again.shown) == {*range(1, 10), *range(100, 110)}
     # A lease that is larger than a part is one step.
@@ -785,7 +791,7 @@ def test_leases_of_an_interrupted_copy_end_if_the_complete_one_lacks_them(net):
     net.carry()
     # The end of the first lease reaches only replica 1.
     net.cut = {(0, 1), (1, 0), (0, 2), (2, 0)}
-    net.replicas[2].do(lambda r: r.catalog.release_lease("lease0", net.now))
+    net.replicas[2].do(lambda r: r.catalog.registrations.release_lease("lease0", net.now))
     net.carry()
     net.kill(2)
     net.run(3.0)
@@ -811,8 +817,8 @@ def test_an_old_snapshot_restores_no_lease_that_a_ready_peer_saw_end(three):
     replica.enter("a", an_entry(1))
     replica.enter("b", an_entry(2))
     three.carry()
-    saved = SavedReplicaState([(0, replica.catalog.full_lease_write(i)) for i in ("a", "b")], [])
-    replica.do(lambda r: r.catalog.release_lease("a", three.now))
+    saved = SavedReplicaState([(0, replica.catalog.leases.full_lease_write(i)) for i in ("a", "b")], [])
+    replica.do(lambda r: r.catalog.registrations.release_lease("a", three.now))
     three.carry()
     three.kill(0)
     three.run(5.0)
@@ -832,7 +838,7 @@ def moved_and_gone(three, request):
     three.run(request.param)
     three.replicas[1].enter("a", an_entry(1))
     three.carry()
-    three.replicas[1].do(lambda r: r.catalog.release_lease("a", three.now))
+    three.replicas[1].do(lambda r: r.catalog.registrations.release_lease("a", three.now))
     three.carry()
     return three
 
@@ -859,12 +865,12 @@ def test_a_lease_that_ended_elsewhere_is_not_restored_from_a_used_snapshot(three
     old.enter("a", an_entry(1))
     old.enter("b", an_entry(2))
     three.carry()
-    saved = SavedReplicaState([(0, old.catalog.full_lease_write(i)) for i in ("a", "b")], [])
+    saved = SavedReplicaState([(0, old.catalog.leases.full_lease_write(i)) for i in ("a", "b")], [])
     three.kill(0, seen=True)
     three.run(3.0)
     three.replicas[1].enter("a", an_entry(1))
     three.carry()
-    three.replicas[1].do(lambda r: r.catalog.release_lease("a", three.now))
+    three.replicas[1].do(lambda r: r.catalog.registrations.release_lease("a", three.now))
     three.carry()
     again = three.start(0, boot="0.2", saved=saved)
     three.isolate(0)
@@ -883,7 +889,8 @@ def test_ends_known_to_provisional_replicas_count_against_snapshots(net):
     other.enter("c", an_entry(3))
     net.carry()
     saved = SavedReplicaState(
-        [(0, old.catalog.full_lease_write(i)) for i in ("a", "b")] + [(1, old.catalog.full_lease_write("c"))],
+        [(0, old.catalog.leases.full_lease_write(i)) for i in ("a", "b")]
+        + [(1, old.catalog.leases.full_lease_write("c"))],
         [],
     )
     net.kill(0, seen=True)
@@ -891,7 +898,7 @@ def test_ends_known_to_provisional_replicas_count_against_snapshots(net):
     other.enter("a", an_entry(1))
     net.carry()
     for lease in ("a", "c"):
-        other.do(lambda r, i=lease: r.catalog.release_lease(i, net.now))
+        other.do(lambda r, i=lease: r.catalog.registrations.release_lease(i, net.now))
     net.carry()
     again = net.start(0, boot="0.2", saved=saved)
     assert {r.distro.rank for r in net.replicas.values()} == {ReplicaRank.PROVISIONAL, ReplicaRank.SAVED}
@@ -907,7 +914,7 @@ def test_a_snapshot_used_in_isolation_restores_no_ended_lease_even_briefly(young
     young.run(3.0)
     other.enter("a", an_entry(1))
     young.carry()
-    other.do(lambda r: r.catalog.release_lease("a", young.now))
+    other.do(lambda r: r.catalog.registrations.release_lease("a", young.now))
     young.carry()
     young.isolate(0)
     again = young.start(0, boot="0.2", saved=saved)
@@ -937,7 +944,7 @@ def test_a_lease_that_ended_elsewhere_stays_ended_after_a_partition(three):
     three.run(20.0)
     three.replicas[1].enter("a", an_entry(1))
     three.carry()
-    three.replicas[1].do(lambda r: r.catalog.release_lease("a", three.now))
+    three.replicas[1].do(lambda r: r.catalog.registrations.release_lease("a", three.now))
     three.run(10.0)
     three.cut.clear()
     three.run(0.5)
@@ -949,8 +956,8 @@ def test_a_ready_catalog_overrules_a_used_snapshot(three):
     replica.enter("a", an_entry(1))
     replica.enter("b", an_entry(2))
     three.carry()
-    saved = SavedReplicaState([(0, replica.catalog.full_lease_write(i)) for i in ("a", "b")], [])
-    replica.do(lambda r: r.catalog.release_lease("a", three.now))
+    saved = SavedReplicaState([(0, replica.catalog.leases.full_lease_write(i)) for i in ("a", "b")], [])
+    replica.do(lambda r: r.catalog.registrations.release_lease("a", three.now))
     three.carry()
     three.kill(0)
     three.run(5.0)
@@ -986,7 +993,7 @@ def test_two_snapshots_are_merged(net):
     net.run(8.0)
     donor.enter("a", an_entry(1))
     donor.enter("b", an_entry(2))
-    older, newer = donor.catalog.full_lease_write("a"), donor.catalog.full_lease_write("b")
+    older, newer = donor.catalog.leases.full_lease_write("a"), donor.catalog.leases.full_lease_write("b")
     net.replicas.clear()
     net.start(1, boot="1.2", saved=SavedReplicaState([(0, older), (0, newer)], []))
     net.run(6.0)
@@ -998,8 +1005,8 @@ def test_two_snapshots_are_merged(net):
 
 def on_disk(replica):
     """Return the state that a replica would save now."""
-    leases = list(replica.catalog._leases.values())
-    writes = [(lease.origin, replica.catalog.full_lease_write(lease.id)) for lease in leases]
+    leases = list(replica.catalog.leases.by_id.values())
+    writes = [(lease.origin, replica.catalog.leases.full_lease_write(lease.id)) for lease in leases]
     return SavedReplicaState(writes, [], replica.distro.anti_entropy.positions_to_save())
 
 
@@ -1066,7 +1073,7 @@ def test_leases_whose_owner_noted_their_end_stay_ended(young):
 def test_older_copies_of_peers_restore_no_ended_lease(young):
     first, *others = young.replicas.values()
     older = [on_disk(other) for other in others]
-    first.do(lambda r: r.catalog.release_lease("b", young.now))
+    first.do(lambda r: r.catalog.registrations.release_lease("b", young.now))
     die(young, on_disk(first), *older)
     assert {tuple(replica.shown) for replica in young.replicas.values()} == {(1,)}
 
@@ -1079,7 +1086,7 @@ def test_a_fenced_pod_is_known_to_all_replicas_even_after_an_absence(three):
     three.carry()
     three.isolate(1)
     fence = [GonePod(uid="u", ips=["10.0.0.1"])]
-    three.replicas[0].do(lambda r: r.catalog.fence_pods(fence, three.now))
+    three.replicas[0].do(lambda r: r.catalog.pod_removal.fence_pods(fence, three.now))
     three.run(5.0)
     assert "u" in three.replicas[2].catalog.pods
     assert 8080 in three.replicas[1].shown
@@ -1089,7 +1096,7 @@ def test_a_fenced_pod_is_known_to_all_replicas_even_after_an_absence(three):
 
 
 def test_a_restarted_replica_knows_fenced_pods_before_it_is_ready(three):
-    three.replicas[0].do(lambda r: r.catalog.mark_pods_terminating(["u"], three.now))
+    three.replicas[0].do(lambda r: r.catalog.pod_removal.mark_pods_terminating(["u"], three.now))
     three.carry()
     three.kill(2)
     three.run(3.0)
@@ -1114,7 +1121,7 @@ def test_a_registration_moves_to_its_owner_with_the_next_heartbeat(three):
     entry = owned_by(1)
     lease = http_lease_id(entry.ref)
     here = three.replicas[0]
-    here.do(lambda r: r.catalog.register_http_instance(lease, entry, term=0, now=three.now))
+    here.do(lambda r: r.catalog.http_instances.register_http_instance(lease, entry, term=0, now=three.now))
     assert here.catalog.get_lease(lease).origin == 0
     three.carry()
     here.do(
@@ -1141,7 +1148,9 @@ def test_a_heartbeat_for_an_unknown_instance_is_answered_by_its_receiver(three):
 def test_the_next_heartbeat_finds_a_new_owner_if_the_old_one_is_lost(three):
     entry = owned_by(1)
     lease = http_lease_id(entry.ref)
-    three.replicas[1].do(lambda r: r.catalog.register_http_instance(lease, entry, term=0, now=three.now))
+    three.replicas[1].do(
+        lambda r: r.catalog.http_instances.register_http_instance(lease, entry, term=0, now=three.now)
+    )
     three.carry()
     three.kill(1)
     three.run(3.0)
@@ -1161,7 +1170,9 @@ def test_the_next_heartbeat_finds_a_new_owner_if_the_old_one_is_lost(three):
 def test_a_heartbeat_takes_another_way_if_the_direct_link_is_down(three):
     entry = owned_by(1)
     lease = http_lease_id(entry.ref)
-    three.replicas[1].do(lambda r: r.catalog.register_http_instance(lease, entry, term=0, now=three.now))
+    three.replicas[1].do(
+        lambda r: r.catalog.http_instances.register_http_instance(lease, entry, term=0, now=three.now)
+    )
     three.carry()
     three.cut = {(0, 1), (1, 0)}
     three.run(5.0)
@@ -1180,7 +1191,7 @@ def test_simultaneous_registrations_of_one_address_are_both_kept(three):
     entries = [an_entry(service="orders"), an_entry(service="users")]
     for ordinal, entry in enumerate(entries):
         three.replicas[ordinal].do(
-            lambda r, e=entry: r.catalog.register_http_instance(
+            lambda r, e=entry: r.catalog.http_instances.register_http_instance(
                 http_lease_id(e.ref), e, term=0, now=three.now
             )
         )
@@ -1207,7 +1218,7 @@ def writes_of(catalog):
 
 def test_the_log_is_limited_by_count_and_by_bytes():
     catalog = Catalog(ExpiryTimings())
-    catalog.attach_lease("a", kind=LeaseKind.SESSION, term=0, holder=1, now=0.0)
+    catalog.registrations.attach_lease("a", kind=LeaseKind.SESSION, term=0, holder=1, now=0.0)
     (write,) = writes_of(catalog)
     log = RingLog(max_changes=10, max_bytes=1000)
     for seq in range(1, 101):
@@ -1254,20 +1265,20 @@ def test_a_full_copy_includes_changes_during_its_transfer():
         def write(catalog=catalog, own=own, held=held):
             id_ = f"lease{rng.randrange(6)}"
             if id_ in held and rng.random() < 0.15:
-                catalog.release_lease(id_, 0.0)
+                catalog.registrations.release_lease(id_, 0.0)
                 del held[id_]
             else:
                 if id_ not in held:
-                    catalog.attach_lease(id_, kind=LeaseKind.SESSION, term=0, holder=1, now=0.0)
+                    catalog.registrations.attach_lease(id_, kind=LeaseKind.SESSION, term=0, holder=1, now=0.0)
                     held[id_] = set()
                 port = rng.randrange(1, 9)
-                catalog.register_entries(
+                catalog.registrations.register_entries(
                     id_, [an_entry(port, ip=f"10.0.0.{id_[-1]}", weight=rng.random())], 0.0
                 )
                 held[id_].add(port)
                 if rng.random() < 0.3:
                     gone = rng.choice(sorted(held[id_]))
-                    catalog.deregister_entries(id_, [a_ref(gone, ip=f"10.0.0.{id_[-1]}")], 0.0)
+                    catalog.registrations.deregister_entries(id_, [a_ref(gone, ip=f"10.0.0.{id_[-1]}")], 0.0)
                     held[id_].discard(gone)
             new = writes_of(catalog)
             for one in new:
@@ -1298,8 +1309,8 @@ def test_a_full_copy_includes_changes_during_its_transfer():
 
 def test_an_end_is_remembered_although_another_replica_has_the_lease():
     catalog = Catalog(ExpiryTimings())
-    catalog.attach_lease("a", kind=LeaseKind.SESSION, term=0, holder=1, now=0.0)
-    catalog.register_entries("a", [an_entry()], 0.0)
+    catalog.registrations.attach_lease("a", kind=LeaseKind.SESSION, term=0, holder=1, now=0.0)
+    catalog.registrations.register_entries("a", [an_entry()], 0.0)
     own = ReplicationStream(0, boot="b", max_changes=1000, max_bytes=10**6)
     copy = ReplicationStream(0, boot="b", max_changes=1000, max_bytes=10**6)
     for one in writes_of(catalog):
@@ -1327,7 +1338,7 @@ def test_new_replicas_agree_about_leases_that_ended_elsewhere(net):
     net.isolate(0)
     net.run(5.0)
     net.replicas[1].enter("a", an_entry(1))
-    net.replicas[1].do(lambda r: r.catalog.release_lease("a", net.now))
+    net.replicas[1].do(lambda r: r.catalog.registrations.release_lease("a", net.now))
     # So many writes follow that replica 0 does not get the end.
     for port in range(2, 9):
         net.replicas[1].enter(f"b{port}", an_entry(port))
@@ -1342,9 +1353,9 @@ def test_new_replicas_agree_about_leases_that_ended_elsewhere(net):
 
 def test_the_digest_covers_the_content():
     catalog = Catalog(ExpiryTimings())
-    catalog.attach_lease("a", kind=LeaseKind.SESSION, term=0, holder=1, now=0.0)
-    catalog.register_entries("a", [an_entry(port) for port in range(1, 30)], 0.0)
-    record = catalog.full_lease_write("a")
+    catalog.registrations.attach_lease("a", kind=LeaseKind.SESSION, term=0, holder=1, now=0.0)
+    catalog.registrations.register_entries("a", [an_entry(port) for port in range(1, 30)], 0.0)
+    record = catalog.leases.full_lease_write("a")
     copy, other = LeaseCopy(record), LeaseCopy(record)
     for entry in record.put:
         copy.put_entry(entry)

@@ -7,8 +7,8 @@ import functools
 from tests.support.registry.catalog import a_ref, key_of
 
 from rollbook.model.identifiers import LeaseId
+from rollbook_registry.naming.event_history import EventHistory
 from rollbook_registry.naming.events import EntryEvent, EventReason
-from rollbook_registry.naming.explanations import EventHistory
 from rollbook_registry.runtime.memory_compaction import MIN_DEPARTED, MemoryCompaction
 
 

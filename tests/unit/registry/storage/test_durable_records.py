@@ -133,7 +133,7 @@ def test_records_are_not_replicated_between_replicas(state):
     state.apply_records(OverrideChange(a_ref(), OFFLINE))
     define(state, 81)
     assert state.writes == []
-    assert list(state.catalog.own_lease_ids()) == ["a"]
+    assert list(state.catalog.leases.own_lease_ids()) == ["a"]
 
 
 # --- definitions and verdicts ---------------------------------------------------------------------------
@@ -168,14 +168,14 @@ def test_a_lost_replicas_check_result_counts_until_there_is_another(state):
     down = [msgspec.structs.replace(record, down=True) for record in write.put]
     state.apply_write(msgspec.structs.replace(write, put=down))
     assert not state.only().healthy
-    state.do(lambda c, now: c.mark_replica_lost(1, now))
+    state.do(lambda c, now: c.orphans.mark_replica_lost(1, now))
     assert not state.only().healthy
     check(state, entry, works=True)
     assert state.only().healthy
     # It arrives late and has a higher number, but its replica is lost.
     late = [msgspec.structs.replace(record, down=True, order=10_000) for record in write.put]
     state.apply_write(msgspec.structs.replace(write, n=2, put=late))
-    state.do(lambda c, now: c.mark_replica_lost(1, now))
+    state.do(lambda c, now: c.orphans.mark_replica_lost(1, now))
     assert state.only().healthy
 
 
@@ -302,4 +302,4 @@ def test_a_record_without_the_ephemeral_field_is_persistent(state):
     entry = an_entry()
     state.apply_records(PersistentInstanceChange(entry.ref, PersistentInstance(entry=entry)))
     assert not state.only().ephemeral
-    assert not state.catalog.deregister_from_all(entry.ref, include_operators=True, now=0.0)
+    assert not state.catalog.registrations.deregister_from_all(entry.ref, include_operators=True, now=0.0)

@@ -296,7 +296,9 @@ class NacosConnection:
         lease = self._context.registry.catalog.get_lease(id_)
         term = lease.term if lease is not None and lease.holder is self._lease_holder else 0
         down = frozenset(e.ref for entries in self.published_entries.values() for e in entries if not e.alive)
-        self._context.registry.apply(lambda c, now: c.renew_lease(id_, term=term, down=down, now=now))
+        self._context.registry.apply(
+            lambda c, now: c.registrations.renew_lease(id_, term=term, down=down, now=now)
+        )
 
     def handle_client_close(self, *, dropped: bool = False) -> None:
         """Remove the client's instances after it has closed the connection or, if ``dropped``, crashed."""
@@ -314,7 +316,9 @@ class NacosConnection:
         lease_id = self._clear_client_state()
         if lease_id is not None:
             self._context.registry.apply(
-                lambda c, now: c.detach_lease(lease_id, self._lease_holder, now, redirected=closed_by_server)
+                lambda c, now: c.registrations.detach_lease(
+                    lease_id, self._lease_holder, now, redirected=closed_by_server
+                )
             )
 
     def _clear_client_state(self) -> LeaseId | None:
@@ -412,7 +416,7 @@ class NacosConnection:
         lease_id = self._ensure_lease()
         former = self.published_entries.get(key, ())
         self._context.registry.apply(
-            lambda c, now: c.register_entries(lease_id, entries, now, replaced=former)
+            lambda c, now: c.registrations.register_entries(lease_id, entries, now, replaced=former)
         )
 
     def _ensure_lease(self) -> LeaseId:
@@ -423,7 +427,7 @@ class NacosConnection:
                 self._unpublished_services = dict.fromkeys(self.published_entries)
             new_id = lease_id = self.lease_id = LeaseId(f"{CONNECTION_LEASE_PREFIX}{secrets.token_hex(8)}")
             self._context.registry.apply(
-                lambda c, now: c.attach_lease(
+                lambda c, now: c.registrations.attach_lease(
                     new_id, kind=LeaseKind.CONNECTION, term=0, holder=self._lease_holder, now=now
                 )
             )

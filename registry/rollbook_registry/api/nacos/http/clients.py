@@ -234,7 +234,7 @@ class ClientHandlers:
 
     async def _iter_http_leases(self) -> AsyncIterator[LeaseId]:
         """Yield the lease IDs of HTTP clients. A lease may have ended by the time its ID is yielded."""
-        async for id_ in paced(list(self._registry.catalog.own_lease_ids())):
+        async for id_ in paced(list(self._registry.catalog.leases.own_lease_ids())):
             if id_.startswith(HTTP_LEASE_PREFIX):
                 yield id_
 

@@ -171,7 +171,7 @@ class InstanceHandlers:
             self._reject_pod_instance(ref)
             return
         lease = http_lease_id(registered)
-        self._registry.apply(lambda c, now: c.deregister_entries(lease, [registered], now))
+        self._registry.apply(lambda c, now: c.registrations.deregister_entries(lease, [registered], now))
 
     # --- heartbeats ------------------------------------------------------------------------------------
 
@@ -236,7 +236,7 @@ class InstanceHandlers:
             self._heartbeat_counts["nacos", "unknown"] += 1
             return False
         since = self._registry.now() - self._registry.settings.heartbeat_interval
-        if self._registry.catalog.was_deregistered(heartbeat.lease_id, since=since):
+        if self._registry.catalog.ended_leases.was_deregistered(heartbeat.lease_id, since=since):
             self._heartbeat_counts["nacos", "late"] += 1
             return True
         self._register_ephemeral(heartbeat.entry)

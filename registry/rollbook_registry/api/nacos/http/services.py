@@ -126,7 +126,7 @@ class ServiceHandlers:
         self._context.service_persistence.forget_service_persistence(key)
         if key in self._registry.catalog.durable_records.service_settings:
             await self._record_writer.delete_service_settings(key)
-        self._registry.apply(lambda c, _: c.remove_empty_service(key))
+        self._registry.apply(lambda c, _: c.instance_lists.remove_empty_service(key))
 
     def _require_service(self, key: ServiceKey) -> Service:
         service = self._registry.catalog.get_service(key)

@@ -179,7 +179,7 @@ class RegistrySession:
             self._configs = None
         lease = self.lease
         if lease is not None:
-            self._registry.apply(lambda c, now: c.detach_lease(lease, self, now))
+            self._registry.apply(lambda c, now: c.registrations.detach_lease(lease, self, now))
         # Break the reference cycle between the session and its transport.
         del self._transport
 
@@ -312,15 +312,19 @@ class RegistrySession:
             case protocol.Close():
                 self._require_operator("mark pods as terminating")
                 uids = [check_id(uid, f"uids[{n}]") for n, uid in enumerate(frame.uids)]
-                self._apply_and_confirm(frame.id, lambda c, now: c.mark_pods_terminating(uids, now))
+                self._apply_and_confirm(
+                    frame.id, lambda c, now: c.pod_removal.mark_pods_terminating(uids, now)
+                )
             case protocol.Fence():
                 self._require_operator("fence pods")
                 pods = [_check_gone_pod(pod, f"pods[{n}].") for n, pod in enumerate(frame.pods)]
-                self._apply_and_confirm(frame.id, lambda c, now: c.fence_pods(pods, now))
+                self._apply_and_confirm(frame.id, lambda c, now: c.pod_removal.fence_pods(pods, now))
                 self._context.metrics.fenced.inc(len(pods))
             case protocol.Synced():
                 lease = self._require_operator("mark the pod list as synced")
-                self._apply_and_confirm(frame.id, lambda c, now: c.complete_operator_sync(lease, now))
+                self._apply_and_confirm(
+                    frame.id, lambda c, now: c.registrations.complete_operator_sync(lease, now)
+                )
         return None
 
     def _apply_and_confirm(self, frame_id: int, command: Callable[[Catalog, float], object]) -> None:
@@ -385,7 +389,7 @@ class RegistrySession:
                 field="kind",
                 accepted="operator",
             )
-        self._registry.catalog.check_operator_epoch(self._operator_epoch)
+        self._registry.catalog.operators.check_operator_epoch(self._operator_epoch)
         return lease
 
     def _handle_attach(self, frame: protocol.Attach) -> None:
@@ -408,7 +412,7 @@ class RegistrySession:
             # Reject a terminating or fenced pod now, rather than at its first registration.
             self._registry.catalog.pods.check_pod_not_ended(self._identity.pod_uid, self._registry.now())
         attachment = self._registry.apply(
-            lambda c, now: c.attach_lease(
+            lambda c, now: c.registrations.attach_lease(
                 lease,
                 kind=LeaseKind.OPERATOR if operator else LeaseKind.SESSION,
                 term=frame.term,
@@ -444,7 +448,7 @@ class RegistrySession:
         known = self._registry.catalog.get_lease(lease)
         if known is not None:
             self._check_max_entries(known, entries)
-        term = self._registry.apply(lambda c, now: c.register_entries(lease, entries, now))
+        term = self._registry.apply(lambda c, now: c.registrations.register_entries(lease, entries, now))
         self._transport.send_response(protocol.Done(id=frame.id, term=term))
 
     def _handle_large_register(self, frame: protocol.Register) -> Steps[None]:
@@ -483,7 +487,7 @@ class RegistrySession:
             )
         ]
         if forbidden:
-            self._registry.apply(lambda c, now: c.deregister_entries(lease, forbidden, now))
+            self._registry.apply(lambda c, now: c.registrations.deregister_entries(lease, forbidden, now))
 
     def _check_max_entries(self, lease: Lease, entries: list[Entry]) -> None:
         limit = self._context.settings.max_entries
@@ -499,7 +503,7 @@ class RegistrySession:
     def _handle_deregister(self, frame: protocol.Deregister) -> None:
         lease = self._own_lease()
         refs = [check_entry_ref(ref, f"entries[{n}].") for n, ref in enumerate(frame.entries)]
-        self._apply_and_confirm(frame.id, lambda c, now: c.deregister_entries(lease, refs, now))
+        self._apply_and_confirm(frame.id, lambda c, now: c.registrations.deregister_entries(lease, refs, now))
 
     def _handle_large_deregister(self, frame: protocol.Deregister) -> Steps[None]:
         lease = self._own_lease()
@@ -521,7 +525,7 @@ class RegistrySession:
             )
             yield
             known = self._registry.catalog.get_lease(self._own_lease())
-        self._apply_and_confirm(frame.id, lambda c, now: c.release_lease(lease, now))
+        self._apply_and_confirm(frame.id, lambda c, now: c.registrations.release_lease(lease, now))
 
     def _handle_heartbeat_with_entries(self, frame: protocol.Beat) -> Steps[None]:
         self._attached_lease()
@@ -535,12 +539,14 @@ class RegistrySession:
             _check_item_count(frame.down)
             down = frozenset(check_entry_ref(ref, f"down[{n}].") for n, ref in enumerate(frame.down))
         try:
-            self._registry.apply(lambda c, now: c.renew_lease(lease, term=frame.term, down=down, now=now))
+            self._registry.apply(
+                lambda c, now: c.registrations.renew_lease(lease, term=frame.term, down=down, now=now)
+            )
         except Problem as problem:
             if problem.code == "lease_ended":
                 self._heartbeat_counts["session", "ended"] += 1
                 known = self._registry.catalog.get_lease(lease)
-                term = known.term if known else self._registry.catalog.ended_term(lease) or 0
+                term = known.term if known else self._registry.catalog.ended_leases.ended_term(lease) or 0
                 self._transport.send_response(protocol.LeaseEnded(lease=lease, term=term))
                 return
             self._heartbeat_counts["session", "refused"] += 1
@@ -560,7 +566,7 @@ class RegistrySession:
 
     def _defer_registration(self, lease: LeaseId, entries: Sequence[Entry]) -> None:
         self._registry.defer_command(
-            lambda c, now: c.register_entries(lease, entries, now), entries=len(entries)
+            lambda c, now: c.registrations.register_entries(lease, entries, now), entries=len(entries)
         )
 
     def _check_entries_in_steps(self, entries: list[Entry]) -> Steps[list[Entry]]:

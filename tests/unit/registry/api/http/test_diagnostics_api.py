@@ -299,7 +299,9 @@ async def test_a_terminating_or_fenced_pod_is_explained(registry):
 async def test_protected_instances_are_marked(start):
     registry = await start(**QUICK, self_preservation_share=0.0, self_preservation_floor=0)
     await registry.request("POST", INSTANCES, json=BODY)
-    lease = await until(lambda: registry.catalog.get_lease(next(iter(registry.catalog.own_lease_ids()))))
+    lease = await until(
+        lambda: registry.catalog.get_lease(next(iter(registry.catalog.leases.own_lease_ids())))
+    )
     await until(lambda: lease.protected)
     found = await explanation(registry)
     assert [(e["rule"], e["protected"]) for e in found["entries"]] == [("silent", True)]

@@ -180,7 +180,7 @@ async def test_late_heartbeat_after_removal_gets_409(registry):
 async def test_terminating_and_fenced_pods_get_410(registry):
     key = f"{KEY}:u"
     await registry.request("POST", INSTANCES, json={**BODY, "owner": "u"})
-    registry.core.apply(lambda c, now: c.mark_pods_terminating(["u"], now))
+    registry.core.apply(lambda c, now: c.pod_removal.mark_pods_terminating(["u"], now))
     assert (await registry.request("GET", "/services/orders"))[1]["instances"] == []
     for code in ("pod_terminating", "pod_gone"):
         for method, path, options in (
@@ -190,7 +190,7 @@ async def test_terminating_and_fenced_pods_get_410(registry):
         ):
             problem = await registry.problem(method, path, **options)
             assert (problem["status"], problem["code"]) == (410, code)
-        registry.core.apply(lambda c, now: c.fence_pods([protocol.GonePod(uid="u")], now))
+        registry.core.apply(lambda c, now: c.pod_removal.fence_pods([protocol.GonePod(uid="u")], now))
 
 
 async def test_instance_can_be_changed_in_part(registry):

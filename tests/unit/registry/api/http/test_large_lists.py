@@ -32,7 +32,7 @@ async def registry(start, monkeypatch):
     for port in range(1, 601):
         register(registry, port)
     settings = ServiceSettings(protect_threshold=0.5)
-    registry.core.apply(lambda c, now: c.apply_service_settings(ORDERS, settings, now))
+    registry.core.apply(lambda c, now: c.record_changes.apply_service_settings(ORDERS, settings, now))
     return registry
 
 

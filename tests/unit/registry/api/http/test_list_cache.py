@@ -33,7 +33,9 @@ def lists(registry):
 def enter(registry, port, *, service="orders", **metadata):
     entry = an_entry(port, service=service, metadata=metadata)
     registry.apply(
-        lambda c, now: c.register_http_instance(LeaseId(f"http/10.0.0.1:{port}"), entry, term=0, now=now)
+        lambda c, now: c.http_instances.register_http_instance(
+            LeaseId(f"http/10.0.0.1:{port}"), entry, term=0, now=now
+        )
     )
 
 

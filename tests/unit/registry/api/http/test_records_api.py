@@ -269,7 +269,7 @@ async def test_an_override_of_an_ended_pod_is_deleted_after_a_restart(start, tmp
     first = await start(store_timeout=0.5)
     await first.request("POST", f"{INSTANCES}/10.0.0.1:8080:DEFAULT:u/offline")
     with without_store_file(tmp_path):
-        first.core.apply(lambda c, now: c.fence_pods([protocol.GonePod(uid="u")], now))
+        first.core.apply(lambda c, now: c.pod_removal.fence_pods([protocol.GonePod(uid="u")], now))
         await stop(first)
     second = await start()
     assert second.catalog.pods.fenced_count == 1
@@ -345,7 +345,9 @@ async def test_an_operator_neither_sees_nor_changes_settings_of_clusters(registr
 
 async def test_a_superseded_operator_cannot_write_records(registry):
     registry.core.apply(
-        lambda c, now: c.attach_lease("o", kind=LeaseKind.OPERATOR, term=0, holder=object(), now=now, epoch=5)
+        lambda c, now: c.registrations.attach_lease(
+            "o", kind=LeaseKind.OPERATOR, term=0, holder=object(), now=now, epoch=5
+        )
     )
     for epoch, expected in (("4", 409), ("five", 400), ("5", 201), ("6", 201)):
         status, *_ = await registry.request("POST", INSTANCES, json=INSTANCE, headers={EPOCH_HEADER: epoch})
@@ -559,7 +561,7 @@ async def test_an_override_written_while_its_pod_ends_is_deleted_too(registry):
 
     async def late(key):
         value = await read(key)
-        registry.core.apply(lambda c, now: c.fence_pods([protocol.GonePod(uid="u")], now))
+        registry.core.apply(lambda c, now: c.pod_removal.fence_pods([protocol.GonePod(uid="u")], now))
         return value
 
     registry.server.record_service._store.read_value = late
@@ -572,7 +574,7 @@ async def test_overrides_of_ended_pods_are_deleted_when_the_store_is_back(regist
     monkeypatch.setattr("rollbook_registry.discovery.record_sync.OVERRIDE_CLEANUP_RETRY_INTERVAL", 0.02)
     await registry.request("POST", f"{INSTANCES}/10.0.0.1:8080:DEFAULT:u/offline")
     with without_store_file(tmp_path):
-        registry.core.apply(lambda c, now: c.fence_pods([protocol.GonePod(uid="u")], now))
+        registry.core.apply(lambda c, now: c.pod_removal.fence_pods([protocol.GonePod(uid="u")], now))
         await registry.problem("PUT", "/namespaces/n", json={})
         assert registry.catalog.durable_records.overrides
     await until(lambda: not registry.catalog.durable_records.overrides)

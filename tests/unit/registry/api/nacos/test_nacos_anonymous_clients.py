@@ -346,7 +346,7 @@ async def test_metrics_name_only_a_limited_number_of_namespaces(registry):
     nacos = Nacos(registry)
     for n in range(MAX_NAMESPACES + 5):
         registry.core.apply(
-            lambda c, now, n=n: c.register_http_instance(
+            lambda c, now, n=n: c.http_instances.register_http_instance(
                 f"http/10.0.0.1:{n + 1}", an_entry(n + 1, namespace=f"n{n}"), term=0, now=now
             )
         )

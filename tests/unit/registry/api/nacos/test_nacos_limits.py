@@ -125,7 +125,9 @@ def test_every_loopback_address_needs_no_authentication(host):
 async def test_service_lists_return_the_requested_page_size(registry):
     registry.core.apply(
         lambda catalog, now: [
-            catalog.register_http_instance(f"http/{n}", an_entry(80, service=f"s{n}"), term=0, now=now)
+            catalog.http_instances.register_http_instance(
+                f"http/{n}", an_entry(80, service=f"s{n}"), term=0, now=now
+            )
             for n in range(620)
         ]
     )

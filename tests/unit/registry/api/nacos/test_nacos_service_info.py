@@ -40,12 +40,16 @@ def make_registry(**settings):
 def enter(registry, *entries):
     for entry in entries:
         registry.apply(
-            lambda c, now, e=entry: c.register_http_instance(http_lease_id(e.ref), e, term=0, now=now)
+            lambda c, now, e=entry: c.http_instances.register_http_instance(
+                http_lease_id(e.ref), e, term=0, now=now
+            )
         )
 
 
 def deregister(registry, entry):
-    registry.apply(lambda c, now: c.deregister_entries(http_lease_id(entry.ref), [entry.ref], now))
+    registry.apply(
+        lambda c, now: c.registrations.deregister_entries(http_lease_id(entry.ref), [entry.ref], now)
+    )
 
 
 def apply_records(registry, *records):
@@ -294,8 +298,12 @@ def test_instance_id_is_the_clients_or_nacos():
     enter(registry, an_entry(1), an_entry(2, instance_id="mine"))
 
     def operator(catalog, now):
-        catalog.attach_lease("o", kind=LeaseKind.OPERATOR, term=0, holder=object(), now=now, epoch=1)
-        catalog.register_entries("o", [an_entry(3, owner="u", ready=True, instance_id="orders-0")], now)
+        catalog.registrations.attach_lease(
+            "o", kind=LeaseKind.OPERATOR, term=0, holder=object(), now=now, epoch=1
+        )
+        catalog.registrations.register_entries(
+            "o", [an_entry(3, owner="u", ready=True, instance_id="orders-0")], now
+        )
 
     registry.apply(operator)
     instances = sorted(registry.catalog.get_service(ORDERS).instances.values(), key=lambda i: i.port)

@@ -62,7 +62,7 @@ class Network:
         self.dead.add(ordinal)
         for replica in self.replicas:
             if replica.ordinal != ordinal:
-                replica.registry.apply(lambda c, now: c.mark_replica_lost(ordinal, now))
+                replica.registry.apply(lambda c, now: c.orphans.mark_replica_lost(ordinal, now))
 
 
 class Replica:
@@ -110,7 +110,9 @@ class Replica:
             for other in self.network.replicas:
                 if other is not self:
                     other.registry.apply(
-                        lambda c, now: c.apply_lease_writes([event.write], origin=self.ordinal, now=now)
+                        lambda c, now: c.replicated_writes.apply_lease_writes(
+                            [event.write], origin=self.ordinal, now=now
+                        )
                     )
 
 
@@ -163,7 +165,7 @@ async def test_the_successor_of_a_lost_replica_starts_with_its_result(network):
     assert f"checker/{successor.ordinal}" in successor.verdicts()
     # The old result doesn't count when the lost replica is back.
     for n in rest:
-        network.replicas[n].registry.apply(lambda c, now: c.mark_replica_back(first, now))
+        network.replicas[n].registry.apply(lambda c, now: c.orphans.mark_replica_back(first, now))
     assert all(network.replicas[n].healthy == 1 for n in rest)
 
 

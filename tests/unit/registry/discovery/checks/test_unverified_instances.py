@@ -76,10 +76,10 @@ async def test_ten_minutes_without_an_operator_remove_no_instance():
 
     check = msgspec.structs.replace(RegistrySettings().default_check, type="tcp")
     unconfirmed = UnverifiedInstanceChecker(
-        state.catalog.unverified_entries,
+        state.catalog.operators.unverified_entries,
         check=check,
         probe=ask,
-        report=lambda answers: state.do(lambda c, now: c.apply_reachability(answers, now)),
+        report=lambda answers: state.do(lambda c, now: c.operators.apply_reachability(answers, now)),
         metrics=Meter(),
         clock=lambda: state.now,
         rng=lambda: 0.5,

@@ -82,7 +82,9 @@ async def test_outages_and_dismissals_survive_a_kill_and_a_clean_restart(tmp_pat
 async def test_a_recovery_is_saved_in_the_background(start, file, saved):
     registry, entry = await start(), an_entry()
     registry.core.register_http_instance(http_lease_id(entry), entry)
-    registry.core.apply(lambda c, now: c.deregister_entries(http_lease_id(entry), [entry.ref], now))
+    registry.core.apply(
+        lambda c, now: c.registrations.deregister_entries(http_lease_id(entry), [entry.ref], now)
+    )
     await until(lambda: file.read_bytes() != saved)
     lose_service(registry, "payments")
     await until(lambda: b"payments" in file.read_bytes())
@@ -118,7 +120,9 @@ async def test_an_outage_based_on_subscribers_resumes_when_they_reconnect(start,
 
     first, entry = await start(**FAST), an_entry()
     first.core.register_http_instance(http_lease_id(entry), entry)
-    first.core.apply(lambda c, now: c.deregister_entries(http_lease_id(entry), [entry.ref], now))
+    first.core.apply(
+        lambda c, now: c.registrations.deregister_entries(http_lease_id(entry), [entry.ref], now)
+    )
     await subscribe(first)
     if dismissed:
         await first.request("DELETE", "/outages/orders")

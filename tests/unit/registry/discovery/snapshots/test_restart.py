@@ -56,7 +56,7 @@ async def test_every_client_has_a_full_grace_period(start):
     await speaker.attach("a")
     await speaker.register(an_entry(1), an_entry(2))
     # It was silent to the end: what the last life has seen of that is not held against it.
-    first.core.apply(lambda c, now: c.expire_leases(["a"], now + 16.0))
+    first.core.apply(lambda c, now: c.expiry.expire_leases(["a"], now + 16.0))
     assert not any(i.healthy for i in first.catalog.get_service(ORDERS).instances.values())
     await stop(first)
     began = asyncio.get_running_loop().time()
@@ -88,12 +88,16 @@ async def test_removed_instance_does_not_return(start):
     assert ports(second) == [2]
     with pytest.raises(Problem) as refused:
         second.core.apply(
-            lambda c, now: c.register_http_instance("http/x", an_entry(owner="p"), term=0, now=now)
+            lambda c, now: c.http_instances.register_http_instance(
+                "http/x", an_entry(owner="p"), term=0, now=now
+            )
         )
     assert refused.value.code == "pod_terminating"
     with pytest.raises(Problem) as refused:
         second.core.apply(
-            lambda c, now: c.register_http_instance("http/x", an_entry(owner="q"), term=0, now=now)
+            lambda c, now: c.http_instances.register_http_instance(
+                "http/x", an_entry(owner="q"), term=0, now=now
+            )
         )
     assert refused.value.code == "pod_gone"
 

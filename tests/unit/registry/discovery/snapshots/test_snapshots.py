@@ -23,7 +23,7 @@ from rollbook_registry.discovery.snapshots.core.snapshot_format import MAX_SLICE
 from rollbook_registry.discovery.snapshots.snapshots import SnapshotDirectory, SnapshotEvent
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.leases import LeaseKind, PodRecord
-from rollbook_registry.naming.state.lease_table import ExpiryTimings
+from rollbook_registry.naming.timeouts import ExpiryTimings
 
 WALL = 1_000_000.0
 
@@ -49,7 +49,7 @@ class SnapshotHarness:
 
     async def begin(self):
         self.saved = await self.snapshots.load_state()
-        self.do(lambda c: c.restore_leases(self.saved.writes, self.saved.pods, 0.0))
+        self.do(lambda c: c.restoration.restore_leases(self.saved.writes, self.saved.pods, 0.0))
         return self
 
     def do(self, command):
@@ -61,8 +61,10 @@ class SnapshotHarness:
     def register(self, lease, *ports, **fields):
         def command(catalog):
             if catalog.get_lease(LeaseId(lease)) is None:
-                catalog.attach_lease(LeaseId(lease), kind=LeaseKind.SESSION, term=0, holder=lease, now=0.0)
-            catalog.register_entries(
+                catalog.registrations.attach_lease(
+                    LeaseId(lease), kind=LeaseKind.SESSION, term=0, holder=lease, now=0.0
+                )
+            catalog.registrations.register_entries(
                 LeaseId(lease), [an_entry(port, **at(lease), **fields) for port in ports], 0.0
             )
 
@@ -70,7 +72,7 @@ class SnapshotHarness:
 
     def deregister(self, lease, *ports, **fields):
         self.do(
-            lambda c: c.deregister_entries(
+            lambda c: c.registrations.deregister_entries(
                 LeaseId(lease), [a_ref(port, **at(lease), **fields) for port in ports], 0.0
             )
         )
@@ -83,7 +85,7 @@ class SnapshotHarness:
 def held(catalog):
     """Return the registered instances as sorted (lease, port)."""
     return sorted(
-        (id_, ref.port) for id_ in catalog.own_lease_ids() for ref in catalog.get_lease(id_).entries
+        (id_, ref.port) for id_ in catalog.leases.own_lease_ids() for ref in catalog.get_lease(id_).entries
     )
 
 
@@ -121,7 +123,7 @@ async def test_a_restart_restores_the_saved_catalog(begin):
     harness = await begin()
     harness.register("a", 1, 2)
     harness.register("b", 3, owner="pod-b")
-    harness.do(lambda c: c.mark_pods_terminating(["pod-c"], 0.0))
+    harness.do(lambda c: c.pod_removal.mark_pods_terminating(["pod-c"], 0.0))
     await harness.snapshots.close()
     again = await begin()
     assert again.held == [("a", 1), ("a", 2), ("b", 3)]
@@ -141,8 +143,8 @@ async def test_instances_removed_after_the_snapshot_do_not_come_back(begin):
     harness.register("f", 5, owner="pod-f")
     assert await harness.snapshots.save_snapshot()
     harness.deregister("a", 1)
-    harness.do(lambda c: c.release_lease(LeaseId("b"), 0.0))
-    harness.do(lambda c: c.mark_pods_terminating(["pod-e"], 0.0))
+    harness.do(lambda c: c.registrations.release_lease(LeaseId("b"), 0.0))
+    harness.do(lambda c: c.pod_removal.mark_pods_terminating(["pod-e"], 0.0))
     harness.wall += 100
     # No goodbye: it was killed.
     again = await begin(wall=lambda: WALL + 160)
@@ -157,8 +159,8 @@ async def test_instances_removed_during_an_attach_do_not_come_back(begin):
 
     def attach_without(catalog):
         # One command, one record: a whole one, in which the drop would not show by itself.
-        catalog._acquire_lease(LeaseId("a"), kind=LeaseKind.SESSION, term=1, epoch=0, now=0.0)
-        catalog.deregister_entries(LeaseId("a"), [a_ref(1, **at("a"))], 0.0)
+        catalog.leases.acquire_lease(LeaseId("a"), kind=LeaseKind.SESSION, term=1, epoch=0, now=0.0)
+        catalog.registrations.deregister_entries(LeaseId("a"), [a_ref(1, **at("a"))], 0.0)
 
     harness.do(attach_without)
     assert (await begin()).held == [("a", 2)]
@@ -179,7 +181,7 @@ async def test_fences_outlive_a_snapshot_that_cannot_be_used(begin, tmp_path):
     harness = await begin()
     harness.register("a", 1)
     assert await harness.snapshots.save_snapshot()
-    harness.do(lambda c: c.mark_pods_terminating(["pod-e"], 0.0))
+    harness.do(lambda c: c.pod_removal.mark_pods_terminating(["pod-e"], 0.0))
     (tmp_path / "snapshot").write_bytes(b"RLBKSNAP something else")
     again = await begin()
     assert again.held == []
@@ -188,7 +190,7 @@ async def test_fences_outlive_a_snapshot_that_cannot_be_used(begin, tmp_path):
 
 async def test_ages_continue_during_downtime_and_never_decrease(begin):
     harness = await begin()
-    harness.do(lambda c: c.apply_pod_records([PodRecord(uid="p", fenced=True, age=50.0)], 0.0))
+    harness.do(lambda c: c.pod_removal.apply_pod_records([PodRecord(uid="p", fenced=True, age=50.0)], 0.0))
     await harness.snapshots.close()
     assert (await begin(wall=lambda: WALL + 1000)).saved.pods == [PodRecord(uid="p", fenced=True, age=1050.0)]
     assert (await begin(wall=lambda: WALL - 1000)).saved.pods == [PodRecord(uid="p", fenced=True, age=1050.0)]
@@ -200,7 +202,7 @@ async def test_a_large_lease_is_saved_in_pieces_and_restored_whole(begin):
     harness.register("a", *ports)
     assert all(
         len(write.put) <= MAX_SLICE_RECORDS
-        for _, write in harness.catalog.split_lease_writes(MAX_SLICE_RECORDS)
+        for _, write in harness.catalog.leases.split_lease_writes(MAX_SLICE_RECORDS)
     )
     assert await harness.snapshots.save_snapshot()
     again = await begin()
@@ -251,7 +253,7 @@ async def test_removals_are_written_to_the_journal_at_the_end_of_the_loop_iterat
     harness.register("a", 1, 2)
     assert await harness.snapshots.save_snapshot()
     # The test does not call flush_journal.
-    harness.catalog.deregister_entries(LeaseId("a"), [a_ref(1, **at("a"))], 0.0)
+    harness.catalog.registrations.deregister_entries(LeaseId("a"), [a_ref(1, **at("a"))], 0.0)
     for event in harness.catalog.take_events():
         harness.snapshots.record_catalog_event(event)
     await asyncio.sleep(0)
@@ -261,12 +263,16 @@ async def test_removals_are_written_to_the_journal_at_the_end_of_the_loop_iterat
 async def test_a_removal_is_in_the_journal_before_its_response(start, tmp_path):
     server = (await start()).server
     server.registry.apply(
-        lambda c, now: c.attach_lease(LeaseId("a"), kind=LeaseKind.SESSION, term=0, holder="a", now=now)
+        lambda c, now: c.registrations.attach_lease(
+            LeaseId("a"), kind=LeaseKind.SESSION, term=0, holder="a", now=now
+        )
     )
-    server.registry.apply(lambda c, now: c.register_entries(LeaseId("a"), [an_entry(1), an_entry(2)], now))
+    server.registry.apply(
+        lambda c, now: c.registrations.register_entries(LeaseId("a"), [an_entry(1), an_entry(2)], now)
+    )
     assert await server.snapshots.save_snapshot()
     # Nothing else has its turn between the command and the look at the disk.
-    server.registry.apply(lambda c, now: c.deregister_entries(LeaseId("a"), [a_ref(1)], now))
+    server.registry.apply(lambda c, now: c.registrations.deregister_entries(LeaseId("a"), [a_ref(1)], now))
     assert on_disk(tmp_path) == [("a", 2)]
 
 
@@ -276,7 +282,7 @@ async def test_many_removals_are_one_write(begin, monkeypatch):
     writes = []
     write = os.write
     monkeypatch.setattr(os, "write", lambda fd, data: writes.append(len(data)) or write(fd, data))
-    harness.do(lambda c: c.mark_pods_terminating([f"pod-{n}" for n in range(100)], 0.0))
+    harness.do(lambda c: c.pod_removal.mark_pods_terminating([f"pod-{n}" for n in range(100)], 0.0))
     assert len(writes) == 1
 
 
@@ -460,7 +466,7 @@ async def test_a_long_journal_asks_for_a_snapshot_and_never_fills_the_disk(begin
     await harness.snapshots.save_snapshot()
     disk = failing(monkeypatch, "fsync")
     for n in range(1000):
-        harness.do(lambda c, n=n: c.mark_pods_terminating([f"pod-{n}"], 0.0))
+        harness.do(lambda c, n=n: c.pod_removal.mark_pods_terminating([f"pod-{n}"], 0.0))
         if n % 20 == 0:
             assert not await harness.snapshots.save_snapshot()
     assert sum(path.stat().st_size for path in tmp_path.glob("journal-*")) <= 5_000
@@ -470,7 +476,7 @@ async def test_a_long_journal_asks_for_a_snapshot_and_never_fills_the_disk(begin
     disk["failing"] = False
     assert await harness.snapshots.save_snapshot()
     for n in range(100):
-        harness.do(lambda c, n=n: c.mark_pods_terminating([f"other-{n}"], 0.0))
+        harness.do(lambda c, n=n: c.pod_removal.mark_pods_terminating([f"other-{n}"], 0.0))
     assert harness.snapshots._save_requested.is_set()
     harness.snapshots.flush_journal()
     assert len(SnapshotDirectory(tmp_path).load_files(WALL).state.pods) == 1100
@@ -563,7 +569,7 @@ class Life:
         await self.kill()
 
     def leases(self):
-        for piece in self.harness.catalog.split_lease_writes(2):
+        for piece in self.harness.catalog.leases.split_lease_writes(2):
             yield piece
             step = next(self.steps, None)
             if step is not None and step[1] is not None:
@@ -594,7 +600,7 @@ class Life:
         if what == "close":
             uid = f"pod-{about}"
             self.closed.add(uid)
-            harness.do(lambda c: c.mark_pods_terminating([uid], 0.0))
+            harness.do(lambda c: c.pod_removal.mark_pods_terminating([uid], 0.0))
         else:
             lease, port = about
             id_, owner = LeaseId(lease), f"pod-{port}" if port % 2 else ""
@@ -602,7 +608,9 @@ class Life:
                 harness.register(lease, port, owner=owner)
             elif what == "attach":
                 harness.do(
-                    lambda c: c.attach_lease(id_, kind=LeaseKind.SESSION, term=0, holder=object(), now=0.0)
+                    lambda c: c.registrations.attach_lease(
+                        id_, kind=LeaseKind.SESSION, term=0, holder=object(), now=0.0
+                    )
                 )
             elif (
                 harness.catalog.get_lease(id_) is not None
@@ -611,7 +619,7 @@ class Life:
                 if what == "deregister":
                     harness.deregister(lease, port, owner=owner)
                 elif what == "release":
-                    harness.do(lambda c: c.release_lease(id_, 0.0))
+                    harness.do(lambda c: c.registrations.release_lease(id_, 0.0))
         there = set(harness.held)
         self.since = {key: self.since.get(key, self.count) for key in there}
 

@@ -727,7 +727,7 @@ async def test_client_that_left_during_a_stall_keeps_its_instances(watched):
             assert listed(watched) == [1, 2, 3]
             left = [
                 lease
-                for lease in map(watched.catalog.get_lease, watched.catalog.own_lease_ids())
+                for lease in map(watched.catalog.get_lease, watched.catalog.leases.own_lease_ids())
                 if not lease.holder
             ]
             assert [lease.last_heartbeat > watched.core.now() for lease in left] == [True, True], (
@@ -795,7 +795,7 @@ async def test_client_is_registered_again_after_its_lease_expired(registry, conn
     await raw.register(1)
     (connection,) = registry.server.nacos_grpc
     lease = connection.lease_id
-    registry.core.apply(lambda c, now: c.release_lease(lease, now))
+    registry.core.apply(lambda c, now: c.registrations.release_lease(lease, now))
     assert listed(registry) == []
     connection._last_renewed_at -= 5
     await raw.ask("HealthCheckRequest")
@@ -817,7 +817,7 @@ async def test_refused_registration_after_expiry_is_retried(start):
         await raw.register(2, service="carts")
         (connection,) = registry.server.nacos_grpc
         lease = connection.lease_id
-        registry.core.apply(lambda c, now: c.release_lease(lease, now))
+        registry.core.apply(lambda c, now: c.registrations.release_lease(lease, now))
         async with connected(registry.server.grpc_port) as other:
             await other.register(3, service="more")
             connection._last_renewed_at -= 5

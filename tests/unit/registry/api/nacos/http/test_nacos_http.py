@@ -58,8 +58,10 @@ def enter_pod(registry, **fields):
     """Have an operator enter an instance of a pod."""
 
     def enter(catalog, now):
-        catalog.attach_lease("o", kind=LeaseKind.OPERATOR, term=0, holder=object(), now=now, epoch=1)
-        catalog.register_entries("o", [an_entry(owner="pod-1", ready=True, **fields)], now)
+        catalog.registrations.attach_lease(
+            "o", kind=LeaseKind.OPERATOR, term=0, holder=object(), now=now, epoch=1
+        )
+        catalog.registrations.register_entries("o", [an_entry(owner="pod-1", ready=True, **fields)], now)
 
     registry.core.apply(enter)
 
@@ -313,7 +315,7 @@ async def test_full_heartbeat_right_after_deregistration_is_ignored(start):
 async def test_heartbeats_after_expiry(registry, nacos):
     await nacos.ok("POST", "/ns/instance", **HERE)
     lease = http_lease_id(a_ref())
-    registry.core.apply(lambda c, now: c.expire_leases([lease], now + 31))
+    registry.core.apply(lambda c, now: c.expiry.expire_leases([lease], now + 31))
     assert await nacos.ok("PUT", "/ns/instance/beat", **HERE) == heartbeat_response(20404)
     assert await nacos.ok("PUT", "/ns/instance/beat", **HERE, beat=full()) == heartbeat_response(10200)
     assert registry.catalog.get_service(ORDERS).instances
@@ -644,7 +646,9 @@ async def test_metadata_batch_cost_does_not_depend_on_the_services_size(registry
         for port in range(1, count + 1):
             entry = an_entry(port)
             registry.core.apply(
-                lambda c, now, e=entry: c.register_http_instance(http_lease_id(e), e, term=0, now=now)
+                lambda c, now, e=entry: c.http_instances.register_http_instance(
+                    http_lease_id(e), e, term=0, now=now
+                )
             )
         service = registry.catalog.get_service(ORDERS)
         service.instances = counted = Counted(service.instances)
@@ -742,7 +746,9 @@ async def test_client_in_a_pod_deregisters_only_its_own_instance(registry, nacos
 
 async def test_fencing_a_pod_removes_client_instances_at_its_address(registry, nacos):
     await nacos.ok("POST", "/ns/instance", **HERE)
-    registry.core.apply(lambda c, now: c.fence_pods([protocol.GonePod(uid="pod-1", ips=["10.0.0.1"])], now))
+    registry.core.apply(
+        lambda c, now: c.pod_removal.fence_pods([protocol.GonePod(uid="pod-1", ips=["10.0.0.1"])], now)
+    )
     assert await nacos.ok("PUT", "/ns/instance/beat", **HERE, beat=full()) == heartbeat_response(10200)
     assert not registry.catalog.get_service(ORDERS).instances
 

@@ -1,0 +1,113 @@
+"""Registrations and heartbeats of plain HTTP clients, which have one lease per instance.
+
+A shared lease would not work, because only one replica writes a lease at a time, and two registrations from
+the same address can reach different replicas simultaneously.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook.errors import Problem
+from rollbook_registry.naming.leases import LeaseKind
+from rollbook_registry.naming.merge import group_key
+
+if TYPE_CHECKING:
+    from rollbook.model import Entry, EntryRef
+    from rollbook.model.identifiers import LeaseId
+    from rollbook_registry.naming.commands.single_entries import SingleEntryCommands
+    from rollbook_registry.naming.commands.superseded_entries import SupersededEntries
+    from rollbook_registry.naming.fencing import EndedPods
+    from rollbook_registry.naming.quotas import QuotaChecks
+    from rollbook_registry.naming.state.ended_leases import EndedLeases
+    from rollbook_registry.naming.state.entry_groups import EntryGroups
+    from rollbook_registry.naming.state.entry_table import EntryTable
+    from rollbook_registry.naming.state.lease_table import LeaseTable
+
+
+class HttpInstanceCommands:
+    def __init__(
+        self,
+        groups: EntryGroups,
+        pods: EndedPods,
+        ended_leases: EndedLeases,
+        entries: EntryTable,
+        leases: LeaseTable,
+        quotas: QuotaChecks,
+        superseded: SupersededEntries,
+        single_entries: SingleEntryCommands,
+    ) -> None:
+        self._groups = groups
+        self._pods = pods
+        self._ended_leases = ended_leases
+        self._entries = entries
+        self._leases = leases
+        self._quotas = quotas
+        self._superseded = superseded
+        self._single_entries = single_entries
+
+    def check_http_instance(self, id_: LeaseId, entry: Entry, now: float) -> None:
+        """Validate a call to :meth:`register_http_instance` without changing anything."""
+        if entry.owner:
+            self._pods.check_pod_not_ended(entry.owner, now)
+        self._quotas.check_instance_limits(id_, (entry,))
+
+    def register_http_instance(
+        self, id_: LeaseId, entry: Entry, *, term: int, now: float, interned: bool = False
+    ) -> int:
+        """Register an instance for a plain HTTP client, and return the term of its lease.
+
+        Pass ``interned=True`` if the entry's strings and metadata have already been interned.
+        """
+        if entry.owner:
+            self._pods.check_pod_not_ended(entry.owner, now)
+        self._quotas.check_instance_limits(id_, (entry,))
+        if not interned:
+            entry = self._entries.interner.intern_entry(entry)
+        ref = entry.ref
+        if id_ not in self._leases.by_id and group_key(ref) not in self._groups:
+            return self._single_entries.register_single_entry(id_, entry, ref, term, now)
+        lease = self._leases.acquire_lease(id_, kind=LeaseKind.HTTP, term=term, epoch=0, now=now)
+        lease_entry = self._entries.register_entry(lease, entry, now)
+        lease_entry.term = lease.term
+        lease.protected = False
+        self._superseded.remove_superseded_entries(lease, (lease_entry,), now)
+        self._leases.schedule_expiry(lease, (lease_entry,))
+        self._leases.commit_command(now)
+        return lease.term
+
+    def renew_http_instance(self, id_: LeaseId, ref: EntryRef, *, term: int, now: float) -> None:
+        """Record a heartbeat for one instance of a plain HTTP client.
+
+        Raises:
+            Problem: 404 ``unknown_instance``, 409 ``lease_ended`` or ``stale_term``, or 410 for a terminating
+                or fenced pod.
+        """
+        if ref.owner:
+            self._pods.check_pod_not_ended(ref.owner, now)
+        lease = self._leases.by_id.get(id_)
+        lease_entry = lease.find_entry(ref) if lease is not None else None
+        if lease is None or lease_entry is None:
+            if self._ended_leases.has_http_instance_ended(id_):
+                raise Problem("lease_ended", "the instance was removed; register it again")
+            raise Problem(
+                "unknown_instance",
+                "instance not found; register it, or include the full instance in the heartbeat",
+            )
+        if term and term < lease_entry.term:
+            raise Problem(
+                "stale_term",
+                f"term {term} is stale: the instance's current term is {lease_entry.term}",
+                field="term",
+            )
+        if lease.origin != self._leases.ordinal:
+            # Either the previous owner is lost, or rendezvous hashing now assigns the lease to this replica.
+            lease = self._leases.acquire_lease(id_, kind=LeaseKind.HTTP, term=0, epoch=0, now=now)
+        lease_entry.last_heartbeat = now
+        lease.protected = False
+        if lease_entry.silent:
+            self._entries.mark_entry_recovered(lease, lease_entry)
+            self._leases.schedule_expiry(lease)
+        if lease_entry.down:
+            self._entries.set_entry_down(lease, lease_entry, down=False)
+        self._leases.commit_command(now)

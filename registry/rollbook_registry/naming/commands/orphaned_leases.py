@@ -1,0 +1,91 @@
+"""Commands that freeze, resume, take over, or hide leases when replicas lose contact with each other.
+
+``replication/core/orphans.py`` decides when to run them.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook_registry.naming.events import Event, EventReason, LeaseChanged
+from rollbook_registry.naming.leases import Lease, LeaseKind
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from rollbook.model.identifiers import LeaseId
+    from rollbook_registry.naming.state.entry_table import EntryTable
+    from rollbook_registry.naming.state.lease_table import LeaseTable
+
+
+class OrphanCommands:
+    def __init__(self, events: list[Event], entries: EntryTable, leases: LeaseTable) -> None:
+        self._events = events
+        self._entries = entries
+        self._leases = leases
+
+    def mark_replica_lost(self, origin: int, now: float) -> None:
+        """Freeze a lost replica's leases in their last known state until their clients attach again."""
+        for lease in self._foreign_leases(origin):
+            if not lease.orphan:
+                self._leases.set_orphaned(lease, orphan=True)
+                lease.attached = False
+                self._events.append(LeaseChanged(lease.id, lease.term, EventReason.ORPHANED))
+        self._leases.commit_command(now)
+
+    def mark_replica_back(self, origin: int, now: float) -> None:
+        for lease in self._foreign_leases(origin):
+            if lease.orphan:
+                self._leases.set_orphaned(lease, orphan=False)
+                self._events.append(LeaseChanged(lease.id, lease.term, EventReason.ADOPTED))
+        self._leases.commit_command(now)
+
+    def take_over_operators(self, origin: int, now: float) -> None:
+        """Take over a lost replica's operator leases, so that they expire normally on this replica.
+
+        All surviving replicas do this at about the same time, and conflict resolution picks one owner.
+        """
+        for lease in self._foreign_leases(origin):
+            if lease.orphan and lease.kind.is_operator:
+                self._leases.acquire_lease(lease.id, kind=lease.kind, term=0, epoch=lease.epoch, now=now)
+        self._leases.commit_command(now)
+
+    def suspend_session_expiry(self, now: float) -> None:
+        """Suspend the expiry of session leases after an isolated replica has redirected its clients.
+
+        The clients now send their heartbeats to replicas that this one cannot reach, so missed heartbeats do
+        not indicate a failure.
+        """
+        for lease in self._leases.by_id.values():
+            if lease.origin == self._leases.ordinal and lease.expires and lease.kind is not LeaseKind.HTTP:
+                self._leases.set_orphaned(lease, orphan=True)
+        self._leases.commit_command(now)
+
+    def resume_session_expiry(self, now: float) -> None:
+        """Resume the expiry of session leases once the other replicas are reachable again."""
+        for lease in self._leases.by_id.values():
+            if lease.origin == self._leases.ordinal and lease.orphan:
+                self._leases.resume_lease_expiry(lease, now)
+        self._leases.commit_command(now)
+
+    def hide_leases(self, ids: Iterable[LeaseId], *, origin: int, now: float) -> None:
+        """Remove the leases of a replica that has been lost for too long.
+
+        The leases are not recorded as ended, because the replica may still return with them.
+        """
+        for id_ in ids:
+            lease = self._leases.by_id.get(id_)
+            if lease is not None and lease.origin == origin != self._leases.ordinal:
+                for lease_entry in list(lease.entries.values()):
+                    self._entries.remove_lease_entry(lease, lease_entry, EventReason.HIDDEN, now)
+                del self._leases.by_id[id_]
+                self._events.append(LeaseChanged(id_, lease.term, EventReason.HIDDEN))
+        self._leases.commit_command(now)
+
+    def foreign_lease_ids(self, origin: int) -> list[LeaseId]:
+        return [lease.id for lease in self._foreign_leases(origin)]
+
+    def _foreign_leases(self, origin: int) -> list[Lease]:
+        if origin == self._leases.ordinal:
+            return []
+        return [lease for lease in self._leases.by_id.values() if lease.origin == origin and lease.replicated]

@@ -1,0 +1,94 @@
+"""Commands that remove the instances of terminating and fenced pods, which ``fencing.py`` then keeps out."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook_registry.naming.events import Event, EventReason, PodsEnded
+from rollbook_registry.naming.leases import PodRecord
+from rollbook_registry.naming.merge import GroupKey, is_pod_group
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from rollbook.protocol import GonePod
+    from rollbook_registry.naming.fencing import EndedPods
+    from rollbook_registry.naming.state.entry_groups import EntryGroups
+    from rollbook_registry.naming.state.entry_table import EntryTable
+    from rollbook_registry.naming.state.lease_table import LeaseTable
+    from rollbook_registry.naming.timeouts import ExpiryTimings
+
+
+class PodRemovalCommands:
+    def __init__(
+        self,
+        timings: ExpiryTimings,
+        events: list[Event],
+        groups: EntryGroups,
+        pods: EndedPods,
+        entries: EntryTable,
+        leases: LeaseTable,
+    ) -> None:
+        self._timings = timings
+        self._events = events
+        self._groups = groups
+        self._pods = pods
+        self._entries = entries
+        self._leases = leases
+
+    def mark_pods_terminating(self, uids: Iterable[str], now: float) -> None:
+        self.record_ended_pods([PodRecord(uid=uid) for uid in uids], now)
+        self._leases.commit_command(now)
+
+    def fence_pods(self, pods: Iterable[GonePod], now: float) -> None:
+        self.record_ended_pods([PodRecord(uid=pod.uid, fenced=True, ips=pod.ips) for pod in pods], now)
+        self._leases.commit_command(now)
+
+    def apply_pod_records(self, records: Iterable[PodRecord], now: float) -> None:
+        self.record_ended_pods(records, now)
+        self._leases.commit_command(now)
+
+    def record_ended_pods(self, records: Iterable[PodRecord], now: float) -> None:
+        """Record the pods and remove their entries, as part of a command that the caller commits."""
+        new_records = []
+        for record in records:
+            at = now - record.age
+            if not record.fenced:
+                if self._pods.mark_pod_terminating(record.uid, at):
+                    new_records.append(record)
+                    self._remove_group_entries(record.uid, EventReason.POD_CLOSED, now, any_replica=True)
+                continue
+            if not self._pods.fence_pod(record.uid, at, tuple(record.ips)):
+                continue
+            new_records.append(record)
+            self._remove_group_entries(record.uid, EventReason.POD_FENCED, now, any_replica=True)
+            # Fence the addresses only for a recent record, because they may have been reassigned since.
+            if record.age <= self._timings.remove_after:
+                for ip in record.ips:
+                    self._fence_address(ip, now)
+        if new_records:
+            self._events.append(PodsEnded(tuple(new_records)))
+
+    def _fence_address(self, ip: str, now: float) -> None:
+        groups = self._groups.groups_at_address(ip)
+        # Leave the address alone if another pod is already using it.
+        if not any(is_pod_group(key) for key in groups):
+            for key in groups:
+                self._remove_group_entries(key, EventReason.ADDRESS_FENCED, now, any_replica=False)
+
+    def _remove_group_entries(
+        self, key: GroupKey, reason: EventReason, now: float, *, any_replica: bool
+    ) -> None:
+        """Remove a group's ephemeral entries.
+
+        Entries owned by other replicas are removed only if they are orphans or ``any_replica`` is true.
+        """
+        group = self._groups.get(key)
+        for lease_entry in group.entries if group else ():
+            lease = self._leases.by_id[lease_entry.lease]
+            own = lease.origin == self._leases.ordinal
+            if not (own or any_replica or lease.orphan) or not lease.expires:
+                continue  # never remove persistent instances or their check results
+            self._entries.remove_lease_entry(lease, lease_entry, reason, now)
+            if own and not lease.has_entries and lease.holder is None:
+                self._leases.remove_lease(lease, reason, now)

@@ -1,0 +1,109 @@
+"""Applies committed changes to durable records, such as persistent instances, overrides, and settings.
+
+These methods are steps of ``Catalog.apply_durable_records``, which commits them.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from rollbook_registry.naming.events import EntryEvent, Event, EventReason
+from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID, Lease, LeaseEntry, LeaseKind
+from rollbook_registry.naming.record_kinds import OVERRIDES, Override
+from rollbook_registry.naming.services import settings_size
+
+if TYPE_CHECKING:
+    from rollbook.model import EntryRef
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook.model.records import PersistentInstance, ServiceSettings
+    from rollbook_registry.naming.durable_records import DurableRecords
+    from rollbook_registry.naming.state.entry_groups import EntryGroups
+    from rollbook_registry.naming.state.entry_table import EntryTable
+    from rollbook_registry.naming.state.instance_lists import InstanceLists
+    from rollbook_registry.naming.state.lease_table import LeaseTable
+    from rollbook_registry.naming.timeouts import ExpiryTimings
+
+
+class RecordCommands:
+    def __init__(
+        self,
+        timings: ExpiryTimings,
+        events: list[Event],
+        groups: EntryGroups,
+        durable_records: DurableRecords,
+        instance_lists: InstanceLists,
+        entries: EntryTable,
+        leases: LeaseTable,
+    ) -> None:
+        self._timings = timings
+        self._events = events
+        self._groups = groups
+        self._durable_records = durable_records
+        self._instance_lists = instance_lists
+        self._entries = entries
+        self._leases = leases
+
+    def apply_override(self, ref: EntryRef, override: Override | None) -> None:
+        if self._durable_records.set_record(OVERRIDES, ref, override) != override:
+            reason = EventReason.OVERRIDE_LIFTED if override is None else EventReason.OVERRIDDEN
+            self._events.append(EntryEvent(ref.service_key, ref, PERSISTENT_LEASE_ID, reason))
+            self._groups.schedule_merge(ref)
+
+    def apply_persistent_instance(
+        self, ref: EntryRef, definition: PersistentInstance | None, now: float
+    ) -> None:
+        lease = self._leases.by_id.get(PERSISTENT_LEASE_ID)
+        if definition is None:
+            self._durable_records.persistent_instances.pop(ref, None)
+            lease_entry = lease.find_entry(ref) if lease is not None else None
+            if lease is not None and lease_entry is not None:
+                self._entries.remove_lease_entry(lease, lease_entry, EventReason.UNDEFINED, now)
+                if not lease.has_entries:
+                    del self._leases.by_id[PERSISTENT_LEASE_ID]
+            return
+        if lease is None:
+            lease = self._leases.by_id[PERSISTENT_LEASE_ID] = Lease(
+                PERSISTENT_LEASE_ID,
+                kind=LeaseKind.PERSISTENT,
+                origin=self._leases.ordinal,
+                term=1,
+                epoch=0,
+                last_heartbeat=now,
+            )
+        entry = definition.entry
+        if entry.ephemeral:
+            # A handwritten record may omit the field, which defaults to ephemeral.
+            entry = msgspec.structs.replace(entry, ephemeral=False)
+            definition = msgspec.structs.replace(definition, entry=entry)
+        self._durable_records.persistent_instances[ref] = definition
+        old = lease.find_entry(ref)
+        lease_entry = LeaseEntry(
+            entry=entry,
+            ref=old.ref if old is not None else ref,
+            lease=PERSISTENT_LEASE_ID,
+            kind=LeaseKind.PERSISTENT,
+            epoch=0,
+            order=0,
+            first_order=0,
+            term=1,
+            last_heartbeat=now,
+            unhealthy_after=self._timings.unhealthy_after,
+            remove_after=self._timings.remove_after,
+            down=entry.alive is False,
+        )
+        self._entries.store_entry(lease, lease_entry, old, EventReason.DEFINED)
+
+    def apply_service_settings(self, key: ServiceKey, settings: ServiceSettings | None, now: float) -> None:
+        before = self._durable_records.subscriber_settings(key)
+        self._durable_records.service_metadata_size += settings_size(settings) - settings_size(
+            self._durable_records.service_settings.pop(key, None)
+        )
+        if settings is not None:
+            self._durable_records.service_settings[key] = settings
+            # A service that has settings exists even if it has no instances.
+            self._instance_lists.ensure_service(key, now)
+        if self._durable_records.subscriber_settings(key) != before:
+            # These settings are delivered with the instance list, so publish a new revision.
+            self._instance_lists.update_service(key, [], [], now)

@@ -1,0 +1,305 @@
+"""Commands with which publishers attach to a lease, register and deregister entries, and send heartbeats.
+
+The commands that only plain HTTP clients use are in ``http_instances.py``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+from rollbook.errors import Problem
+from rollbook_registry.naming.events import Event, EventReason, LeaseChanged
+from rollbook_registry.naming.leases import NO_REFS, Lease, LeaseEntry, LeaseKind
+from rollbook_registry.naming.merge import group_key
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator
+
+    from rollbook.model import Entry, EntryRef
+    from rollbook.model.identifiers import LeaseId
+    from rollbook_registry.naming.commands.operators import OperatorCommands
+    from rollbook_registry.naming.commands.superseded_entries import SupersededEntries
+    from rollbook_registry.naming.fencing import EndedPods
+    from rollbook_registry.naming.quotas import Demand, QuotaChecks
+    from rollbook_registry.naming.state.ended_leases import EndedLeases
+    from rollbook_registry.naming.state.entry_groups import EntryGroups
+    from rollbook_registry.naming.state.entry_table import EntryTable
+    from rollbook_registry.naming.state.lease_table import LeaseTable
+    from rollbook_registry.naming.state.pending_writes import PendingWrites
+    from rollbook_registry.naming.timeouts import ExpiryTimings
+
+
+class AttachedLease(NamedTuple):
+    term: int
+    resumed: bool
+
+
+@contextlib.contextmanager
+def _changing_many_entries(lease: Lease) -> Iterator[None]:
+    """Make ``lease.down`` mutable for a while. Otherwise, each unhealthy entry would copy the whole set."""
+    lease.down = cast("frozenset[EntryRef]", set(lease.down))
+    try:
+        yield
+    finally:
+        lease.down = frozenset(lease.down) or NO_REFS
+
+
+class RegistrationCommands:
+    def __init__(
+        self,
+        timings: ExpiryTimings,
+        events: list[Event],
+        groups: EntryGroups,
+        pods: EndedPods,
+        ended_leases: EndedLeases,
+        pending_writes: PendingWrites,
+        entries: EntryTable,
+        leases: LeaseTable,
+        quotas: QuotaChecks,
+        superseded: SupersededEntries,
+        operators: OperatorCommands,
+    ) -> None:
+        self._timings = timings
+        self._events = events
+        self._groups = groups
+        self._pods = pods
+        self._ended_leases = ended_leases
+        self._pending_writes = pending_writes
+        self._entries = entries
+        self._leases = leases
+        self._quotas = quotas
+        self._superseded = superseded
+        self._operators = operators
+
+    def attach_lease(
+        self, id_: LeaseId, *, kind: LeaseKind, term: int, holder: object, now: float, epoch: int = 0
+    ) -> AttachedLease:
+        """Attach a session to its lease and start a new term, taking over from another replica if needed."""
+        if kind is LeaseKind.OPERATOR:
+            self._operators.check_operator_epoch(epoch)
+        lease = self._leases.acquire_lease(id_, kind=kind, term=term, epoch=epoch, now=now)
+        if kind is LeaseKind.OPERATOR:
+            self._operators.epoch = epoch
+        resumed = lease.has_entries
+        lease.holder = holder
+        if lease.orphan:
+            # Resume expiry on an attach but not on a heartbeat, because a heartbeat may have been sent before
+            # the client was redirected.
+            self._leases.resume_lease_expiry(lease, now)
+        if lease.epoch != epoch:
+            # A sync completed under the previous epoch does not carry over to the new one.
+            lease.epoch, lease.synced = epoch, False
+        self._leases.record_lease_heartbeat(lease, now)
+        self._events.append(LeaseChanged(id_, lease.term, EventReason.ATTACHED))
+        self._leases.commit_command(now)
+        return AttachedLease(lease.term, resumed)
+
+    def detach_lease(self, id_: LeaseId, holder: object, now: float, *, redirected: bool = False) -> None:
+        """Detach a closed connection from its lease, which remains until it is resumed or expires.
+
+        Only the current holder can detach the lease, because the client may have reconnected already.
+        ``redirected`` means that the registry asked the client to leave. In that case, a connection-bound
+        lease receives the same grace period as after a restart.
+        """
+        lease = self._leases.by_id.get(id_)
+        if lease is None or lease.holder is not holder:
+            return
+        lease.holder = None
+        if redirected and lease.kind is LeaseKind.CONNECTION:
+            lease.last_heartbeat += self._timings.reconnection_grace
+        self._pending_writes.schedule_write(lease)
+        self._events.append(LeaseChanged(id_, lease.term, EventReason.DETACHED))
+        # Each gRPC connection has its own lease, so the client may already have registered the same instances
+        # over a new connection.
+        superseded = lease.kind is LeaseKind.CONNECTION and self._superseded.remove_outdated_entries(
+            lease, now
+        )
+        if not lease.has_entries:
+            self._leases.remove_lease(
+                lease, EventReason.SUPERSEDED if superseded else EventReason.DETACHED, now
+            )
+        self._leases.commit_command(now)
+
+    def release_lease(self, id_: LeaseId, now: float, reason: EventReason = EventReason.RELEASED) -> None:
+        lease = self._leases.by_id.get(id_)
+        if lease is not None and lease.origin == self._leases.ordinal:
+            self._leases.end_lease(lease, reason, now)
+            self._leases.commit_command(now)
+
+    def renew_lease(self, id_: LeaseId, *, term: int, down: frozenset[EntryRef], now: float) -> None:
+        """Record a heartbeat for all entries of a lease, marking those in ``down`` as failing.
+
+        Raises:
+            Problem: 409 ``lease_ended`` if the heartbeat was ignored, or 410 for a terminating or fenced pod.
+        """
+        lease = self._leases.by_id.get(id_)
+        known_lease = lease or self._ended_leases.find_ended_lease(id_)
+        if known_lease is not None and known_lease.owner:
+            self._pods.check_pod_not_ended(known_lease.owner, now)
+        if lease is None or term < lease.term or lease.origin != self._leases.ordinal:
+            raise Problem(
+                "lease_ended", f"lease {id_} has ended; attach to it again and re-register its instances"
+            )
+        self._leases.record_lease_heartbeat(lease, now)
+        if down != lease.down:
+            for ref in down ^ lease.down:
+                lease_entry = lease.find_entry(ref)
+                if lease_entry is not None:
+                    self._entries.set_entry_down(lease, lease_entry, down=ref in down)
+            lease.down = down or NO_REFS
+        self._leases.commit_command(now)
+
+    def register_entries(
+        self,
+        id_: LeaseId,
+        entries: Iterable[Entry],
+        now: float,
+        *,
+        replaced: Collection[Entry] = (),
+    ) -> int:
+        """Register or update instances under an attached lease, and return the lease's term.
+
+        The entries in ``replaced`` are removed, unless they are among the new ones.
+
+        Raises:
+            Problem: 409 ``lease_ended`` or ``epoch_superseded``, 410 for a terminating or fenced pod, or 429
+                ``limit_reached``. The catalog is unchanged in each case.
+        """
+        lease = self._writable_lease(id_, now)
+        entries = list(entries)
+        self._check_new_entries(id_, entries, now, limited=lease.expires)
+        registered = [self._entries.register_entry(lease, entry, now) for entry in entries]
+        if replaced:
+            refs = {entry.ref for entry in entries}
+            for ref in (entry.ref for entry in replaced):
+                if ref not in refs and (lease_entry := lease.find_entry(ref)) is not None:
+                    self._entries.remove_lease_entry(lease, lease_entry, EventReason.DEREGISTERED, now)
+        return self._finish_registration(lease, registered, now)
+
+    def check_bulk_registration(
+        self, id_: LeaseId, entries: Collection[Entry], demand: Demand, now: float
+    ) -> None:
+        """Raise the errors of :meth:`register_entries`, given the demand that the quotas measured."""
+        self._writable_lease(id_, now)
+        self._check_new_entries(id_, entries, now, limited=False)
+        self._quotas.check_demand(demand)
+
+    def register_accepted_entries(self, id_: LeaseId, entries: Iterable[Entry], now: float) -> int:
+        """Register some of the entries that :meth:`check_bulk_registration` has accepted.
+
+        Pods that have ended since then are skipped, because their entries would have been removed by now.
+        """
+        lease = self._writable_lease(id_, now)
+        registered = []
+        with _changing_many_entries(lease):
+            for entry in entries:
+                try:
+                    self._check_new_entries(id_, (entry,), now, limited=False)
+                except Problem:
+                    continue
+                registered.append(self._entries.register_entry(lease, entry, now))
+        return self._finish_registration(lease, registered, now)
+
+    def complete_operator_sync(self, id_: LeaseId, now: float) -> None:
+        """Record that an operator has sent its complete state, and remove its predecessors' entries."""
+        lease = self._writable_lease(id_, now)
+        lease.synced = True
+        self._pending_writes.schedule_write(lease)
+        self._operators.remove_older_operators(lease, now)
+        self._leases.commit_command(now)
+
+    def deregister_entries(
+        self,
+        id_: LeaseId,
+        refs: Iterable[EntryRef],
+        now: float,
+        reason: EventReason = EventReason.DEREGISTERED,
+    ) -> None:
+        lease = self._leases.by_id.get(id_)
+        if lease is None or not self._may_write_lease(lease):
+            return
+        found = [
+            lease_entry for ref in dict.fromkeys(refs) if (lease_entry := lease.find_entry(ref)) is not None
+        ]
+        if not found:
+            return
+        if lease.origin != self._leases.ordinal:
+            self._leases.acquire_lease(id_, kind=lease.kind, term=0, epoch=lease.epoch, now=now)
+        with _changing_many_entries(lease) if len(found) > 1 else contextlib.nullcontext():
+            for lease_entry in found:
+                self._entries.remove_lease_entry(lease, lease_entry, reason, now)
+        self._remove_lease_if_empty(lease, reason, now)
+        self._leases.commit_command(now)
+
+    def deregister_from_all(
+        self,
+        ref: EntryRef,
+        *,
+        include_operators: bool,
+        now: float,
+        reason: EventReason = EventReason.DEREGISTERED,
+    ) -> bool:
+        """Remove an ephemeral instance from all leases, and return whether anything was removed.
+
+        Entries of sessions on other live replicas are skipped, because only a lease's owner can change it.
+        """
+        group = self._groups.get(group_key(ref))
+        found = [
+            (self._leases.by_id[lease_entry.lease], lease_entry)
+            for lease_entry in (group.entries if group else ())
+            if (lease_entry.entry.service_key, lease_entry.entry.ip, lease_entry.entry.port)
+            == (ref.service_key, ref.ip, ref.port)
+            and lease_entry.entry.ephemeral
+            and (self._may_write_lease(self._leases.by_id[lease_entry.lease]) or lease_entry.orphan)
+            and (include_operators or lease_entry.kind is not LeaseKind.OPERATOR)
+        ]
+        for lease, lease_entry in found:
+            if lease.origin != self._leases.ordinal:
+                # Take the lease over first, because only the owner's writes are replicated.
+                self._leases.acquire_lease(lease.id, kind=lease.kind, term=0, epoch=lease.epoch, now=now)
+            self._entries.remove_lease_entry(lease, lease_entry, reason, now)
+            self._remove_lease_if_empty(lease, reason, now)
+        self._leases.commit_command(now)
+        return bool(found)
+
+    def _finish_registration(self, lease: Lease, registered: list[LeaseEntry], now: float) -> int:
+        self._superseded.remove_superseded_entries(lease, registered, now)
+        if lease.kind is not LeaseKind.HTTP:
+            self._leases.record_lease_heartbeat(lease, now)
+        # Existing entries already have a timer, so only the new ones need scheduling.
+        self._leases.schedule_expiry(lease, registered)
+        self._leases.commit_command(now)
+        return lease.term
+
+    def _writable_lease(self, id_: LeaseId, now: float) -> Lease:
+        lease = self._leases.by_id.get(id_)
+        if lease is None or not self._may_write_lease(lease):
+            raise Problem("lease_ended", f"lease {id_} has ended or is not attached; attach to it again")
+        if lease.origin != self._leases.ordinal:
+            lease = self._leases.acquire_lease(id_, kind=LeaseKind.HTTP, term=0, epoch=0, now=now)
+        if lease.kind is LeaseKind.OPERATOR:
+            self._operators.check_operator_epoch(lease.epoch)
+        return lease
+
+    def _may_write_lease(self, lease: Lease) -> bool:
+        """Return whether this replica owns the lease or, for a plain HTTP client, can take it over."""
+        return lease.origin == self._leases.ordinal or lease.kind is LeaseKind.HTTP
+
+    def _check_new_entries(
+        self, id_: LeaseId, entries: Collection[Entry], now: float, *, limited: bool
+    ) -> None:
+        for entry in entries:
+            if entry.owner:
+                self._pods.check_pod_not_ended(entry.owner, now)
+        if limited:
+            self._quotas.check_instance_limits(id_, entries)
+
+    def _remove_lease_if_empty(self, lease: Lease, reason: EventReason, now: float) -> None:
+        if (
+            not lease.has_entries
+            and lease.holder is None
+            and lease.origin == self._leases.ordinal
+            and lease.expires
+        ):
+            self._leases.remove_lease(lease, reason, now)

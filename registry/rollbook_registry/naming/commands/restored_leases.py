@@ -1,0 +1,119 @@
+"""Commands that restore leases from a snapshot or from a peer's copy of the catalog after a restart."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook_registry.naming.events import Event, EventReason, LeaseChanged
+from rollbook_registry.naming.leases import EntryRecord, Lease, LeaseKind, LeaseWrite, PodRecord
+from rollbook_registry.naming.write_conflicts import saved_write_wins
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from rollbook.model.identifiers import LeaseId
+    from rollbook_registry.naming.commands.operators import OperatorCommands
+    from rollbook_registry.naming.commands.pod_removal import PodRemovalCommands
+    from rollbook_registry.naming.commands.single_entries import SingleEntryCommands
+    from rollbook_registry.naming.fencing import EndedPods
+    from rollbook_registry.naming.state.entry_table import EntryTable
+    from rollbook_registry.naming.state.lease_table import LeaseTable
+    from rollbook_registry.naming.state.pending_writes import PendingWrites
+    from rollbook_registry.naming.timeouts import ExpiryTimings
+
+
+class RestoreCommands:
+    def __init__(
+        self,
+        timings: ExpiryTimings,
+        events: list[Event],
+        pods: EndedPods,
+        pending_writes: PendingWrites,
+        entries: EntryTable,
+        leases: LeaseTable,
+        operators: OperatorCommands,
+        single_entries: SingleEntryCommands,
+        pod_removal: PodRemovalCommands,
+    ) -> None:
+        self._timings = timings
+        self._events = events
+        self._pods = pods
+        self._pending_writes = pending_writes
+        self._entries = entries
+        self._leases = leases
+        self._operators = operators
+        self._single_entries = single_entries
+        self._pod_removal = pod_removal
+
+    def restore_leases(
+        self, writes: Iterable[tuple[int, LeaseWrite]], pods: Iterable[PodRecord], now: float
+    ) -> None:
+        """Load a snapshot or a peer's copy of the catalog, giving every lease a full new timeout.
+
+        This replica's own leases wait for their clients to reconnect. All other leases remain orphans until
+        their owners send them again.
+        """
+        self._pod_removal.record_ended_pods(pods, now)
+        writes = list(writes)
+        self._operators.synced_epoch = max(
+            [self._operators.synced_epoch, *(w.epoch for _, w in writes if w.synced)]
+        )
+        for origin, write in writes:
+            known = self._leases.by_id.get(write.id)
+            if (
+                known is not None and not saved_write_wins(write, origin, known)
+            ) or self._operators.is_superseded_operator(write):
+                continue
+            if known is not None:
+                self._discard_lease(known, EventReason.RESTORED, now)
+            self._restore_lease(write, origin, now)
+        self._leases.commit_command(now)
+
+    def end_overruled_leases(self, ids: Iterable[LeaseId], now: float) -> None:
+        """End restored leases that a continuously running replica no longer has."""
+        for id_ in ids:
+            lease = self._leases.by_id.get(id_)
+            if lease is not None and lease.origin == self._leases.ordinal and lease.replicated:
+                self._leases.end_lease(lease, EventReason.OVERRULED, now)
+        self._leases.commit_command(now)
+
+    def _discard_lease(self, lease: Lease, reason: EventReason, now: float) -> None:
+        for lease_entry in list(lease.entries.values()):
+            self._entries.remove_lease_entry(lease, lease_entry, reason, now)
+        self._pending_writes.by_lease.pop(lease.id, None)
+        del self._leases.by_id[lease.id]
+
+    def _restore_lease(self, write: LeaseWrite, origin: int, now: float) -> None:
+        own = origin == self._leases.ordinal
+        lease = Lease(
+            write.id, kind=write.kind, origin=origin, term=write.term, epoch=write.epoch, last_heartbeat=now
+        )
+        lease.n = write.n
+        lease.owner, lease.synced = write.owner, write.synced
+        lease.orphan = not own
+        if own and write.kind is LeaseKind.CONNECTION:
+            # Nacos gRPC clients can be slow to notice that their connection has broken.
+            lease.last_heartbeat += self._timings.reconnection_grace
+        if write.kind is LeaseKind.OPERATOR:
+            self._operators.epoch = max(self._operators.epoch, write.epoch)
+        self._leases.by_id[write.id] = lease
+        if (first := self._single_entries.single_entry_ref(write)) is not None:
+            self._single_entries.add_single_entry(lease, write.put[0], first, EventReason.RESTORED, now)
+        else:
+            self._restore_lease_entries(lease, write.put, now)
+        if own and not lease.has_entries:
+            self._leases.remove_lease(lease, EventReason.RESTORED, now)
+            return
+        if own:
+            self._pending_writes.schedule_write(lease).whole = True
+        self._events.append(LeaseChanged(lease.id, lease.term, EventReason.RESTORED))
+        self._leases.schedule_expiry(lease)
+
+    def _restore_lease_entries(self, lease: Lease, records: Iterable[EntryRecord], now: float) -> None:
+        for record in records:
+            if not record.entry.owner or record.entry.owner not in self._pods:
+                ref = record.entry.ref
+                old = lease.find_entry(ref)
+                self._entries.store_entry(
+                    lease, self._entries.entry_from_record(lease, record, old, now), old, EventReason.RESTORED
+                )

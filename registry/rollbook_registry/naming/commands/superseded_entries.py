@@ -1,0 +1,91 @@
+"""Removes a disconnected publisher's entries once a newer publisher registers the same endpoints.
+
+Otherwise, a restarted process would be registered twice until its previous lease expired.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook_registry.naming.events import EventReason
+from rollbook_registry.naming.merge import GroupKey, group_key
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from rollbook_registry.naming.leases import Lease, LeaseEntry
+    from rollbook_registry.naming.state.entry_groups import EntryGroups
+    from rollbook_registry.naming.state.entry_table import EntryTable
+    from rollbook_registry.naming.state.lease_table import LeaseTable
+
+
+class SupersededEntries:
+    def __init__(self, groups: EntryGroups, entries: EntryTable, leases: LeaseTable) -> None:
+        self._groups = groups
+        self._entries = entries
+        self._leases = leases
+
+    def remove_superseded_entries(self, lease: Lease, new_entries: Iterable[LeaseEntry], now: float) -> None:
+        """Remove entries that an earlier, now disconnected process registered at the same endpoints.
+
+        Each replica does this for the leases that it owns.
+        """
+        if not lease.kind.is_publisher:
+            return
+        newest: dict[GroupKey, dict[tuple[str, int], int]] = {}
+        for lease_entry in new_entries:
+            key = group_key(lease_entry.ref)
+            group = self._groups.get(key)
+            if group is not None and len(group.entries) > 1:
+                orders, at = newest.setdefault(key, {}), (lease_entry.entry.ip, lease_entry.entry.port)
+                orders[at] = max(orders.get(at, 0), lease_entry.order)
+        for key, orders in newest.items():
+            group = self._groups.get(key)
+            for other in group.entries if group is not None else ():
+                order = orders.get((other.entry.ip, other.entry.port), 0)
+                if other.lease == lease.id or not other.kind.has_connection or other.order >= order:
+                    continue
+                former = self._leases.by_id[other.lease]
+                own = former.holder is None and former.origin == self._leases.ordinal
+                if own or (other.lease, other.ref) in self._entries.awaiting_successor:
+                    self._remove_superseded_entry(former, other, now)
+
+    def remove_outdated_entries(self, lease: Lease, now: float) -> bool:
+        """Remove the lease's entries that newer publishers have replaced, and return whether any were."""
+        outdated = [
+            e
+            for e in lease.entries.values()
+            if any(o.order > e.order and o.kind.has_connection for o in self._competing_entries(e))
+        ]
+        for lease_entry in outdated:
+            self._entries.remove_lease_entry(lease, lease_entry, EventReason.SUPERSEDED, now)
+        return bool(outdated)
+
+    def remove_unclaimed_entries(self, origin: int, now: float) -> None:
+        """Remove entries that still await a successor, now that all writes from their replica are in."""
+        if not self._entries.awaiting_successor:
+            return
+        for lease_entry in list(self._entries.awaiting_successor.values()):
+            lease = self._leases.by_id[lease_entry.lease]
+            if lease.origin == origin:
+                self._remove_superseded_entry(lease, lease_entry, now)
+        self._leases.commit_command(now)
+
+    def has_successor(self, lease_entry: LeaseEntry) -> bool:
+        return any(
+            other.kind.is_operator == lease_entry.kind.is_operator and not other.kind.is_checker
+            for other in self._competing_entries(lease_entry)
+        )
+
+    def _competing_entries(self, lease_entry: LeaseEntry) -> Iterator[LeaseEntry]:
+        """Yield the entries that other leases hold for the same endpoint, excluding orphans."""
+        group = self._groups.get(group_key(lease_entry.ref))
+        for other in group.entries if group is not None else ():
+            is_same = (other.entry.ip, other.entry.port) == (lease_entry.entry.ip, lease_entry.entry.port)
+            if is_same and other.lease != lease_entry.lease and not other.orphan:
+                yield other
+
+    def _remove_superseded_entry(self, lease: Lease, lease_entry: LeaseEntry, now: float) -> None:
+        self._entries.remove_lease_entry(lease, lease_entry, EventReason.SUPERSEDED, now)
+        if not lease.has_entries:
+            self._leases.remove_lease(lease, EventReason.SUPERSEDED, now)

@@ -1,0 +1,191 @@
+"""The index of entry groups, each of which holds the entries for one pod or endpoint."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from rollbook_registry.naming.leases import LeaseEntry
+from rollbook_registry.naming.merge import (
+    GroupKey,
+    ListedInstance,
+    ListedInstances,
+    group_key,
+    is_pod_group,
+    merge_entries,
+)
+from rollbook_registry.naming.services import ServiceTotals, metadata_size
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from rollbook.model import Entry, EntryRef, Instance
+
+
+class EntryGroup(NamedTuple):
+    entries: tuple[LeaseEntry, ...]
+    listed: ListedInstances = ()
+
+    def listed_at(self, ref: EntryRef) -> list[Instance]:
+        """Return the instances at an address and port, regardless of their instance cluster."""
+        if not ref.owner:
+            return [one.instance for one in self.listed]
+        service = ref.service_key
+        return [
+            one.instance
+            for one in self.listed
+            if one.instance.port == ref.port and one.instance.ip == ref.ip and one.service == service
+        ]
+
+
+def _duplicate_metadata_size(entries: tuple[LeaseEntry, ...]) -> int:
+    size = 0
+    seen: list[Entry] = []
+    for lease_entry in entries:
+        if lease_entry.entry in seen:
+            size += metadata_size(lease_entry.entry.metadata)
+        elif not lease_entry.kind.is_checker:
+            seen.append(lease_entry.entry)
+    return size
+
+
+class EntryGroups:
+    """An index of the entries that are merged together, along with the instances that they produce.
+
+    Changing an entry only marks its group as pending. :meth:`merge_pending` then merges each affected group
+    once, at the end of the command.
+    """
+
+    def __init__(self, totals: ServiceTotals) -> None:
+        self._totals = totals
+        # Most groups have a single entry. To save memory, such an entry is stored in place of its group, and
+        # its ``listed_alone`` field holds the resulting instance.
+        self._groups: dict[GroupKey, EntryGroup | LeaseEntry] = {}
+        # Most addresses have a single group, so store its key directly and avoid the overhead of a set.
+        self._at_address: dict[str, GroupKey | set[GroupKey]] = {}
+        self.pending_merges: dict[GroupKey, None] = {}
+        self.silent_pods: dict[str, float] = {}
+
+    def __contains__(self, key: GroupKey) -> bool:
+        return key in self._groups
+
+    def get(self, key: GroupKey) -> EntryGroup | None:
+        group = self._groups.get(key)
+        if not isinstance(group, LeaseEntry):
+            return group
+        instance = group.listed_alone
+        listed = (ListedInstance(group.entry.service_key, instance),) if instance is not None else ()
+        return EntryGroup((group,), listed)
+
+    def _store_group(self, key: GroupKey, entries: tuple[LeaseEntry, ...], listed: ListedInstances) -> None:
+        for lease_entry in entries:
+            lease_entry.listed_alone = None
+        if len(entries) == 1 and len(listed) <= 1:
+            (only,) = entries
+            if not listed or listed[0].service == only.entry.service_key:
+                only.listed_alone = listed[0].instance if listed else None
+                self._groups[key] = only
+                return
+        self._groups[key] = EntryGroup(entries, listed)
+
+    def add_entry(self, lease_entry: LeaseEntry, old: LeaseEntry | None) -> None:
+        key = group_key(lease_entry.ref)
+        self.pending_merges[key] = None
+        group = self.get(key)
+        if group is None:
+            self._store_group(key, (lease_entry,), ())
+        elif old is None:
+            self._replace_entries(key, group, (*group.entries, lease_entry))
+        else:
+            at = group.entries.index(old)
+            self._replace_entries(key, group, (*group.entries[:at], lease_entry, *group.entries[at + 1 :]))
+        if old is None:
+            self._index_address(lease_entry.ref.ip, key)
+
+    def add_merged_entry(self, lease_entry: LeaseEntry, instance: Instance) -> None:
+        """Create a group from its first entry and the instance that the caller has already built for it."""
+        key = group_key(lease_entry.ref)
+        lease_entry.listed_alone = instance
+        self._groups[key] = lease_entry
+        self._index_address(lease_entry.ref.ip, key)
+
+    def remove_merged_entry(self, lease_entry: LeaseEntry) -> None:
+        """Remove the only entry of an endpoint that has no pod. The caller must remove its instance."""
+        ref = lease_entry.ref
+        del self._groups[ref]
+        self._unindex_address(ref.ip, ref)
+
+    def clear_listed(self, key: GroupKey) -> None:
+        group = self.get(key)
+        if group is not None:
+            self._store_group(key, group.entries, ())
+
+    def remove_entry(self, lease_entry: LeaseEntry) -> None:
+        key, ip = group_key(lease_entry.ref), lease_entry.ref.ip
+        group = self.get(key)
+        assert group is not None  # noqa: S101  # the group contains this entry
+        at = group.entries.index(lease_entry)
+        rest = group.entries[:at] + group.entries[at + 1 :]
+        self._replace_entries(key, group, rest)
+        if not any(h.ref.ip == ip for h in rest):
+            self._unindex_address(ip, key)
+        self.pending_merges[key] = None
+
+    def _replace_entries(self, key: GroupKey, group: EntryGroup, entries: tuple[LeaseEntry, ...]) -> None:
+        self._store_group(key, entries, group.listed)
+        if is_pod_group(key) or len(group.entries) <= 1 >= len(entries):
+            return
+        more = _duplicate_metadata_size(entries) - _duplicate_metadata_size(group.entries)
+        self._totals.metadata += more
+        self._totals.ownerless_metadata += more
+
+    def _index_address(self, ip: str, key: GroupKey) -> None:
+        keys = self._at_address.setdefault(ip, key)
+        if keys is key:
+            return
+        if isinstance(keys, set):
+            keys.add(key)
+        elif keys != key:
+            self._at_address[ip] = {keys, key}
+
+    def _unindex_address(self, ip: str, key: GroupKey) -> None:
+        keys = self._at_address[ip]
+        if isinstance(keys, set) and len(keys) > 1:
+            keys.discard(key)
+        else:
+            del self._at_address[ip]
+
+    def schedule_merge(self, ref: EntryRef) -> None:
+        self.pending_merges[group_key(ref)] = None
+
+    def schedule_shared_merge(self, lease_entry: LeaseEntry) -> None:
+        """Schedule a merge if the group has other entries, since only then does orphan status matter."""
+        key = group_key(lease_entry.ref)
+        if isinstance(self._groups[key], EntryGroup):
+            self.pending_merges[key] = None
+
+    def groups_at_address(self, ip: str) -> list[GroupKey]:
+        keys = self._at_address.get(ip, set())
+        return list(keys) if isinstance(keys, set) else [keys]
+
+    def merge_pending(
+        self, now: float, apply_overrides: Callable[[ListedInstances], ListedInstances]
+    ) -> Iterator[tuple[ListedInstances, ListedInstances]]:
+        """Merge the pending groups, and yield the old and new instances of each group that changed."""
+        pending, self.pending_merges = self.pending_merges, {}
+        for key in pending:
+            group = self.get(key)
+            if group is None:
+                continue
+            merged = merge_entries(group.entries)
+            before, after = group.listed, apply_overrides(merged.listed)
+            if isinstance(key, str):
+                if merged.silent:
+                    self.silent_pods.setdefault(key, now)
+                else:
+                    self.silent_pods.pop(key, None)
+            if not group.entries:
+                del self._groups[key]
+            if before != after:
+                if group.entries:
+                    self._store_group(key, group.entries, after)
+                yield before, after

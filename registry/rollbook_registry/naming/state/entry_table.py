@@ -1,0 +1,172 @@
+"""Adds, changes, and removes the entries of leases.
+
+Each operation updates the lease and the entry's group together, queues an event, and records the change for
+replication.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from rollbook_registry.naming.events import EntryEvent, Event, EventReason
+from rollbook_registry.naming.leases import EntryInterner, EntryRecord, Lease, LeaseEntry
+from rollbook_registry.naming.timeouts import ExpiryTimings, silence_limits
+
+if TYPE_CHECKING:
+    from rollbook.model import Entry, EntryRef
+    from rollbook.model.identifiers import LeaseId
+    from rollbook_registry.naming.state.ended_leases import EndedLeases
+    from rollbook_registry.naming.state.entry_groups import EntryGroups
+    from rollbook_registry.naming.state.pending_writes import PendingWrites
+
+_NOT_ENDED_REASONS: Final = {EventReason.HIDDEN, EventReason.RESTORED}
+"""Removal reasons after which the instance may still exist, so its heartbeats are not rejected as late."""
+
+
+class EntryTable:
+    def __init__(
+        self,
+        timings: ExpiryTimings,
+        events: list[Event],
+        groups: EntryGroups,
+        ended_leases: EndedLeases,
+        pending_writes: PendingWrites,
+    ) -> None:
+        self._timings = timings
+        self._events = events
+        self._groups = groups
+        self._ended_leases = ended_leases
+        self._pending_writes = pending_writes
+        self.interner = EntryInterner()
+        self.awaiting_successor: dict[tuple[LeaseId, EntryRef], LeaseEntry] = {}
+        """Entries that their replica has removed, kept as orphans until their replacements arrive."""
+        self._order = 0
+
+    def register_entry(self, lease: Lease, entry: Entry, now: float) -> LeaseEntry:
+        old = lease.find_entry(entry.ref)
+        interned = self._intern_entry(entry, old)
+        lease_entry = self.make_lease_entry(lease, interned, interned.ref, old, now)
+        self.store_entry(lease, lease_entry, old)
+        if old is not None and old.silent:
+            self.record_entry_event(lease_entry, EventReason.RECOVERED)
+        return lease_entry
+
+    def make_lease_entry(
+        self, lease: Lease, entry: Entry, ref: EntryRef, old: LeaseEntry | None, now: float
+    ) -> LeaseEntry:
+        self._order += 1
+        unhealthy_after, remove_after = silence_limits(self._timings, lease, entry)
+        lease_entry = LeaseEntry(
+            entry=entry,
+            ref=old.ref if old is not None else ref,
+            lease=lease.id,
+            kind=lease.kind,
+            epoch=lease.epoch,
+            order=self._order,
+            first_order=old.first_order if old is not None else self._order,
+            term=old.term if old is not None else lease.term,
+            last_heartbeat=now,
+            unhealthy_after=unhealthy_after,
+            remove_after=remove_after,
+            down=entry.alive is not True,
+            proven=entry.alive is not None,
+        )
+        lease.owner = lease.owner or ("" if lease.kind.is_operator else entry.owner)
+        return lease_entry
+
+    def entry_from_record(
+        self, lease: Lease, record: EntryRecord, old: LeaseEntry | None, now: float
+    ) -> LeaseEntry:
+        self._order = max(self._order, record.order)
+        unhealthy_after, remove_after = silence_limits(self._timings, lease, record.entry)
+        entry = self._intern_entry(record.entry, old)
+        return LeaseEntry(
+            entry=entry,
+            ref=old.ref if old is not None else entry.ref,
+            lease=lease.id,
+            kind=lease.kind,
+            epoch=record.epoch,
+            order=record.order,
+            first_order=record.since,
+            term=record.term,
+            last_heartbeat=now,
+            unhealthy_after=unhealthy_after,
+            remove_after=remove_after,
+            down=record.down,
+            proven=record.proven,
+            silent=record.silent,
+            orphan=lease.orphan,
+        )
+
+    def _intern_entry(self, entry: Entry, old: LeaseEntry | None) -> Entry:
+        return old.entry if old is not None and old.entry == entry else self.interner.intern_entry(entry)
+
+    def store_entry(
+        self,
+        lease: Lease,
+        lease_entry: LeaseEntry,
+        old: LeaseEntry | None,
+        new_reason: EventReason = EventReason.REGISTERED,
+    ) -> None:
+        ref = lease_entry.ref
+        lease.silent_count += lease_entry.silent - (old is not None and old.silent)
+        lease.put_entry(lease_entry)
+        if self.awaiting_successor:
+            self.awaiting_successor.pop((lease.id, ref), None)
+        if lease_entry.down != (ref in lease.down):
+            lease.down ^= {ref}
+        self._groups.add_entry(lease_entry, old)
+        if old is None and self._ended_leases.removed_instances:
+            self._ended_leases.removed_instances.pop(lease.id, None)
+        if lease_entry.kind.is_checker:
+            if old is None or old.down != lease_entry.down:
+                self.emit_entry_event(
+                    lease_entry, EventReason.CHECK_FAILED if lease_entry.down else EventReason.CHECK_PASSED
+                )
+        elif old is None:
+            self.emit_entry_event(lease_entry, new_reason)
+        elif old.entry != lease_entry.entry:
+            self.emit_entry_event(lease_entry, EventReason.UPDATED)
+        self._pending_writes.mark_entry_changed(lease, ref)
+
+    def remove_lease_entry(
+        self, lease: Lease, lease_entry: LeaseEntry, reason: EventReason, now: float
+    ) -> None:
+        ref = lease_entry.ref
+        lease.remove_entry(ref)
+        if self.awaiting_successor:
+            self.awaiting_successor.pop((lease.id, ref), None)
+        if lease.kind.is_http and reason not in _NOT_ENDED_REASONS:
+            self._ended_leases.remember_removed_instance(lease.id, reason, now)
+        lease.silent_count -= lease_entry.silent
+        if ref in lease.down:
+            lease.down -= {ref}
+        self._groups.remove_entry(lease_entry)
+        if not lease_entry.kind.is_checker:
+            # Removing a check result does not count as an event for the instance.
+            self.record_entry_event(lease_entry, reason)
+        self._pending_writes.mark_entry_dropped(lease, ref, reason)
+
+    def mark_entry_recovered(self, lease: Lease, lease_entry: LeaseEntry) -> None:
+        lease_entry.silent = False
+        lease.silent_count -= 1
+        self.record_entry_change(lease, lease_entry, EventReason.RECOVERED)
+
+    def set_entry_down(self, lease: Lease, lease_entry: LeaseEntry, *, down: bool) -> None:
+        if lease_entry.down != down:
+            lease_entry.down = down
+            lease_entry.proven = True
+            reason = EventReason.APPLICATION_DOWN if down else EventReason.APPLICATION_UP
+            self.record_entry_change(lease, lease_entry, reason)
+
+    def record_entry_change(self, lease: Lease, lease_entry: LeaseEntry, reason: EventReason) -> None:
+        self.record_entry_event(lease_entry, reason)
+        self._pending_writes.mark_entry_changed(lease, lease_entry.ref)
+
+    def record_entry_event(self, lease_entry: LeaseEntry, reason: EventReason) -> None:
+        self.emit_entry_event(lease_entry, reason)
+        self._groups.schedule_merge(lease_entry.ref)
+
+    def emit_entry_event(self, lease_entry: LeaseEntry, reason: EventReason) -> None:
+        ref = lease_entry.ref
+        self._events.append(EntryEvent(ref.service_key, ref, lease_entry.lease, reason))

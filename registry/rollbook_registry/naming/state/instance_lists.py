@@ -1,0 +1,122 @@
+"""Publishes merged instances to their services' instance lists, and removes services that stay empty."""
+
+from __future__ import annotations
+
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from rollbook_registry.naming.events import Event, ServiceChanged, ServiceRemoved
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from rollbook.model import Instance
+    from rollbook.model.identifiers import InstanceKey, ServiceKey
+    from rollbook_registry.naming.durable_records import DurableRecords
+    from rollbook_registry.naming.merge import GroupKey, ListedInstances
+    from rollbook_registry.naming.services import ServiceIndex
+    from rollbook_registry.naming.state.entry_groups import EntryGroups
+    from rollbook_registry.naming.timeouts import ExpiryTimings
+
+_get_key: Callable[[Instance], InstanceKey] = attrgetter("key")
+
+
+class InstanceLists:
+    def __init__(
+        self,
+        timings: ExpiryTimings,
+        events: list[Event],
+        services: ServiceIndex,
+        groups: EntryGroups,
+        durable_records: DurableRecords,
+    ) -> None:
+        self._timings = timings
+        self._events = events
+        self._services = services
+        self._groups = groups
+        self._durable_records = durable_records
+        self.new_groups: dict[GroupKey, ListedInstances] = {}
+        """Groups that a fast path has created and merged during the current command."""
+        self.last_version = 0
+        """The most recent version given to any service."""
+        self._empty_services: dict[ServiceKey, None] = {}
+
+    def update_services(self, now: float) -> None:
+        put: dict[ServiceKey, list[Instance]] = {}
+        drop: dict[ServiceKey, list[InstanceKey]] = {}
+        for before, after in self._changed_listings(now):
+            if not before:
+                for one in after:
+                    put.setdefault(one.service, []).append(one.instance)
+                continue
+            former = {(one.service, one.instance.key): one.instance for one in before}
+            for one in after:
+                if former.pop((one.service, one.instance.key), None) != one.instance:
+                    put.setdefault(one.service, []).append(one.instance)
+            for service, key in former:
+                drop.setdefault(service, []).append(key)
+        for service, instances in put.items():
+            self.update_service(service, instances, drop.pop(service, ()), now)
+        for service, keys in drop.items():
+            self.update_service(service, (), keys, now)
+
+    def _changed_listings(self, now: float) -> Iterator[tuple[ListedInstances, ListedInstances]]:
+        new_groups, self.new_groups = self.new_groups, {}
+        for key in new_groups.keys() & self._groups.pending_merges.keys():
+            # Another entry joined this new group in the same command. Discard the fast path's result, which
+            # was never published, and merge the group normally.
+            del new_groups[key]
+            self._groups.clear_listed(key)
+        for listed in new_groups.values():
+            yield (), listed
+        yield from self._groups.merge_pending(now, self._durable_records.apply_overrides)
+
+    def update_service(
+        self, service_key: ServiceKey, put: Sequence[Instance], drop: Sequence[InstanceKey], now: float
+    ) -> None:
+        services = self._services
+        service = services.get(service_key)
+        if service is None:
+            service = services.add_service(service_key, now)
+        old_count = len(service.instances)
+        for instance in put:
+            service.put_instance(instance)
+        for key in drop:
+            service.remove_instance(key)
+        services.mark_service_changed(service, len(service.instances) - old_count)
+        self.last_version += 1
+        change = ServiceChanged(service_key, service.version, self.last_version, tuple(put), tuple(drop))
+        keys = (*map(_get_key, put), *drop)
+        service.log_change(self.last_version, keys[0] if len(keys) == 1 else keys, now)
+        if not service.instances:
+            self._empty_services[service_key] = None
+        self._events.append(change)
+
+    def ensure_service(self, key: ServiceKey, now: float) -> None:
+        if self._services.get(key) is None:
+            self._services.add_service(key, now)
+            self._empty_services[key] = None
+
+    def remove_empty_service(self, key: ServiceKey) -> bool:
+        service = self._services.get(key)
+        if service is None or service.instances or key in self._durable_records.service_settings:
+            return service is None
+        self._remove_service(key)
+        return True
+
+    def remove_old_services(self, now: float) -> None:
+        """Remove the services without settings that have been empty for ``empty_service_ttl``."""
+        for service_key in list(self._empty_services):
+            service = self._services.get(service_key)
+            if service is None or service.empty_since is None:
+                del self._empty_services[service_key]
+            elif (
+                now - service.empty_since >= self._timings.empty_service_ttl
+                and service_key not in self._durable_records.service_settings
+            ):
+                self._remove_service(service_key)
+
+    def _remove_service(self, key: ServiceKey) -> None:
+        self._services.remove_service(key)
+        self._empty_services.pop(key, None)
+        self._events.append(ServiceRemoved(key))

@@ -1,0 +1,56 @@
+"""How long an entry can go without a heartbeat before it is marked unhealthy and before it is removed."""
+
+from __future__ import annotations
+
+import dataclasses
+from functools import lru_cache
+from typing import Final
+
+from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY, Entry
+from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
+from rollbook_registry.naming.fencing import FENCE_TTL
+from rollbook_registry.naming.leases import Lease, LeaseKind
+
+MIN_HTTP_TIMEOUT: Final = 2.0
+"""Minimum heartbeat timeout for plain HTTP clients, in seconds.
+
+Some clients ask for a timeout of a few milliseconds, which is impractical when every heartbeat is an HTTP
+request.
+"""
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class ExpiryTimings:
+    """Expiry timeouts, in seconds.
+
+    Connection-bound leases receive an additional ``reconnection_grace`` after a restart or a redirect.
+    """
+
+    unhealthy_after: float = 15.0
+    remove_after: float = 30.0
+    operator_remove_after: float = 600.0
+    empty_service_ttl: float = 60.0
+    reconnection_grace: float = 30.0
+
+
+def silence_limits(timings: ExpiryTimings, lease: Lease, entry: Entry) -> tuple[float, float]:
+    """Return the entry's ``unhealthy_after`` and ``remove_after`` timeouts, in seconds."""
+    metadata = entry.metadata
+    if lease.kind.is_operator:
+        # Keep exclusions for longer, so that an operator outage does not bring an excluded pod back.
+        minimum = FENCE_TTL if NOT_LISTED_KEY in metadata else 0.0
+        return timings.unhealthy_after, max(minimum, timings.operator_remove_after)
+    unhealthy, remove = metadata.get(UNHEALTHY_AFTER_KEY), metadata.get(REMOVE_AFTER_KEY)
+    if (unhealthy is None and remove is None) or lease.kind is LeaseKind.CONNECTION:
+        return timings.unhealthy_after, timings.remove_after
+    minimum = MIN_HTTP_TIMEOUT if lease.kind.is_http else 0.0
+    return (
+        timings.unhealthy_after if unhealthy is None else _parse_timeout(unhealthy, minimum),
+        timings.remove_after if remove is None else _parse_timeout(remove, minimum),
+    )
+
+
+@lru_cache(maxsize=1024)
+def _parse_timeout(milliseconds: str, minimum: float) -> float:
+    """Convert a validated string of milliseconds to seconds. Caching lets instances share the float."""
+    return max(int(milliseconds) / 1000, minimum)
