@@ -201,7 +201,7 @@ async def test_five_thousand_services_are_fast(registry, page):
     def register_many(c, now):
         for n in range(5000):
             entry = an_entry(service=f"service-{n:04}", ip=f"10.1.{n // 250}.{n % 250}", alive=n % 100 != 0)
-            c.register_http_instance(http_lease_id(entry), entry, term=0, now=now)
+            c.http_instances.register_http_instance(http_lease_id(entry), entry, term=0, now=now)
 
     catalog.apply(register_many)
     for path, text in (

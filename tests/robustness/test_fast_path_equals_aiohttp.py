@@ -127,8 +127,10 @@ async def quiet(*sides):
 
 def register_by_operator(catalog, now):
     """Have an operator register one port of a pod."""
-    catalog.attach_lease("o", kind=LeaseKind.OPERATOR, term=0, holder=object(), now=now, epoch=1)
-    catalog.register_entries("o", [an_entry(8080, ip="10.0.0.9", owner="u", ready=True)], now)
+    catalog.registrations.attach_lease(
+        "o", kind=LeaseKind.OPERATOR, term=0, holder=object(), now=now, epoch=1
+    )
+    catalog.registrations.register_entries("o", [an_entry(8080, ip="10.0.0.9", owner="u", ready=True)], now)
 
 
 class Pair:

@@ -53,7 +53,7 @@ def fill_with_pods(registry):
     """Register pods as an operator and their sidecars do: one is not ready, one is silent, one terminates."""
     core = registry.server.registry
     core.apply(
-        lambda c, now: c.attach_lease(
+        lambda c, now: c.registrations.attach_lease(
             "operator", kind=LeaseKind.OPERATOR, term=0, holder="o", now=now, epoch=1
         )
     )
@@ -71,16 +71,16 @@ def fill_with_pods(registry):
         told = msgspec.structs.replace(
             entry, kubernetes=f"shop/worker-{n % 3}", ready=n != 3, probed=True, beats_required=True
         )
-        core.apply(lambda c, now, told=told: c.register_entries("operator", [told], now))
+        core.apply(lambda c, now, told=told: c.registrations.register_entries("operator", [told], now))
         if n == 4:
             continue
         core.apply(
-            lambda c, now, n=n: c.attach_lease(
+            lambda c, now, n=n: c.registrations.attach_lease(
                 f"s{n}", kind=LeaseKind.SESSION, term=0, holder=f"s{n}", now=now
             )
         )
-        core.apply(lambda c, now, n=n, entry=entry: c.register_entries(f"s{n}", [entry], now))
-    core.apply(lambda c, now: c.mark_pods_terminating(["uid-2"], now))
+        core.apply(lambda c, now, n=n, entry=entry: c.registrations.register_entries(f"s{n}", [entry], now))
+    core.apply(lambda c, now: c.pod_removal.mark_pods_terminating(["uid-2"], now))
 
 
 @contextlib.asynccontextmanager

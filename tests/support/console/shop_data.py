@@ -41,10 +41,14 @@ def fill_with_services(registry):
     rng = random.Random(7)
 
     def attach(lease, kind):
-        core.apply(lambda c, now: c.attach_lease(lease, kind=kind, term=0, holder=lease, now=now, epoch=1))
+        core.apply(
+            lambda c, now: c.registrations.attach_lease(
+                lease, kind=kind, term=0, holder=lease, now=now, epoch=1
+            )
+        )
 
     def register(lease, entry):
-        core.apply(lambda c, now: c.register_entries(lease, [entry], now))
+        core.apply(lambda c, now: c.registrations.register_entries(lease, [entry], now))
 
     attach("operator", LeaseKind.OPERATOR)
     number = 0
@@ -76,7 +80,9 @@ def fill_with_services(registry):
                 attach(f"pod {number}", LeaseKind.SESSION)
                 register(f"pod {number}", msgspec.structs.replace(entry, alive=service != "reports"))
                 if (service, n) == ("orders", 6):
-                    core.apply(lambda c, now, uid=entry.owner: c.mark_pods_terminating([uid], now))
+                    core.apply(
+                        lambda c, now, uid=entry.owner: c.pod_removal.mark_pods_terminating([uid], now)
+                    )
 
     attach("nacos", LeaseKind.CONNECTION)
     register(
@@ -101,7 +107,11 @@ def fill_with_services(registry):
         Entry(service="search", ip="10.30.0.4", port=9200, metadata=silent),
         Entry(service="mail", ip="10.30.0.5", port=25, metadata=silent),
     ):
-        core.apply(lambda c, now, e=entry: c.register_http_instance(http_lease_id(e), e, term=0, now=now))
+        core.apply(
+            lambda c, now, e=entry: c.http_instances.register_http_instance(
+                http_lease_id(e), e, term=0, now=now
+            )
+        )
 
 
 def fill_with_outage(registry):
@@ -124,9 +134,11 @@ def lose_service(registry, service, *, ip="10.0.9.1", namespace="public"):
     core = registry.server.registry
     uid = f"{namespace}-{service}"
     entry = Entry(service=service, namespace=namespace, ip=ip, port=8080, owner=uid)
-    core.apply(lambda c, now: c.attach_lease(uid, kind=LeaseKind.SESSION, term=0, holder=uid, now=now))
-    core.apply(lambda c, now: c.register_entries(uid, [entry], now))
-    core.apply(lambda c, now: c.fence_pods([GonePod(uid=uid, ips=[ip])], now))
+    core.apply(
+        lambda c, now: c.registrations.attach_lease(uid, kind=LeaseKind.SESSION, term=0, holder=uid, now=now)
+    )
+    core.apply(lambda c, now: c.registrations.register_entries(uid, [entry], now))
+    core.apply(lambda c, now: c.pod_removal.fence_pods([GonePod(uid=uid, ips=[ip])], now))
 
 
 async def fill_with_records(registry, token):

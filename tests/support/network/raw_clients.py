@@ -56,7 +56,7 @@ def counted(registry, name, **labels):
 def fill(registry, instances=500):
     registry.core.apply(
         lambda c, now: [
-            c.register_http_instance(
+            c.http_instances.register_http_instance(
                 f"http/10.0.{n // 250}.{n % 250}:80",
                 an_entry(80, ip=f"10.0.{n // 250}.{n % 250}", metadata={"x": "y" * 2000}),
                 term=0,

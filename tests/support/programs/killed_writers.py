@@ -139,8 +139,8 @@ def make_snapshot_manager(catalog, directory, **options):
         "interval": 3600.0,
         "boot": "boot",
         "ordinal": 0,
-        "leases": lambda: catalog.split_lease_writes(MAX_SLICE_RECORDS),
-        "pods": lambda: catalog.pod_records(0.0),
+        "leases": lambda: catalog.leases.split_lease_writes(MAX_SLICE_RECORDS),
+        "pods": lambda: catalog.pods.iterate_pod_records(0.0),
         "wall": time.time,
     }
     return SnapshotManager(directory, **{**defaults, **options})
@@ -162,11 +162,13 @@ def save_and_remove(directory, life, tell):
 
     def fill(lease):
         id_ = LeaseId(lease)
-        catalog.attach_lease(id_, kind=LeaseKind.SESSION, term=0, holder=lease, now=0.0)
+        catalog.registrations.attach_lease(id_, kind=LeaseKind.SESSION, term=0, holder=lease, now=0.0)
         pod = f"pod-{lease}"
         for n in range(20):
             owner = pod if n < 3 else ""
-            catalog.register_entries(id_, [Entry(service=lease, ip="10.0.0.1", port=n + 1, owner=owner)], 0.0)
+            catalog.registrations.register_entries(
+                id_, [Entry(service=lease, ip="10.0.0.1", port=n + 1, owner=owner)], 0.0
+            )
         done()
 
     async def save():
@@ -187,20 +189,20 @@ def save_and_remove(directory, life, tell):
             what = chance.choice(["entries", "lease", "pod"])
             if what == "entries":
                 gone = chance.sample(refs, len(refs) // 2)
-                catalog.deregister_entries(held.id, gone, 0.0)
+                catalog.registrations.deregister_entries(held.id, gone, 0.0)
             elif what == "lease":
                 gone = refs
-                catalog.release_lease(held.id, 0.0)
+                catalog.registrations.release_lease(held.id, 0.0)
             else:
                 gone = [ref for ref in refs if ref.owner]
-                catalog.mark_pods_terminating([f"pod-{old}"], 0.0)
+                catalog.pod_removal.mark_pods_terminating([f"pod-{old}"], 0.0)
             done()
             tell((what, old, [(ref.service, ref.port) for ref in gone]))
             await asyncio.sleep(0)
 
     async def main():
         saved = await keeper.load_state()
-        catalog.restore_leases(saved.writes, saved.pods, 0.0)
+        catalog.restoration.restore_leases(saved.writes, saved.pods, 0.0)
         done()
         await asyncio.gather(save(), remove())
 
