@@ -36,7 +36,7 @@ from rollbook_registry.discovery.snapshots.core.snapshot_format import UnusableF
 from rollbook_registry.discovery.snapshots.snapshots import SnapshotDirectory
 from rollbook_registry.naming.record_kinds import PersistentInstanceChange
 from rollbook_registry.record_kinds import RECORD_CODEC
-from rollbook_registry.replication.core import comparison, messages, peer_handshake
+from rollbook_registry.replication.core import digest_encoding, messages, peer_handshake
 from rollbook_registry.storage.core import codec
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.store import SqliteStore
@@ -107,7 +107,7 @@ def test_its_data_directory_is_loaded_without_a_complaint(tmp_path):
 @pytest.mark.parametrize(
     ("type_", "fields"),
     [
-        (Entry, comparison.DIGESTED_FIELDS[Entry]),
+        (Entry, digest_encoding.DIGESTED_FIELDS[Entry]),
         (EntryRef, "service ip port namespace group cluster owner"),
         (Check, "type path port interval timeout failures successes"),
     ],
@@ -387,9 +387,9 @@ def test_replicas_that_do_not_know_a_field_find_the_same_digest():
     # As if "silent" and "kubernetes" had come later: who does not know them has their defaults.
     digested = {
         type_: " ".join(set(names.split()) - {"silent", "kubernetes"})
-        for type_, names in comparison.DIGESTED_FIELDS.items()
+        for type_, names in digest_encoding.DIGESTED_FIELDS.items()
     }
-    encode = comparison.make_digest_encoder(digested)
+    encode = digest_encoding.make_digest_encoder(digested)
     record = format_samples.RECORDS[0]
     older = msgspec.structs.replace(
         record, silent=False, entry=msgspec.structs.replace(record.entry, kubernetes="")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 import msgspec
 
@@ -12,9 +12,14 @@ from rollbook_registry.discovery.subscriptions.progress import ClientSubscriptio
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from rollbook_registry.replication.replicator import Replication
+
+class Replica(Protocol):
+    @property
+    def ordinal(self) -> int: ...
+
 
 R = TypeVar("R")
+ReplicaT = TypeVar("ReplicaT", bound=Replica)
 
 REPLICA_TIMEOUT: Final = 0.5
 """Seconds to wait for other replicas to report their clients."""
@@ -28,8 +33,8 @@ class ClientReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 async def collect_reports(
-    replication: Replication | None,
-    ask_others: Callable[[Replication], Awaitable[dict[int, R | None]]],
+    replication: ReplicaT | None,
+    ask_others: Callable[[ReplicaT], Awaitable[dict[int, R | None]]],
     describe_own: Callable[[], R],
 ) -> dict[int, R | None]:
     """Return every replica's report by ordinal, with ``None`` for replicas that did not respond."""

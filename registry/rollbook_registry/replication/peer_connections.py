@@ -15,7 +15,7 @@ import secrets
 import socket
 import ssl
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import aiohttp
 import structlog
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from rollbook_registry.replication.core.peer_addresses import PeerAddress
-    from rollbook_registry.replication.replicator import Replication
 
 MAX_MESSAGE_BYTES: Final = 16 * 1024 * 1024
 """Parts of a full sync are normally at most 256 KiB, but a single large entry can exceed that."""
@@ -196,6 +195,20 @@ class PeerConnection:
             pass
 
 
+class PeerListener(Protocol):
+    """The interface through which the connections report to the replication protocol."""
+
+    def on_peer_connected(self, ordinal: int) -> None: ...
+
+    def on_peer_disconnected(self, ordinal: int, *, process_died: bool) -> None: ...
+
+    def on_peer_message(self, ordinal: int, data: bytes) -> None: ...
+
+    def on_refused_by_peer(self, ordinal: int, reason: RefusalReason, detail: str) -> None: ...
+
+    def is_peer_heard(self, ordinal: int) -> bool: ...
+
+
 class PeerConnections:
     """Dials, accepts, and monitors the connections to all other replicas.
 
@@ -216,7 +229,7 @@ class PeerConnections:
         peer_timeout: float,
         max_unsent_bytes: int,
         clock: Callable[[], float],
-        replication: Replication,
+        replication: PeerListener,
         tls: PeerTlsConfig | None = None,
         on_addresses_resolved: Callable[[frozenset[str]], None] = lambda _: None,
         limit_request_bytes: Callable[[web.Request, int | None], None] = lambda *_: None,

@@ -2,5 +2,5 @@
 
 Periodic snapshots capture the catalog, and a journal records the removals between them. Registrations need no
 journal, because publishers register again when they reconnect. Durable records are stored separately, by the
-``records`` package.
+``storage`` package.
 """

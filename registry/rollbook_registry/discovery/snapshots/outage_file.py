@@ -2,6 +2,9 @@
 
 The records are stored separately because they cannot wait for the next snapshot. The file contains a header,
 an XXH3-128 checksum, and the records as MessagePack. No failure in this module is fatal.
+
+Only a standalone registry restores the records, because a replica's file might predate a dismissal or a
+recovery. A replica still keeps the file current, in case it is later restarted as a standalone registry.
 """
 
 from __future__ import annotations

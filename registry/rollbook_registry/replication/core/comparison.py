@@ -15,67 +15,18 @@ incrementally.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-import msgspec
-
-from rollbook.model import Entry
-from rollbook_registry.naming.leases import EntryRecord, LeaseWrite
 from rollbook_registry.replication.core.messages import ContentDigest, StreamDigest
 from rollbook_registry.replication.core.outbox import ClusterEvent
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
-
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.replication.core.anti_entropy import AntiEntropy
     from rollbook_registry.replication.core.membership import ReplicaPeer
     from rollbook_registry.replication.core.outbox import Outbox
 
 MAX_MISMATCH_ROUNDS: Final = 2
-
-DIGESTED_FIELDS: Final[dict[type[msgspec.Struct], str]] = {
-    Entry: "service ip port namespace group cluster weight enabled metadata instance_id owner ready probed "
-    "alive beats_required ephemeral kubernetes",
-    EntryRecord: "entry order since term epoch down proven silent",
-    LeaseWrite: "id kind term n owner epoch synced attached whole put drop ended successor reason",
-}
-"""The fields that digests cover, which are those that every version knows.
-
-Never add a field here. An older replica drops fields that it does not know, so it would compute a different
-digest for the same record.
-"""
-
-
-def make_digest_encoder(
-    digested_fields: Mapping[type[msgspec.Struct], str],
-) -> Callable[[msgspec.Struct], bytes]:
-    # Sort map keys so that the order of metadata does not affect the digest.
-    encode = msgspec.msgpack.Encoder(order="deterministic").encode
-    later = {
-        type_: _default_values(type_, excluded=names.split()) for type_, names in digested_fields.items()
-    }
-    if not any(later.values()):
-        return encode
-
-    def encode_digested(record: msgspec.Struct) -> bytes:
-        known = msgspec.structs.replace(record, **later[type(record)])
-        if isinstance(known, EntryRecord):
-            known = msgspec.structs.replace(known, entry=msgspec.structs.replace(known.entry, **later[Entry]))
-        return encode(known)
-
-    return encode_digested
-
-
-def _default_values(type_: type[msgspec.Struct], *, excluded: Collection[str]) -> dict[str, Any]:
-    return {
-        field.name: field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
-        for field in msgspec.structs.fields(type_)
-        if field.name not in excluded
-    }
-
-
-encode_for_digest: Final = make_digest_encoder(DIGESTED_FIELDS)
 
 
 class ContentComparison:

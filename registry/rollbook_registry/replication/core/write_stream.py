@@ -2,7 +2,7 @@
 
 Every replica keeps one stream per origin, including itself, and can serve any of them to a peer. Streams are
 independent of each other. If two origins have a record of the same lease, the catalog resolves the conflict
-(see :mod:`rollbook_registry.naming.commands.replicated_writes`).
+(see :mod:`rollbook_registry.naming.write_conflicts`).
 
 Live writes keep arriving during a full sync, so a part of the sync can be older than a write that was already
 applied. The stream remembers those writes and replays them on top of older parts.
@@ -18,7 +18,7 @@ import msgspec
 import xxhash
 
 from rollbook_registry.naming.leases import ABSENT
-from rollbook_registry.replication.core.comparison import encode_for_digest
+from rollbook_registry.replication.core.digest_encoding import encode_for_digest
 from rollbook_registry.replication.core.messages import StreamDigest, StreamPosition
 
 if TYPE_CHECKING:
