@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from rollbook.model.identifiers import LeaseId, format_instance_key
+from rollbook.model.identifiers import format_instance_key
 from rollbook_registry.naming.commands.http_instances import HttpInstanceCommands
 from rollbook_registry.naming.commands.operators import OperatorCommands
 from rollbook_registry.naming.commands.orphaned_leases import OrphanCommands
@@ -42,6 +42,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from rollbook.model import EntryRef, Instance
+    from rollbook.model.identifiers import LeaseId, ServiceKey
+    from rollbook.model.records import Override, PersistentInstance, ServiceSettings
     from rollbook_registry.naming.leases import Lease
     from rollbook_registry.naming.timeouts import ExpiryTimings
     from rollbook_registry.storage.core.record_kind import RecordChange
@@ -153,9 +155,13 @@ class Catalog:
         self.get_service = self.services.get
         self.get_lease: Callable[[LeaseId], Lease | None] = self.leases.by_id.get
         # The record kinds call these methods from ``apply_durable_records``.
-        self.apply_override = self.record_changes.apply_override
-        self.apply_persistent_instance = self.record_changes.apply_persistent_instance
-        self.apply_service_settings = self.record_changes.apply_service_settings
+        self.apply_override: Callable[[EntryRef, Override | None], None] = self.record_changes.apply_override
+        self.apply_persistent_instance: Callable[[EntryRef, PersistentInstance | None, float], None] = (
+            self.record_changes.apply_persistent_instance
+        )
+        self.apply_service_settings: Callable[[ServiceKey, ServiceSettings | None, float], None] = (
+            self.record_changes.apply_service_settings
+        )
 
     def take_events(self) -> list[Event]:
         """Return and clear the queued events, splitting each :class:`InstanceRegistered` into its parts."""
