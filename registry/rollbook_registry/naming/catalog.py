@@ -171,8 +171,10 @@ class Catalog:
         return events
 
     def take_combined_events(self) -> list[Event]:
-        taken = self._events[:]
-        del self._events[:]
+        if not self._events:  # most heartbeats emit no events
+            return []
+        taken = self._events.copy()
+        self._events.clear()
         return taken
 
     @property
