@@ -54,7 +54,7 @@ class RecordSync:
     def _apply_changes(self, changes: Sequence[RecordChange]) -> None:
         own = [change for change in changes if isinstance(change, CatalogChange)]
         if own:
-            self._registry.apply(lambda c, now: c.apply_durable_records(own, now))
+            self._registry.apply(lambda c, now: c.record_changes.apply_durable_records(own, now))
         if any(isinstance(change, OverrideChange) and change.ref.owner for change in own):
             self._start_override_cleanup()
 

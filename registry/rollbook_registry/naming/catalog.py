@@ -29,7 +29,6 @@ from rollbook_registry.naming.expiry import ExpiryCommands
 from rollbook_registry.naming.fencing import EndedPods
 from rollbook_registry.naming.merge import group_key, separate_instance_key
 from rollbook_registry.naming.quotas import QuotaChecks, Quotas
-from rollbook_registry.naming.record_kinds import kind_of_change
 from rollbook_registry.naming.services import ServiceIndex
 from rollbook_registry.naming.state.ended_leases import EndedLeases
 from rollbook_registry.naming.state.entry_groups import EntryGroups
@@ -39,14 +38,12 @@ from rollbook_registry.naming.state.lease_table import LeaseTable
 from rollbook_registry.naming.state.pending_writes import PendingWrites
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
     from rollbook.model import EntryRef, Instance
-    from rollbook.model.identifiers import LeaseId, ServiceKey
-    from rollbook.model.records import Override, PersistentInstance, ServiceSettings
+    from rollbook.model.identifiers import LeaseId
     from rollbook_registry.naming.leases import Lease
     from rollbook_registry.naming.timeouts import ExpiryTimings
-    from rollbook_registry.storage.core.record_kind import RecordChange
 
 FENCE_CLEANUP_INTERVAL: Final = 60.0
 
@@ -154,14 +151,6 @@ class Catalog:
         # Bind these methods directly to avoid the cost of a forwarding call.
         self.get_service = self.services.get
         self.get_lease: Callable[[LeaseId], Lease | None] = self.leases.by_id.get
-        # The record kinds call these methods from ``apply_durable_records``.
-        self.apply_override: Callable[[EntryRef, Override | None], None] = self.record_changes.apply_override
-        self.apply_persistent_instance: Callable[[EntryRef, PersistentInstance | None, float], None] = (
-            self.record_changes.apply_persistent_instance
-        )
-        self.apply_service_settings: Callable[[ServiceKey, ServiceSettings | None, float], None] = (
-            self.record_changes.apply_service_settings
-        )
 
     def take_events(self) -> list[Event]:
         """Return and clear the queued events, splitting each :class:`InstanceRegistered` into its parts."""
@@ -201,15 +190,6 @@ class Catalog:
             )
             instances.sort(key=lambda instance: instance.key != key)
         return instances[0] if instances else None
-
-    def apply_durable_records(self, changes: Iterable[RecordChange], now: float) -> None:
-        for change in changes:
-            kind = kind_of_change(change)
-            if kind.apply is None:
-                self.durable_records.set_record(kind, *change)
-            else:
-                kind.apply(self, *change, now)
-        self.leases.commit_command(now)
 
     def clean_up(self, now: float) -> None:
         """Discard ended leases, fences, and empty services whose retention period has passed."""

@@ -242,7 +242,7 @@ class SimulatedCatalog:
         self.do(lambda c, now: c.registrations.complete_operator_sync(LeaseId(lease), now))
 
     def apply_records(self, *changes):
-        self.do(lambda c, now: c.apply_durable_records(changes, now))
+        self.do(lambda c, now: c.record_changes.apply_durable_records(changes, now))
 
     def delete(self, ref, *, operators=True):
         return self.do(

@@ -57,9 +57,11 @@ async def test_silent_pods_are_read(guarded):
     registry, connect = guarded
     entry = Entry(service="orders", ip="10.0.0.1", port=80, owner="u", ready=True, beats_required=True)
     registry.core.apply(
-        lambda c, now: c.attach_lease("o", kind=LeaseKind.OPERATOR, term=0, holder=None, now=now, epoch=1)
+        lambda c, now: c.registrations.attach_lease(
+            "o", kind=LeaseKind.OPERATOR, term=0, holder=None, now=now, epoch=1
+        )
     )
-    registry.core.apply(lambda c, now: c.register_entries("o", [entry], now - 90))
+    registry.core.apply(lambda c, now: c.registrations.register_entries("o", [entry], now - 90))
     async with connect() as client:
         ((uid, seconds),) = (await client.read_silent_pods()).items()
     assert uid == "u"
@@ -142,7 +144,9 @@ async def test_resources_follow_the_namespace_rules(guarded):
 async def test_registrys_problems_are_raised(guarded):
     registry, connect = guarded
     registry.core.apply(
-        lambda c, now: c.attach_lease("o", kind=LeaseKind.OPERATOR, term=0, holder=registry, now=now, epoch=5)
+        lambda c, now: c.registrations.attach_lease(
+            "o", kind=LeaseKind.OPERATOR, term=0, holder=registry, now=now, epoch=5
+        )
     )
     definition = PersistentInstance(entry=Entry(service="db", **ENTRY))
     for client, code in (

@@ -1,7 +1,4 @@
-"""Applies committed changes to durable records, such as persistent instances, overrides, and settings.
-
-These methods are steps of ``Catalog.apply_durable_records``, which commits them.
-"""
+"""Applies committed changes to durable records, such as persistent instances, overrides, and settings."""
 
 from __future__ import annotations
 
@@ -11,10 +8,21 @@ import msgspec
 
 from rollbook_registry.naming.events import EntryEvent, Event, EventReason
 from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID, Lease, LeaseEntry, LeaseKind
-from rollbook_registry.naming.record_kinds import OVERRIDES, Override
+from rollbook_registry.naming.record_kinds import (
+    NAMESPACES,
+    OVERRIDES,
+    CatalogChange,
+    NamespaceChange,
+    Override,
+    OverrideChange,
+    PersistentInstanceChange,
+    ServiceSettingsChange,
+)
 from rollbook_registry.naming.services import settings_size
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from rollbook.model import EntryRef
     from rollbook.model.identifiers import ServiceKey
     from rollbook.model.records import PersistentInstance, ServiceSettings
@@ -45,13 +53,26 @@ class RecordCommands:
         self._entries = entries
         self._leases = leases
 
-    def apply_override(self, ref: EntryRef, override: Override | None) -> None:
+    def apply_durable_records(self, changes: Iterable[CatalogChange], now: float) -> None:
+        for change in changes:
+            match change:
+                case PersistentInstanceChange():
+                    self._apply_persistent_instance(*change, now)
+                case OverrideChange():
+                    self._apply_override(*change)
+                case ServiceSettingsChange():
+                    self._apply_service_settings(*change, now)
+                case NamespaceChange():
+                    self._durable_records.set_record(NAMESPACES, *change)
+        self._leases.commit_command(now)
+
+    def _apply_override(self, ref: EntryRef, override: Override | None) -> None:
         if self._durable_records.set_record(OVERRIDES, ref, override) != override:
             reason = EventReason.OVERRIDE_LIFTED if override is None else EventReason.OVERRIDDEN
             self._events.append(EntryEvent(ref.service_key, ref, PERSISTENT_LEASE_ID, reason))
             self._groups.schedule_merge(ref)
 
-    def apply_persistent_instance(
+    def _apply_persistent_instance(
         self, ref: EntryRef, definition: PersistentInstance | None, now: float
     ) -> None:
         lease = self._leases.by_id.get(PERSISTENT_LEASE_ID)
@@ -95,7 +116,7 @@ class RecordCommands:
         )
         self._entries.store_entry(lease, lease_entry, old, EventReason.DEFINED)
 
-    def apply_service_settings(self, key: ServiceKey, settings: ServiceSettings | None, now: float) -> None:
+    def _apply_service_settings(self, key: ServiceKey, settings: ServiceSettings | None, now: float) -> None:
         before = self._durable_records.subscriber_settings(key)
         self._durable_records.service_metadata_size += settings_size(settings) - settings_size(
             self._durable_records.service_settings.pop(key, None)

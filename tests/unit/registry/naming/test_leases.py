@@ -304,7 +304,7 @@ def test_a_plain_clients_first_registration_has_the_result_of_any_other(entry):
     for make in (Catalog, _LongWay):
         catalog = make(ExpiryTimings())
         override = Override(weight=7.0)
-        catalog.apply_durable_records([OverrideChange(an_entry(owner="u").ref, override)], 0.0)
+        catalog.record_changes.apply_durable_records([OverrideChange(an_entry(owner="u").ref, override)], 0.0)
         for now in (1.0, 2.0):
             # The second time its former term and its removal are remembered.
             catalog.http_instances.register_http_instance(lease, entry, term=2, now=now)
@@ -362,7 +362,9 @@ def test_a_plain_clients_deregistration_has_the_result_of_any_other(steps, has_r
             elif step == "release":
                 catalog.registrations.deregister_entries("s", [ref], now)
             elif step == "override":
-                catalog.apply_durable_records([OverrideChange(ref, Override(metadata={"b": "2"}))], now)
+                catalog.record_changes.apply_durable_records(
+                    [OverrideChange(ref, Override(metadata={"b": "2"}))], now
+                )
             elif not (fast and catalog.single_entries.deregister_single_entry(lease, ref, now)):
                 catalog.registrations.deregister_entries(lease, [ref], now)
             totals = catalog.services.totals

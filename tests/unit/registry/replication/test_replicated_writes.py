@@ -152,7 +152,7 @@ def test_the_first_entry_for_an_endpoint_has_the_result_of_any_other(way):
     found = []
     for make in (Catalog, _LongWay):
         catalog = make(ExpiryTimings())
-        catalog.apply_durable_records([OverrideChange(a_ref(83), Override(weight=7.0))], 0.0)
+        catalog.record_changes.apply_durable_records([OverrideChange(a_ref(83), Override(weight=7.0))], 0.0)
         catalog.replicated_writes.apply_lease_writes([first], origin=1, now=1.0)
         # Its client was here before, and has named as down what it had yet to enter.
         term = catalog.registrations.attach_lease(

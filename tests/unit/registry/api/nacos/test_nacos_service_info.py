@@ -53,7 +53,7 @@ def deregister(registry, entry):
 
 
 def apply_records(registry, *records):
-    registry.apply(lambda c, now: c.apply_durable_records(records, now))
+    registry.apply(lambda c, now: c.record_changes.apply_durable_records(records, now))
 
 
 # --- names -------------------------------------------------------------------------------------------------

@@ -87,7 +87,7 @@ class Replica:
         )
 
     def apply_change(self, change) -> None:
-        self.registry.apply(lambda c, now: c.apply_durable_records([change], now))
+        self.registry.apply(lambda c, now: c.record_changes.apply_durable_records([change], now))
         self.instance_checks.configure_instance_check(change.ref)
 
     def verdicts(self) -> set[str]:
