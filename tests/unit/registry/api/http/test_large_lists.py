@@ -14,6 +14,7 @@ from rollbook.model.identifiers import make_service_key
 from rollbook.model.records import ServiceSettings
 from rollbook_registry.api.http import list_cache
 from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.record_kinds import ServiceSettingsChange
 
 ORDERS = make_service_key("orders")
 NACOS_QUERY = "ns/instance/list?serviceName=orders"
@@ -32,7 +33,9 @@ async def registry(start, monkeypatch):
     for port in range(1, 601):
         register(registry, port)
     settings = ServiceSettings(protect_threshold=0.5)
-    registry.core.apply(lambda c, now: c.record_changes.apply_service_settings(ORDERS, settings, now))
+    registry.core.apply(
+        lambda c, now: c.record_changes.apply_durable_records([ServiceSettingsChange(ORDERS, settings)], now)
+    )
     return registry
 
 
