@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import structlog
 import uvloop
@@ -19,16 +19,22 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
     from pathlib import Path
 
-    from rollbook_operator.settings import OperatorSettings
-    from rollbook_operator.webhook.settings import WebhookSettings
-
 EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2
 
 
-def run_program(
-    name: str, settings: OperatorSettings | WebhookSettings, run: Callable[[KubeApi], Awaitable[None]]
-) -> None:
+class ProgramSettings(Protocol):
+    """The settings that the operator and the webhook have in common."""
+
+    @property
+    def kubeconfig(self) -> Path | None: ...
+    @property
+    def log_level(self) -> str: ...
+    @property
+    def log_format(self) -> str: ...
+
+
+def run_program(name: str, settings: ProgramSettings, run: Callable[[KubeApi], Awaitable[None]]) -> None:
     """Run the program until it stops, then exit with a nonzero status if it failed.
 
     ``name`` is the command name, which also determines the logger name and the user agent.

@@ -24,11 +24,11 @@ from rollbook import events
 from rollbook.errors import Problem
 from rollbook_operator import retry
 from rollbook_operator.cluster.event_recorder import ObjectReference
+from rollbook_operator.concurrency import run_concurrently
 from rollbook_operator.configs.core import config_maps
 from rollbook_operator.configs.core.config_maps import MAX_REPORTED_PROBLEMS, ProblemList
 from rollbook_operator.configs.core.ownership import ConfigOwners
-from rollbook_operator.resources.core.conditions import TRANSIENT_CODES
-from rollbook_operator.resources.record_sync import run_concurrently
+from rollbook_operator.core.registry_errors import TRANSIENT_CODES
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

@@ -14,7 +14,7 @@ import dataclasses
 import enum
 import ipaddress
 import re
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from rollbook.model import EntryRef
-    from rollbook_operator.core.service_registrations import Selection
+    from rollbook_operator.core.resource_kinds import ResourceName
 
 REGION_KEY: Final = "region"
 
@@ -145,12 +145,21 @@ def node_name(pod: Mapping[str, Any]) -> str:
     return str((pod.get("spec") or {}).get("nodeName") or "")
 
 
+class RegistrationDefaults(Protocol):
+    """The ServiceRegistrations that select a pod, oldest first, and the annotations that they supply."""
+
+    @property
+    def registrations(self) -> tuple[ResourceName, ...]: ...
+    @property
+    def annotations(self) -> Mapping[str, str]: ...
+
+
 def compute_desired_state(
     pod: Mapping[str, Any],
     zone: str,
     region: str = "",
     default_namespace: str = identifiers.DEFAULT_NAMESPACE,
-    selection: Selection | None = None,
+    selection: RegistrationDefaults | None = None,
 ) -> DesiredState:
     """Compute the state that the registry should hold for a pod.
 

@@ -30,7 +30,7 @@ from rollbook_common.grpc.xds_bootstrap import GRPC_PORT_KEY
 from rollbook_common.kubernetes import pods
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.parsing import parse_duration
-from rollbook_operator.webhook.core.sidecar_resources import requests_within_limits
+from rollbook_operator.core.quantities import requests_within_limits
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping

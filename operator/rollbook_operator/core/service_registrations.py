@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.resource_kinds import precedence_key, resource_name
-from rollbook_operator.resources.core import specs
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -75,7 +74,7 @@ class ServiceRegistrations:
         self._by_namespace[name.namespace] = dict(
             sorted(known.items(), key=lambda item: precedence_key(item[1]))
         )
-        self._annotations[name] = specs.annotations_from_registration(resource)
+        self._annotations[name] = annotations_from_registration(resource)
 
     def remove_registration(self, name: ResourceName) -> None:
         self._by_namespace[name.namespace].pop(name, None)
@@ -143,6 +142,25 @@ def count_pods(pods: Iterable[tuple[SelectedPod, str]]) -> dict[ResourceName, Re
         for name in others:
             result[name].taken_by_older[first] += 1
     return result
+
+
+def annotations_from_registration(resource: CustomResource) -> dict[str, str]:
+    """Convert a ServiceRegistration to the equivalent pod annotations."""
+    spec = resource["spec"]
+    values = {
+        **{annotation: spec.get(field) for annotation, field in pod_annotations.SPEC_FIELDS.items()},
+        pod_annotations.PORT: ",".join(
+            f"{port['name']}={port['port']}" if port.get("name") else str(port["port"])
+            for port in spec.get("ports") or ()
+        ),
+        pod_annotations.PREFERRED_NETWORKS: ",".join(spec.get("preferredNetworks") or ()),
+    }
+    metadata = {
+        f"{pod_annotations.METADATA_PREFIX}{key}": value
+        for key, value in (spec.get("metadata") or {}).items()
+    }
+    given = {annotation: str(value) for annotation, value in values.items() if value not in {None, ""}}
+    return {pod_annotations.REGISTER: "true", **given, **metadata}
 
 
 def matches_selector(selector: Mapping[str, Any], labels: Mapping[str, str]) -> bool:

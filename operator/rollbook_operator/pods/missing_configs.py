@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook_common.kubernetes.config_mounts import NOT_INJECTED, find_missing_configs
+from rollbook_operator.core.injection_obstacles import find_obstacle
 from rollbook_operator.core.pod_annotations import CONFIGS, INJECT, MANAGED_LABEL, NO_CONFIGS, NO_SIDECAR
-from rollbook_operator.webhook.core.injection import find_obstacle
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

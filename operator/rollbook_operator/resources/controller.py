@@ -26,6 +26,8 @@ from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
 from rollbook_operator import retry
 from rollbook_operator.cluster.event_recorder import ObjectReference
 from rollbook_operator.cluster.object_watch import strip_metadata
+from rollbook_operator.concurrency import run_concurrently
+from rollbook_operator.core.registry_errors import EPOCH_SUPERSEDED
 from rollbook_operator.core.resource_kinds import (
     API_GROUP,
     API_PATH,
@@ -33,11 +35,16 @@ from rollbook_operator.core.resource_kinds import (
     ResourceKind,
     resource_name,
 )
-from rollbook_operator.core.service_registrations import RegistrationCounts, count_pods, format_selector
+from rollbook_operator.core.service_registrations import (
+    RegistrationCounts,
+    annotations_from_registration,
+    count_pods,
+    format_selector,
+)
 from rollbook_operator.pods.controller import resource_version
-from rollbook_operator.resources.core import conditions, specs
-from rollbook_operator.resources.core.conditions import EPOCH_SUPERSEDED, HEALTHY
-from rollbook_operator.resources.record_sync import RecordReconciler, run_concurrently
+from rollbook_operator.resources.core import conditions
+from rollbook_operator.resources.core.conditions import HEALTHY
+from rollbook_operator.resources.record_sync import RecordReconciler
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -454,7 +461,7 @@ def _is_valid_registration(registration: CustomResource) -> bool:
     """Return whether a registration can be parsed. It may have been stored under a different CRD schema."""
     try:
         format_selector(registration["spec"]["selector"])
-        specs.annotations_from_registration(registration)
+        annotations_from_registration(registration)
     except (AttributeError, LookupError, TypeError, ValueError) as error:
         log.warning("resource_invalid", name=str(resource_name(registration)), error=repr(error))
         return False

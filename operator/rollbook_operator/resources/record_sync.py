@@ -15,11 +15,10 @@ when the desired record changes or the cache is refreshed.
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 from functools import partial
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import structlog
 
@@ -27,6 +26,8 @@ from rollbook.errors import Problem
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.model.records import RESOURCE_METADATA_KEY
 from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
+from rollbook_operator.concurrency import run_concurrently
+from rollbook_operator.core.registry_errors import TRANSIENT_CODES
 from rollbook_operator.core.resource_kinds import (
     ResourceKind,
     ResourceName,
@@ -52,33 +53,6 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 log = structlog.get_logger("rollbook.operator")
-
-MAX_CONCURRENT_REQUESTS: Final = 16
-
-
-async def run_concurrently(
-    calls: Iterable[Callable[[], Awaitable[Any]]], limit: int = MAX_CONCURRENT_REQUESTS
-) -> None:
-    """Start the calls in order, several at a time, so that the registry can commit them with one disk sync.
-
-    After a call fails, no more calls are started. The first error is raised once the calls in flight have
-    finished.
-    """
-    waiting = iter(calls)
-    errors: list[Exception] = []
-
-    async def work() -> None:
-        for call in waiting:
-            if errors:
-                return
-            try:
-                await call()
-            except Exception as error:  # noqa: BLE001  # re-raised below
-                errors.append(error)
-
-    await asyncio.gather(*(work() for _ in range(limit)))
-    if errors:
-        raise errors[0]
 
 
 @dataclasses.dataclass
@@ -236,7 +210,7 @@ class RecordSet(Generic[K, V]):
         try:
             await self._save(key, value)
         except Problem as problem:
-            if problem.code in conditions.TRANSIENT_CODES:
+            if problem.code in TRANSIENT_CODES:
                 raise
             self._refused[key] = value, problem
             return

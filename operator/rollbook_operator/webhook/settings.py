@@ -15,12 +15,11 @@ from rollbook_common.net import tls
 from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
 from rollbook_common.settings.declarations import setting
 from rollbook_common.settings.toml_values import TomlForm, format_list, format_nested_table
+from rollbook_operator.core.quantities import parse_quantity, requests_within_limits
 from rollbook_operator.settings import check_object_name
 from rollbook_operator.webhook.core.injection import InjectedSidecarSettings
 from rollbook_operator.webhook.core.sidecar_resources import (
     RESOURCE_NAMES,
-    parse_quantity,
-    requests_within_limits,
 )
 
 if TYPE_CHECKING:

@@ -32,6 +32,7 @@ from rollbook.model.identifiers import DEFAULT_GROUP, check_namespace
 from rollbook_common.kubernetes import pods
 from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
 from rollbook_common.settings.parsing import ACCEPTED_BOOLEAN, parse_boolean
+from rollbook_operator.core.published_configs import SOURCE_PREFIX, PublishedConfig
 from rollbook_operator.core.resource_kinds import ResourceName, precedence_key, resource_name
 
 if TYPE_CHECKING:
@@ -55,24 +56,6 @@ MAX_TAGS_LENGTH: Final = 1024
 """Limits the work per key, since the tags apply to every key. The registry's limits on tags are lower."""
 
 _KUBERNETES_NAMESPACE: Final = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
-
-SOURCE_PREFIX: Final = "configmap "
-"""Prefix of the ``source`` field that marks a configuration as published from a ConfigMap."""
-
-
-class PublishedConfig(NamedTuple):
-    """The attributes that the registry stores for a configuration from a ConfigMap, without its content."""
-
-    source: str
-    md5: str
-    type: str
-    tags: tuple[str, ...] = ()
-
-
-def parse_source(source: str) -> ResourceName:
-    """Return the name of the ConfigMap that a configuration's ``source`` field refers to."""
-    namespace, _, name = source.removeprefix(SOURCE_PREFIX).partition("/")
-    return ResourceName(namespace, name)
 
 
 def compute_digest(configs: Iterable[tuple[ConfigKey, PublishedConfig | None]]) -> bytes:

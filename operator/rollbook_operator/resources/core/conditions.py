@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from rollbook.balance.strategies import STRATEGIES
 from rollbook.model.records import ServiceSettings
+from rollbook_operator.core.registry_errors import TRANSIENT_CODES
 from rollbook_operator.core.resource_kinds import ResourceKind, ResourceName, resource_name
 
 if TYPE_CHECKING:
@@ -30,23 +31,6 @@ OWNED_ELSEWHERE: Final = "OwnedByAnotherNamespace"
 _OWNER_MESSAGE: Final = re.compile(r"(?P<record>.+) belongs to (?P<namespace>[^/ ]+)/(?P<name>\S+)")
 
 MAX_MESSAGE_CHARS: Final = 2048
-
-EPOCH_SUPERSEDED: Final = "epoch_superseded"  # Another operator has taken over.
-
-TRANSIENT_CODES: Final = frozenset(
-    {
-        "registry_unreachable",
-        "store_unavailable",
-        "not_ready",
-        "registry_full",
-        "conflict",
-        "internal",
-        "token_expired",
-        EPOCH_SUPERSEDED,
-        "too_slow",
-    }
-)
-"""Error codes that can clear up without a change to the resource, so the request is retried."""
 
 
 class ResourceCondition(NamedTuple):

@@ -1,4 +1,4 @@
-"""Converts custom resource specs to registry records and pod annotations. This module performs no I/O.
+"""Converts ExternalInstances and ServicePolicies to registry records. This module performs no I/O.
 
 It assumes that the API server has already validated each spec against the CRD schema and applied defaults.
 """
@@ -16,7 +16,6 @@ from rollbook.model.records import (
     ServiceSettings,
 )
 from rollbook_common.api.record_specs import parse_instance_spec, parse_policy_spec
-from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.resource_kinds import resource_name
 
 if TYPE_CHECKING:
@@ -38,25 +37,6 @@ def parse_service_policy(
     """Convert a ServicePolicy to a service key and settings. Raises ``Problem`` if a field is invalid."""
     spec = _complete_spec(resource, default_namespace)
     return parse_policy_spec(spec | {"balancing": spec.get("balancing") or None})
-
-
-def annotations_from_registration(resource: CustomResource) -> dict[str, str]:
-    """Convert a ServiceRegistration to the equivalent pod annotations."""
-    spec = resource["spec"]
-    values = {
-        **{annotation: spec.get(field) for annotation, field in pod_annotations.SPEC_FIELDS.items()},
-        pod_annotations.PORT: ",".join(
-            f"{port['name']}={port['port']}" if port.get("name") else str(port["port"])
-            for port in spec.get("ports") or ()
-        ),
-        pod_annotations.PREFERRED_NETWORKS: ",".join(spec.get("preferredNetworks") or ()),
-    }
-    metadata = {
-        f"{pod_annotations.METADATA_PREFIX}{key}": value
-        for key, value in (spec.get("metadata") or {}).items()
-    }
-    given = {annotation: str(value) for annotation, value in values.items() if value not in {None, ""}}
-    return {pod_annotations.REGISTER: "true", **given, **metadata}
 
 
 def _complete_spec(resource: CustomResource, default_namespace: str) -> dict[str, Any]:

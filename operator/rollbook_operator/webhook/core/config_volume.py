@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any, Final
 from rollbook_common.configs.mount_options import parse_config_files, parse_reload_target
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_operator.core import pod_annotations
+from rollbook_operator.core.quantities import parse_quantity
 from rollbook_operator.webhook.core import nested_mounts
-from rollbook_operator.webhook.core.sidecar_resources import MEBI, parse_quantity
+from rollbook_operator.webhook.core.sidecar_resources import MEBI
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

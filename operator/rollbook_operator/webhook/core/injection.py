@@ -19,6 +19,13 @@ from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES, Names
 from rollbook_common.kubernetes.pods import REGISTERED_CONDITION, declared_ports
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.desired_state import InvalidAnnotationsError, create_entries
+from rollbook_operator.core.injection_obstacles import (
+    DRAIN_SECRET_VARIABLE,
+    InjectionObstacle,
+    find_obstacle,
+    find_sidecar,
+    read_drain_secret,
+)
 from rollbook_operator.webhook.core import config_volume, xds_bootstrap
 from rollbook_operator.webhook.core.sidecar_resources import (
     UNKNOWN_POLICIES,
@@ -33,9 +40,6 @@ if TYPE_CHECKING:
 
     from rollbook_operator.core.pod_annotations import AnnotationProblem, PodConfig
 
-MIRROR_ANNOTATION: Final = "kubernetes.io/config.mirror"  # marks static pods
-
-OS_LABELS: Final = ("kubernetes.io/os", "beta.kubernetes.io/os")
 
 CONFIGS_OFF: Final = "configurations are disabled (set configs.enabled in the Rollbook chart)"
 
@@ -55,7 +59,6 @@ An ``emptyDir`` volume would work too, but by default ``kubectl drain`` refuses 
 LOOKUP_PORT: Final = 8849
 HOOKS_PORT: Final = 8850
 DRAIN_HEADER: Final = "X-Rollbook-Drain"
-DRAIN_SECRET_VARIABLE: Final = "ROLLBOOK_DRAIN_SECRET"  # noqa: S105  # a variable name, not a secret
 SIDECAR_USER_ID: Final = 65532
 
 DEFAULT_GRACE_PERIOD: Final = 30.0  # the Kubernetes default
@@ -106,20 +109,6 @@ class Injection:
     warnings: list[str]
     reason: str
     denial: str = ""
-
-
-class InjectionObstacle(NamedTuple):
-    """A reason that the sidecar cannot be injected into a pod.
-
-    Attributes:
-        reason: ``host_network``, ``windows``, ``static``, ``name_taken``, or ``no_room``.
-        expected: Whether this kind of pod never supports a sidecar. If so, an Event is recorded only if the
-            pod explicitly requests one with the ``inject``, ``xds`` or ``configs`` annotation.
-    """
-
-    reason: str
-    text: str
-    expected: bool = True
 
 
 def inject_sidecar(
@@ -202,42 +191,6 @@ def _inject_without_configs(
         result,
         patch=[*result.patch, *note],
         warnings=[f"rollbook: {text}", *result.warnings],
-    )
-
-
-def find_obstacle(metadata: Mapping[str, Any], spec: Mapping[str, Any]) -> InjectionObstacle | None:
-    """Return the reason, other than a lack of resources, that the pod cannot have a sidecar."""
-    if spec.get("hostNetwork"):
-        return InjectionObstacle("host_network", "the pod uses the host network")
-    if requires_windows(spec):
-        return InjectionObstacle("windows", "Windows pods are not supported")
-    if MIRROR_ANNOTATION in (metadata.get("annotations") or {}):
-        # The API server rejects static pods that mount a service account token.
-        return InjectionObstacle("static", "static pods are not supported")
-    present = _find_sidecar(spec)
-    if present is not None and not _read_drain_secret(present):
-        text = f"the pod already has a container named {SIDECAR_CONTAINER}"
-        return InjectionObstacle("name_taken", text, expected=False)
-    return None
-
-
-def requires_windows(spec: Mapping[str, Any]) -> bool:
-    if (spec.get("os") or {}).get("name") == "windows":
-        return True
-    if "windows" in {(spec.get("nodeSelector") or {}).get(label) for label in OS_LABELS}:
-        return True
-    node = (spec.get("affinity") or {}).get("nodeAffinity") or {}
-    required = node.get("requiredDuringSchedulingIgnoredDuringExecution") or {}
-    # A node only needs to match one term, so the pod requires Windows only if every term does.
-    terms = [term.get("matchExpressions") or [] for term in required.get("nodeSelectorTerms") or []]
-    return bool(terms) and all(
-        any(
-            rule.get("key") in OS_LABELS
-            and rule.get("operator") == "In"
-            and rule.get("values") == ["windows"]
-            for rule in term
-        )
-        for term in terms
     )
 
 
@@ -423,7 +376,7 @@ def _create_sidecar_patch(
         for copied in (pod_annotations.NO_SIDECAR, pod_annotations.NO_CONFIGS)  # copied from another pod
         if copied in (metadata.get("annotations") or {})
     ]
-    present = _find_sidecar(spec)
+    present = find_sidecar(spec)
     xds_port = xds_bootstrap.find_port(spec, config, present)
     warnings = _find_warnings(spec, times, xds_port)
     if xds_port:
@@ -435,7 +388,7 @@ def _create_sidecar_patch(
             metadata, spec, config, settings, drain_secret, times, default_namespace, policies, xds_port
         )
     else:
-        drain_secret = _read_drain_secret(present)
+        drain_secret = read_drain_secret(present)
         if config_volume_name := config_volume.find_config_volume(present):
             patch += config_volume.create_update_patch(metadata, spec, config, config_volume_name)
     if config.register:
@@ -505,19 +458,6 @@ def _find_free_volume_name(spec: Mapping[str, Any], wanted: str) -> str:
     taken = {volume.get("name") for volume in spec.get("volumes") or []}
     names = itertools.chain([wanted], (f"{wanted}-{n}" for n in itertools.count(2)))
     return next(name for name in names if name not in taken)
-
-
-def _find_sidecar(spec: Mapping[str, Any]) -> Mapping[str, Any] | None:
-    containers = [*(spec.get("initContainers") or []), *(spec.get("containers") or [])]
-    return next((each for each in containers if each.get("name") == SIDECAR_CONTAINER), None)
-
-
-def _read_drain_secret(sidecar: Mapping[str, Any]) -> str:
-    """Return an injected sidecar's drain secret, or an empty string if another tool added the container."""
-    found = (
-        item.get("value") for item in sidecar.get("env") or [] if item.get("name") == DRAIN_SECRET_VARIABLE
-    )
-    return next(found, None) or ""
 
 
 def _find_warnings(spec: Mapping[str, Any], times: TerminationTimes, xds_port: int) -> list[str]:

@@ -10,9 +10,10 @@ Throughout the module, ``section`` is either ``requests`` or ``limits``.
 from __future__ import annotations
 
 import dataclasses
-import re
 from decimal import ROUND_CEILING, ROUND_FLOOR, Decimal
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from rollbook_operator.core.quantities import parse_quantity, requests_within_limits
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -36,31 +37,6 @@ MIN_LIMIT: Final = {"cpu": Decimal("0.1"), "memory": 48 * MEBI}
 
 With less, the sidecar is OOM-killed or starts too slowly to pass its startup probe.
 """
-
-_QUANTITY_PATTERN: Final = re.compile(r"(?P<number>\d+(?:\.\d*)?(?:[eE][+-]?\d+)?)(?P<suffix>[A-Za-z]*)")
-_UNIT_FACTORS: Final = {
-    **{
-        suffix: Decimal(1000) ** n
-        for n, suffix in enumerate(("n", "u", "m", "", "k", "M", "G", "T", "P", "E"), -3)
-    },
-    **{f"{suffix}i": Decimal(1024) ** n for n, suffix in enumerate("KMGTPE", 1)},
-}
-
-
-def parse_quantity(quantity: object) -> Decimal | None:
-    """Parse a Kubernetes quantity such as ``500m`` or ``64Mi``. Return ``None`` if it is invalid."""
-    found = _QUANTITY_PATTERN.fullmatch(str(quantity))
-    factor = _UNIT_FACTORS.get(found["suffix"]) if found else None
-    return Decimal(found["number"]) * factor if found and factor is not None else None
-
-
-def requests_within_limits(quantities: Mapping[tuple[str, str], object]) -> bool:
-    """Return whether no request exceeds its limit. The keys have the form ``("requests", "cpu")``."""
-    for (section, resource), quantity in quantities.items():
-        request, limit = parse_quantity(quantity), parse_quantity(quantities.get(("limits", resource)))
-        if section == "requests" and request is not None and limit is not None and request > limit:
-            return False
-    return True
 
 
 def merge_resources(

@@ -26,10 +26,10 @@ from rollbook_operator.configs.core.config_maps import (
     TAGS,
     TRANSFER_TO,
     TYPE,
-    PublishedConfig,
     parse_config_map,
 )
 from rollbook_operator.configs.publisher import NOT_PUBLISHED, PUBLISHED, ConfigPublisher
+from rollbook_operator.core.published_configs import PublishedConfig
 from rollbook_operator.core.resource_kinds import ResourceName, resource_name
 from rollbook_operator.metrics import OperatorMetrics
 

@@ -1,0 +1,22 @@
+"""The registry's error codes that determine whether the operator retries a write."""
+
+from __future__ import annotations
+
+from typing import Final
+
+EPOCH_SUPERSEDED: Final = "epoch_superseded"  # Another operator has taken over.
+
+TRANSIENT_CODES: Final = frozenset(
+    {
+        "registry_unreachable",
+        "store_unavailable",
+        "not_ready",
+        "registry_full",
+        "conflict",
+        "internal",
+        "token_expired",
+        EPOCH_SUPERSEDED,
+        "too_slow",
+    }
+)
+"""Error codes that can clear up without a change to the resource, so the request is retried."""
