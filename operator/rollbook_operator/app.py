@@ -29,10 +29,10 @@ from rollbook_operator.configs.publisher import ConfigPublisher
 from rollbook_operator.configs.watch import ConfigMapWatch, fetch_config_map
 from rollbook_operator.core.resource_kinds import ResourceKind
 from rollbook_operator.core.service_registrations import ServiceRegistrations
+from rollbook_operator.kopf_runtime.runner import KopfWatch
 from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.pods.cluster_reader import ClusterReader
 from rollbook_operator.pods.controller import PodController
-from rollbook_operator.pods.kopf_watch import KopfWatch
 from rollbook_operator.pods.readiness_gates import ReadinessGates
 from rollbook_operator.pods.reconciler import Reconciler
 from rollbook_operator.pods.silent_sidecars import report_silent_sidecars

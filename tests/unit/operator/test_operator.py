@@ -17,7 +17,8 @@ from rollbook_operator import retry
 from rollbook_operator.app import OperatorApp
 from rollbook_operator.cluster.leader_election import OperatorSuperseded
 from rollbook_operator.core.resource_kinds import ResourceKind
-from rollbook_operator.pods import kopf_watch, reconciler
+from rollbook_operator.kopf_runtime import runner as kopf_watch
+from rollbook_operator.pods import reconciler
 from rollbook_operator.pods.cluster_reader import DataRestoredError
 from rollbook_operator.resources import watch as resource_watch
 from rollbook_operator.settings import OperatorSettings

@@ -1,0 +1,1 @@
+"""Runs kopf inside the operator process. The handlers that kopf calls are in ``handlers``."""
