@@ -29,7 +29,8 @@ from rollbook_operator.configs.publisher import ConfigPublisher
 from rollbook_operator.configs.watch import ConfigMapWatch, fetch_config_map
 from rollbook_operator.core.resource_kinds import ResourceKind
 from rollbook_operator.core.service_registrations import ServiceRegistrations
-from rollbook_operator.kopf_runtime.runner import KopfWatch
+from rollbook_operator.handlers import OperatorMemo  # the import also registers the handlers with kopf
+from rollbook_operator.kopf_runtime.runner import KopfRunner
 from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.pods.cluster_reader import ClusterReader
 from rollbook_operator.pods.controller import PodController
@@ -39,7 +40,7 @@ from rollbook_operator.pods.silent_sidecars import report_silent_sidecars
 from rollbook_operator.pods.unmanaged_watch import UnmanagedPodWatch
 from rollbook_operator.registry_client import RegistryClient
 from rollbook_operator.resources.controller import ResourceController
-from rollbook_operator.resources.watch import ResourceWatch
+from rollbook_operator.resources.tracker import ResourceTracker
 
 if TYPE_CHECKING:
     import ssl
@@ -56,7 +57,7 @@ class _LeaderComponents(NamedTuple):
     client: Client
     pod_controller: PodController
     reconciler: Reconciler
-    pod_watch: KopfWatch
+    kopf_runner: KopfRunner
     registry_client: RegistryClient
     epoch: int
     tasks: Mapping[str, Callable[[], Coroutine[Any, Any, Any]]]
@@ -67,7 +68,7 @@ class _LeaderComponents(NamedTuple):
             "pods": len(self.pod_controller.pods),
             "queued": self.pod_controller.queue_length,
             "epoch": self.epoch,
-            "seconds_since_watch": round(now - self.pod_watch.last_request_at, 1),
+            "seconds_since_watch": round(now - self.kopf_runner.last_request_at, 1),
             "seconds_since_reconcile": round(now - self.reconciler.completed_at, 1),
         }
 
@@ -218,7 +219,17 @@ class OperatorApp:
             namespace_rules=rules,
         )
         on_gap = reconciler.request_reconcile
-        managed = KopfWatch(kube, pod_controller, on_gap=on_gap, on_start=self._install_signal_handlers)
+        trackers = {
+            kind: ResourceTracker(kind, kube, resource_controller, metrics, interval=interval)
+            for kind in ResourceKind
+        }
+        kopf_runner = KopfRunner(
+            kube,
+            trackers,
+            crd_retry_interval=interval,
+            on_pod_gap=on_gap,
+            on_start=self._install_signal_handlers,
+        )
         unmanaged = UnmanagedPodWatch(kube, pod_controller, metrics, on_gap=on_gap)
         client.listen(resource_controller.handle_session_event)
         client.listen(pod_controller.handle_entry_event)
@@ -228,17 +239,17 @@ class OperatorApp:
             await resource_controller.wait_for_resources()
             await reconciler.reconcile_periodically()
 
-        tasks = {
+        tasks: dict[str, Callable[[], Coroutine[Any, Any, Any]]] = {
             "pod controller": pod_controller.process_queue,
-            "managed pod watch": managed.follow_changes,
+            "kopf": lambda: kopf_runner.run_handlers(OperatorMemo(kopf_runner, pod_controller, trackers)),
             "unmanaged pod watch": unmanaged.follow_changes,
             "reconciler": reconcile_pods,
             "resource controller": resource_controller.reconcile_resources,
             **{
-                f"{kind.manifest_kind} watch": ResourceWatch(
-                    kind, kube, resource_controller, metrics, interval=interval
-                ).follow_changes
-                for kind in ResourceKind
+                f"{kind.manifest_kind} list": functools.partial(
+                    tracker.list_periodically, kopf_runner.watch_kind
+                )
+                for kind, tracker in trackers.items()
             },
             "events": event_recorder.post_queued_events,
             "readiness gates": gates.patch_queued_pods,
@@ -271,7 +282,7 @@ class OperatorApp:
             slice_controller = SliceController(kube, client, event_recorder, metrics, chosen)
             tasks["EndpointSlices"] = slice_controller.reconcile_services
         return _LeaderComponents(
-            client, pod_controller, reconciler, managed, registry_client, elector.epoch, tasks
+            client, pod_controller, reconciler, kopf_runner, registry_client, elector.epoch, tasks
         )
 
     async def _run_tasks(self, components: _LeaderComponents) -> None:

@@ -238,6 +238,55 @@ async def test_new_parts_work_with_the_previous_releases_role_as_far_as_it_allow
             await seen.sees({"10.79.0.1:8080": True, "10.79.0.2:8080": True})
 
 
+@pytest.mark.parametrize("may_watch_crds", [True, False])
+async def test_crds_can_be_installed_and_deleted_while_the_operator_runs(
+    release, recorder, kube, kubectl, definitions, namespace, tmp_path, may_watch_crds
+):
+    release.upgrade(CHART, *only(namespace))
+    if not may_watch_crds:
+        recorder.withheld = {Right("list", "apiextensions.k8s.io", "customresourcedefinitions")}
+    kind, crds = ResourceKind.EXTERNAL, str(CHART / "files/crds")
+    path = f"{API_PATH}/namespaces/{namespace}/{kind.value}"
+
+    async def run_kubectl(*arguments):
+        await asyncio.to_thread(kubectl, *arguments)  # the recorder runs on this event loop
+
+    async def create(port):
+        spec = {"service": namespace, "ip": "192.0.2.9", "port": port, "check": {"type": "none"}}
+        await kube.request("POST", path, body=a_resource(kind, f"port-{port}", spec))
+
+    await run_kubectl("delete", "-f", crds)
+    async with (
+        RegistryProcess(tmp_path) as registry,
+        Pods(kube, namespace) as pods,
+        Client(registry.address) as client,
+        Watcher(client, namespace) as seen,
+    ):
+        flags = ["--registry", registry.address, "--registry-http-port", str(registry.http_port)]
+        flags += ["--token-file", str(tmp_path / "token")]
+        async with PartProcess(
+            release, "operator", through=recorder, directory=tmp_path, more=flags
+        ) as operator:
+            await operator.says("reconciled")
+            for is_reinstall in (False, True):
+                if is_reinstall:
+                    await run_kubectl("delete", "-f", crds)
+                    await pods.make("annotated", "10.79.0.1")
+                others = {"10.79.0.1:8080": True} if is_reinstall else {}
+                await run_kubectl("apply", "-f", crds)
+                await run_kubectl("wait", "--for=condition=Established", "--timeout=60s", "-f", crds)
+                port = 9200 if is_reinstall else 9100
+                await create(port)
+                await seen.sees({f"192.0.2.9:{port}": True, **others}, 30)
+                # The next periodic list is a minute away, so only the watch can report this in time.
+                await asyncio.sleep(1)
+                await create(port + 1)
+                await seen.sees({f"192.0.2.9:{port}": True, f"192.0.2.9:{port + 1}": True, **others}, 30)
+            assert [entry for entry in operator.log if entry["level"] == "error"] == []
+            warned = [entry["event"] for entry in operator.log].count("crds_not_watched")
+            assert warned == (0 if may_watch_crds else 1)
+
+
 async def lose_lease(kube, release):
     path = f"/apis/coordination.k8s.io/v1/namespaces/{release.name}/leases/{release.name}-operator"
     with contextlib.suppress(KubeError):

@@ -27,6 +27,10 @@ rules:
   - apiGroups: ["rollbook.io"]
     resources: ["serviceregistrations", "externalinstances", "servicepolicies"]
     verbs: ["list", "watch"]
+  # The operator notices immediately when Rollbook's CRDs are installed or deleted. Without this rule, it polls.
+  - apiGroups: ["apiextensions.k8s.io"]
+    resources: ["customresourcedefinitions"]
+    verbs: ["list", "watch"]
   {{- if include "rollbook.configs" . }}
   # The operator publishes ConfigMaps as configurations. It requests only ConfigMaps labeled
   # rollbook.io/publish, but RBAC cannot restrict access by label.

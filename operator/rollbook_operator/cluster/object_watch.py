@@ -1,7 +1,18 @@
-"""A list-and-watch loop for Kubernetes objects.
+"""A list-and-watch loop for the cases that kopf cannot handle.
 
-It covers the cases that kopf does not support: metadata-only watches, and resource kinds whose definitions
-can be removed while the operator is running.
+Managed pods and custom resources are watched through kopf, in ``handlers``. ``ObjectWatch`` is used only for:
+
+- Pods without the managed label. They are most of the cluster, and kopf cannot request only their metadata.
+- Published ConfigMaps. kopf has one page size for all kinds and queues whole objects, so the operator's
+memory
+  would grow with their content. The publisher also needs to know when a list is complete.
+- Services and EndpointSlices. Their controller may write only after both lists are complete, and needs the
+  deletions that a watch has missed. kopf reports neither.
+- LimitRanges and ResourceQuotas in the webhook, which does not run kopf.
+
+Some API servers send no bookmarks while nothing changes, so a quiet watch looks the same as a broken one. All
+watches, including kopf's, therefore ask the API server to close them after ``WATCH_TIMEOUT``, and are
+abandoned after ``WATCH_READ_TIMEOUT`` without data.
 """
 
 from __future__ import annotations
@@ -12,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
-from rollbook_common.kubernetes.kubernetes_api import WATCH_TIMEOUT, KubeError
+from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator import retry
 
 if TYPE_CHECKING:
@@ -37,6 +48,17 @@ def strip_metadata(item: Mapping[str, Any]) -> dict[str, Any]:
     return {**item, "metadata": kept}
 
 
+def report_watch_error(
+    error: Exception, failures: int, metrics: OperatorMetrics | None, **fields: str
+) -> None:
+    if isinstance(error, KubeError) and error.status == HTTPStatus.GONE:
+        log.debug("watch_expired", **fields)
+    else:
+        log.warning("watch_failed", **fields, attempt=failures, error=str(error) or repr(error))
+        if metrics:
+            metrics.retries.labels("watch").inc()
+
+
 class ObjectWatch:
     """Base class that watches the objects at one API path. Subclasses implement the handlers.
 
@@ -53,7 +75,6 @@ class ObjectWatch:
         kind: str = "",
         metadata_only: bool = False,
         relist: bool = False,
-        timeout: int = WATCH_TIMEOUT,
         **query: str,
     ) -> None:
         self._kube = kube
@@ -62,12 +83,10 @@ class ObjectWatch:
         self._log_fields = {"kind": kind} if kind else {}
         self._metadata_only = metadata_only
         self._relist = relist
-        self._timeout = timeout
-        self._query = query
+        self._query: dict[str, Any] = query
 
     def list_pages(self) -> AsyncIterator[dict[str, Any]]:
-        query: dict[str, Any] = self._query
-        return self._kube.list_pages(self._path, metadata_only=self._metadata_only, **query)
+        return self._kube.list_pages(self._path, metadata_only=self._metadata_only, **self._query)
 
     def handle_page(self, items: Iterable[dict[str, Any]]) -> None:
         for item in items:
@@ -82,12 +101,7 @@ class ObjectWatch:
 
     async def handle_error(self, error: Exception, failures: int) -> None:
         """Report an error and back off before the next request."""
-        if isinstance(error, KubeError) and error.status == HTTPStatus.GONE:
-            log.debug("watch_expired", **self._log_fields)
-        else:
-            log.warning("watch_failed", **self._log_fields, attempt=failures, error=str(error) or repr(error))
-            if self._metrics:
-                self._metrics.retries.labels("watch").inc()
+        report_watch_error(error, failures, self._metrics, **self._log_fields)
         await retry.wait_before_retry(failures)
 
     async def follow_changes(self) -> None:
@@ -99,7 +113,6 @@ class ObjectWatch:
                 async for event in self._kube.watch(
                     self._path,
                     metadata_only=self._metadata_only,
-                    timeout=self._timeout,
                     resourceVersion=version,
                     **self._query,
                 ):

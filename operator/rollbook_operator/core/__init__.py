@@ -1,1 +1,4 @@
-"""Determines what pods and custom resources ask Rollbook to register. These modules perform no I/O."""
+"""The rules that several controllers or the webhook share, such as what a pod asks Rollbook to register.
+
+These modules perform no I/O.
+"""

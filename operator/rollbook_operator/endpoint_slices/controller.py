@@ -5,7 +5,13 @@ task for that Service, which compares the slices with the instances until nothin
 whose writes fail therefore delays no other Service.
 
 The watch is the only source of the cached slices. After writing, a task waits until the watch has reported
-its writes, because a plan based on the older state would create the same slices again.
+its writes, because a plan based on the older state would create the same slices again. Updates and deletions
+are conditional on the resource version, which protects a slice that another controller has taken over.
+
+Nothing is written until both the slices and the Services have been listed. The slices are listed first,
+because they record each Service's last valid source. Only complete instance lists are used: while the
+registry is unreachable or in its initial sync, the controller keeps the last complete list or leaves the
+slices alone.
 """
 
 from __future__ import annotations

@@ -1,29 +1,36 @@
-"""Uses kopf to watch pods that have the managed label, and forwards the events to the pod controller.
+"""Runs kopf on the operator's event loop, with the operator's credentials.
 
-kopf serves only as an event source. Its features that write to the cluster, such as finalizers, peering, and
-stored state, are all disabled.
+An unexpected error in the pod watch is fatal: the operator exits, and Kubernetes restarts it. The watches of
+the custom resources and their CRDs are optional, so their errors are reported and retried.
 """
 
 from __future__ import annotations
 
 import asyncio
-import itertools
 import time
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Final
 
+import aiohttp
 import kopf
+import structlog
 
-from rollbook_common.kubernetes import kubernetes_api
+from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator import retry
-from rollbook_operator.pods.cluster_reader import MANAGED_SELECTOR, PODS_PATH
+from rollbook_operator.cluster.object_watch import WATCH_PAUSE
+from rollbook_operator.core.resource_kinds import API_GROUP, API_VERSION
+from rollbook_operator.kopf_runtime.internals import KopfInternals
+from rollbook_operator.pods.cluster_reader import PODS_PATH
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Mapping
 
     from yarl import URL
 
     from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_operator.pods.controller import PodController
+    from rollbook_operator.core.resource_kinds import ResourceKind
+    from rollbook_operator.kopf_runtime.internals import WatchListener
+
+log = structlog.get_logger("rollbook.operator")
 
 KOPF_TIMEOUT: Final = 330.0
 """Seconds without a pod request after which kopf is assumed to have stopped watching.
@@ -38,14 +45,13 @@ class KopfStoppedError(Exception):
     """kopf has stopped watching pods."""
 
 
-class KopfWatch:
-    """Runs kopf on the operator's event loop.
-
-    After an unexpected error, kopf logs it and stops watching permanently without raising an exception. To
-    detect this, the class monitors kopf's HTTP requests as a liveness signal.
+class KopfRunner:
+    """Runs kopf, and monitors its requests for pods, because kopf can stop watching without raising an error.
 
     Args:
-        on_gap: Called when the watch may have missed changes.
+        resource_listeners: Notified of gaps and errors in the watches of the custom resources.
+        crd_retry_interval: Seconds between attempts to watch CRDs, which RBAC may deny permanently.
+        on_pod_gap: Called when the pod watch may have missed changes.
         on_start: Called after kopf has installed its own SIGINT and SIGTERM handlers, so that the caller can
             replace them.
     """
@@ -53,31 +59,28 @@ class KopfWatch:
     def __init__(
         self,
         kube: KubeApi,
-        pod_controller: PodController,
+        resource_listeners: Mapping[ResourceKind, WatchListener],
         *,
-        on_gap: Callable[[], None],
+        crd_retry_interval: float,
+        on_pod_gap: Callable[[], None],
         on_start: Callable[[], None] = lambda: None,
     ) -> None:
         self._kube = kube
-        self._pod_controller = pod_controller
-        self._on_gap = on_gap
+        self._listeners: dict[str, WatchListener] = {
+            "customresourcedefinitions": _CrdListener(crd_retry_interval),
+            **{kind.value: listener for kind, listener in resource_listeners.items()},
+        }
+        self._internals = KopfInternals(self._listeners)
+        self._on_pod_gap = on_pod_gap
         self._on_start = on_start
-        self._has_listed = False
+        self._has_listed_pods = False
         self._logins = 0
         self._last_login_at = float("-inf")
         self.last_request_at = time.monotonic()
 
-    async def follow_changes(self) -> None:
-        """Watch pods until canceled. Raise ``KopfStoppedError`` if kopf stops watching."""
-        tasks = await kopf.spawn_tasks(
-            registry=self._create_registry(),
-            settings=create_kopf_settings(),
-            clusterwide=True,
-            standalone=True,
-            # The default identity uses the username, which an arbitrary container UID may not have. The
-            # cast is needed because kopf does not export the type.
-            identity=cast("Any", "rollbook-operator"),
-        )
+    async def run_handlers(self, memo: object) -> None:
+        """Run kopf until canceled. Raise ``KopfStoppedError`` if it stops watching pods."""
+        tasks = await self._internals.spawn_tasks(memo)
         self._on_start()
         try:
             while (remaining := self.last_request_at + KOPF_TIMEOUT - time.monotonic()) > 0:
@@ -92,32 +95,48 @@ class KopfWatch:
                 task.cancel()
             await asyncio.wait(tasks, timeout=KOPF_STOP_TIMEOUT)
 
+    async def watch_kind(self, kind: ResourceKind) -> None:
+        """Make sure that kopf watches an installed kind, even if it has not noticed the CRD."""
+        await self._internals.watch_resource(
+            kopf.Resource(
+                API_GROUP,
+                API_VERSION,
+                kind.value,
+                kind=kind.manifest_kind,
+                namespaced=True,
+                verbs=frozenset({"list", "watch"}),
+            )
+        )
+
+    async def open_session(self) -> kopf.AiohttpSession:
+        await self._wait_before_login()
+        session = self._kube.create_http_session(on_request=self.record_request)
+        hooks = aiohttp.TraceConfig()
+        hooks.on_request_end.append(self._check_response)
+        hooks.freeze()
+        session.trace_configs.append(hooks)
+        return kopf.AiohttpSession(server=self._kube.base_url, aiohttp_session=session)
+
     def record_request(self, url: URL) -> None:
         if not url.path.endswith(PODS_PATH):  # the API server's base URL may include a path prefix
             return
         self.last_request_at = time.monotonic()
         if "watch" not in url.query and "continue" not in url.query:
-            if self._has_listed:
-                self._on_gap()
-            self._has_listed = True
+            if self._has_listed_pods:
+                self._on_pod_gap()
+            self._has_listed_pods = True
 
-    def _create_registry(self) -> kopf.OperatorRegistry:
-        registry = kopf.OperatorRegistry()
-
-        @kopf.on.login(registry=registry)
-        async def login(**_: Any) -> kopf.AiohttpSession:
-            await self._wait_before_login()
-            session = self._kube.create_http_session(on_request=self.record_request)
-            return kopf.AiohttpSession(server=self._kube.base_url, aiohttp_session=session)
-
-        @kopf.on.event("", "v1", "pods", registry=registry)
-        async def handle_pod_event(event: Any, **_: Any) -> None:
-            if event["type"] == "DELETED":
-                self._pod_controller.observe_pod_deletion(event["object"])
-            else:
-                self._pod_controller.observe_pod(event["object"])
-
-        return registry
+    async def _check_response(
+        self, _session: aiohttp.ClientSession, _context: object, request: aiohttp.TraceRequestEndParams
+    ) -> None:
+        """Raise the errors of optional watches, which kopf would otherwise log and retry indefinitely."""
+        if request.url.name not in self._listeners:
+            return
+        response = request.response
+        if not response.ok:
+            raise await _read_error(response)
+        if "watch" in request.url.query:
+            await asyncio.sleep(WATCH_PAUSE)
 
     async def _wait_before_login(self) -> None:
         """Back off between logins, because kopf logs in again and retries immediately after a 401."""
@@ -129,40 +148,28 @@ class KopfWatch:
         self._last_login_at = time.monotonic()
 
 
-class EndlessDelays:
-    """An infinite sequence of retry delays. kopf stops watching if the sequence runs out."""
+class _CrdListener:
+    """Reports errors of the CRD watch. The operator works without it, but notices new CRDs later."""
 
-    def __iter__(self) -> Iterator[float]:
-        return map(retry.retry_delay, itertools.count())
+    def __init__(self, retry_interval: float) -> None:
+        self._retry_interval = retry_interval
+        self._last_error = ""
 
+    def handle_gap(self) -> None:
+        """Do nothing, because the resource trackers poll for missing kinds."""
 
-class NoDiffStorage(kopf.DiffBaseStorage):
-    """A diff storage that stores nothing, because the operator handles only raw events.
-
-    kopf's default storage copies each pod twice, which accounts for more than half the cost of an event. It
-    also skips pods that carry annotations from other operators that it cannot parse.
-    """
-
-    def build(self, **_: object) -> kopf.BodyEssence:
-        return kopf.BodyEssence()
-
-    def fetch(self, **_: object) -> None: ...
-
-    def store(self, **_: object) -> None: ...
+    async def report_error(self, error: Exception, failures: int) -> float:  # noqa: ARG002  # the delay is constant
+        text = str(error) or repr(error)
+        if text != self._last_error:  # log only once, because a missing permission may be permanent
+            log.warning("crds_not_watched", error=text)
+        self._last_error = text
+        return self._retry_interval
 
 
-def create_kopf_settings() -> kopf.OperatorSettings:
-    settings = kopf.OperatorSettings()
-    settings.watching.label_selectors["", "v1", "pods"] = MANAGED_SELECTOR
-    settings.watching.chunk_size = kubernetes_api.LIST_PAGE_SIZE
-    settings.watching.server_timeout = kubernetes_api.WATCH_TIMEOUT
-    settings.watching.inactivity_timeout = kubernetes_api.WATCH_READ_TIMEOUT
-    settings.networking.request_timeout = 30.0
-    settings.networking.error_backoffs = EndlessDelays()
-    settings.scanning.disabled = True  # requires RBAC permissions that the operator does not have
-    settings.posting.enabled = False
-    settings.peering.standalone = True
-    settings.persistence.diffbase_storage = NoDiffStorage()
-    # Otherwise, kopf would remove its default finalizer from pods, even if another operator had added it.
-    settings.persistence.finalizer = ""
-    return settings
+async def _read_error(response: aiohttp.ClientResponse) -> KubeError:
+    text = await response.text()
+    try:
+        status = await response.json(content_type=None)
+        return KubeError(response.status, status.get("reason", ""), status.get("message", ""))
+    except (ValueError, AttributeError):
+        return KubeError(response.status, response.reason or "", text[:200])

@@ -1,4 +1,7 @@
-"""Words the Event for a pod that lacks the configuration files it requests."""
+"""Explains why a pod lacks the configuration files that it requests.
+
+The pod's annotations are compared with its spec, because the webhook may never have seen the pod.
+"""
 
 from __future__ import annotations
 

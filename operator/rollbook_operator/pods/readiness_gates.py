@@ -1,7 +1,8 @@
 """Sets the ``rollbook.io/registered`` condition on pods that have the corresponding readiness gate.
 
 A rolling update waits for this condition, so an old pod is not terminated until its replacement is
-registered.
+registered. This is the operator's only write to a pod. Until the condition is set, the operator uses the
+readiness of the containers in place of the pod's, or the pod and the registry would wait for each other.
 """
 
 from __future__ import annotations

@@ -8,6 +8,7 @@ import json
 import time
 
 from aiohttp import web
+from tests.support.kubernetes.fake_custom_resources import FakeCustomResources
 
 MANAGED = "rollbook.io/managed"
 PUBLISH = "rollbook.io/publish"
@@ -75,7 +76,7 @@ class FakeKube:
         self.failures = {}
         self.forbidden = set()
         self.refusal = 403
-        self.served = {}
+        self.custom = FakeCustomResources()
         self.slow = {}
         self.page_size = None
         self.until = until
@@ -197,7 +198,7 @@ class FakeKube:
             return self._status(self.refusal, "Refused", path)
         if request.query.get("watch") == "true":
             self.requests.append(("WATCH", path, body))
-            return await self._watch(request)
+            return await (self.custom.watch(request) if self.custom.handles(path) else self._watch(request))
         self.requests.append((request.method, path, body))
         if slow := self.slow.get((request.method, path)):
             answer = self._answer(request, path, body)
@@ -210,11 +211,13 @@ class FakeKube:
 
     def _answer(self, request, path, body):  # noqa: PLR0911  # one answer a kind of object
         discovery = self._discovery(path)
-        if path in self.served:
-            discovery = {"resources": [{"name": name} for name in self.served[path]]}
+        if path == "/apis":
+            discovery["groups"] += self.custom.api_groups()
         if discovery is not None:
             return web.json_response(discovery)
         accept = request.headers.get("Accept", "")
+        if self.custom.handles(path):
+            return self.custom.respond(request, body)
         if path == "/api/v1/pods":
             wants = self._selector(request.query.get("labelSelector"))
             return self._list([p for p in self.pods.values() if wants(p)], request, accept)

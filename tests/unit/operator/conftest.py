@@ -122,6 +122,7 @@ async def kube_server():
     fake.url = str(server.make_url("")).rstrip("/")
     yield fake
     fake.end_watches()
+    fake.custom.end_watches()
     await server.close()
 
 

@@ -17,10 +17,10 @@ from rollbook_operator import retry
 from rollbook_operator.app import OperatorApp
 from rollbook_operator.cluster.leader_election import OperatorSuperseded
 from rollbook_operator.core.resource_kinds import ResourceKind
-from rollbook_operator.kopf_runtime import runner as kopf_watch
+from rollbook_operator.kopf_runtime import runner
 from rollbook_operator.pods import reconciler
 from rollbook_operator.pods.cluster_reader import DataRestoredError
-from rollbook_operator.resources import watch as resource_watch
+from rollbook_operator.resources import tracker
 from rollbook_operator.settings import OperatorSettings
 
 LEASE = "/apis/coordination.k8s.io/v1/namespaces/rollbook/leases/rollbook-operator"
@@ -302,9 +302,9 @@ async def test_operator_stopped_while_taking_the_lease_releases_it(kube, kube_se
 @pytest.fixture
 def withheld(kube_server, monkeypatch):
     """The custom resources are there, and may not be read."""
-    monkeypatch.setattr(resource_watch, "MISSING_KIND_DELAY", 0.1)
+    monkeypatch.setattr(tracker, "MISSING_KIND_DELAY", 0.1)
     path = "/apis/rollbook.io/v1alpha1"
-    kube_server.served[path] = [kind.value for kind in ResourceKind]
+    kube_server.custom.install(*(kind.value for kind in ResourceKind))
     kube_server.forbidden |= {f"{path}/{kind.value}" for kind in ResourceKind}
 
 
@@ -540,9 +540,9 @@ async def test_copy_with_only_a_sidecar_is_found(kube, kube_server, registry, tm
 
 async def test_requests_of_kopf_are_recorded_behind_a_path_too(monkeypatch):
     gaps = []
-    watch = kopf_watch.KopfWatch(None, None, on_gap=lambda: gaps.append(1))
+    watch = runner.KopfRunner(None, {}, crd_retry_interval=60.0, on_pod_gap=lambda: gaps.append(1))
     started = watch.last_request_at
-    monkeypatch.setattr(kopf_watch.time, "monotonic", lambda: started + 5)
+    monkeypatch.setattr(runner.time, "monotonic", lambda: started + 5)
     watch.record_request(URL("https://rancher/k8s/clusters/c-1/api/v1/namespaces"))
     assert watch.last_request_at == started
     watch.record_request(URL("https://rancher/k8s/clusters/c-1/api/v1/pods?watch=true"))
@@ -555,13 +555,13 @@ async def test_requests_of_kopf_are_recorded_behind_a_path_too(monkeypatch):
 async def test_operator_ends_when_kopf_has_stopped_watching(
     kube, kube_server, registry, tmp_path, monkeypatch, eventually
 ):
-    monkeypatch.setattr(kopf_watch, "KOPF_TIMEOUT", 1.0)
-    with pytest.raises(RuntimeError, match="'managed pod watch' exited unexpectedly") as ended:  # noqa: PT012  # the block is what ends
+    monkeypatch.setattr(runner, "KOPF_TIMEOUT", 1.0)
+    with pytest.raises(RuntimeError, match="'kopf' exited unexpectedly") as ended:  # noqa: PT012  # the block is what ends
         async with running(kube, kube_server, registry, tmp_path) as operator:
             await eventually(lambda: registry.synced)
             kube_server.expire_watches(code=500)  # kopf only logs it
             await eventually(operator.task.done)
-    assert isinstance(ended.value.__cause__, kopf_watch.KopfStoppedError)
+    assert isinstance(ended.value.__cause__, runner.KopfStoppedError)
 
 
 async def test_signal_ends_the_operator_and_all_tasks_of_kopf(

@@ -4,6 +4,9 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   name: externalinstances.rollbook.io
+  labels:
+    # The operator watches only CRDs with this label.
+    app.kubernetes.io/part-of: rollbook
 spec:
   group: rollbook.io
   scope: Namespaced

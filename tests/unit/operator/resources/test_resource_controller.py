@@ -14,7 +14,6 @@ from rollbook_operator.core.service_registrations import ServiceRegistrations
 from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.registry_client import RegistryRecords
 from rollbook_operator.resources.controller import ResourceController
-from rollbook_operator.resources.watch import ResourceWatch
 
 PODS = {"shop": ["web-1", "db-1"]}
 
@@ -135,31 +134,3 @@ async def test_operators_of_two_releases_do_not_overwrite_each_other_for_ever(ru
             )
             assert (await written.get())[1:] == (f"new-{version}", "True")
     assert written.empty()
-
-
-async def test_ended_watches_are_followed_by_a_pause():
-    lists, ended = [], asyncio.Event()
-
-    async def pages(path, **_):
-        lists.append(path)
-        await asyncio.sleep(0)
-        yield {"metadata": {"resourceVersion": "1"}, "items": []}
-
-    async def watch(*_, **__):
-        ended.set()
-        for event in ():
-            yield event
-
-    watching = ResourceWatch(
-        ResourceKind.POLICY,
-        SimpleNamespace(watch=watch, list_pages=pages),
-        SimpleNamespace(replace_resources=lambda *_: None),
-        OperatorMetrics(),
-        interval=60.0,
-    )
-    task = asyncio.create_task(watching.follow_changes())
-    await ended.wait()
-    for _ in range(20):
-        await asyncio.sleep(0)
-    task.cancel()
-    assert len(lists) == 1
