@@ -19,8 +19,6 @@ import kopf
 from kopf._cogs.clients import watching
 from kopf._cogs.structs.references import Insights
 
-from rollbook_operator import retry
-
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Collection, Mapping
 
@@ -86,7 +84,7 @@ async def _watch_with_retries(listener: WatchListener, options: Mapping[str, Any
                     elif event["type"] is not None:  # listed objects have no event type
                         failures = 0
                     yield event
-            except (*retry.API_ERRORS, KeyError, watching.WatchingError) as error:
+            except Exception as error:  # noqa: BLE001  # any error that escapes would stop the pod watch too
                 await asyncio.sleep(await listener.report_error(error, failures))
                 failures += 1
     finally:

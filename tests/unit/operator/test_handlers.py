@@ -12,6 +12,7 @@ from tests.support.kubernetes.fake_custom_resources import CRDS, CRDS_PATH, GROU
 from tests.support.registry.servers import starter
 
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey
+from rollbook_operator import retry
 from rollbook_operator.app import OperatorApp
 from rollbook_operator.cluster.object_watch import WATCH_PAUSE
 from rollbook_operator.kopf_runtime import runner
@@ -243,3 +244,18 @@ async def test_ended_watches_are_followed_by_a_pause(rig):
         rig.custom.end_watches(EXTERNAL)
         await until(lambda: rig.server.count("WATCH", EXTERNAL_PATH) >= 7)
         assert time.monotonic() - started_at > 4 * WATCH_PAUSE
+
+
+async def test_resource_watches_continue_after_the_pod_watch_logs_in_again(rig, monkeypatch):
+    monkeypatch.setattr(retry, "MAX_DELAY", 0.2)
+    rig.custom.install(*KINDS)
+    async with rig.operator():
+        await rig.wait_for_watch(EXTERNAL)
+        rig.server.refusal = 401
+        rig.server.forbidden.add("/api/v1/pods")
+        rig.server.end_watches()
+        await until(lambda: rig.server.count("REFUSED", "/api/v1/pods") >= 10)
+        rig.server.forbidden.clear()
+        rig.put_instance(1)
+        await rig.wait_for_ports(1)
+        await rig.check_other_watches()
