@@ -12,8 +12,8 @@ from typing import Any, Final
 import yaml
 
 from benchmarks.harness.process import ROOT, Skipped
+from rollbook_operator.core.quantities import parse_quantity
 from rollbook_operator.webhook.core.injection import InjectedSidecarSettings, inject_sidecar
-from rollbook_operator.webhook.core.sidecar_resources import parse_quantity
 
 MIB: Final = 1024 * 1024
 

@@ -231,7 +231,7 @@ class KubeApi:
             headers={"Accept": accept},
             timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT),
         ) as response:
-            await _raise_kube_error(response)
+            await raise_kube_error(response)
             chunks, size = [], 0
             async for chunk in response.content.iter_any():
                 size += len(chunk)
@@ -260,7 +260,7 @@ class KubeApi:
             headers={"Accept": accept, "Content-Type": content_type},
             timeout=aiohttp.ClientTimeout(total=timeout),
         ) as response:
-            await _raise_kube_error(response)
+            await raise_kube_error(response)
             return json.loads(await response.read())
 
     async def watch(
@@ -278,7 +278,7 @@ class KubeApi:
             headers={"Accept": ACCEPT_METADATA if metadata_only else _JSON},
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=10, sock_read=WATCH_READ_TIMEOUT),
         ) as response:
-            await _raise_kube_error(response)
+            await raise_kube_error(response)
             buffer = bytearray()
             async for chunk in response.content.iter_any():
                 buffer += chunk
@@ -338,7 +338,7 @@ def _make_token_hook(path: Path) -> Callable[[Configuration], None]:
     return refresh_token
 
 
-async def _raise_kube_error(response: aiohttp.ClientResponse) -> None:
+async def raise_kube_error(response: aiohttp.ClientResponse) -> None:
     if response.ok:
         return
     text = await response.text()

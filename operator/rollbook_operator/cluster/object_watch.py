@@ -4,8 +4,7 @@ Managed pods and custom resources are watched through kopf, in ``handlers``. ``O
 
 - Pods without the managed label. They are most of the cluster, and kopf cannot request only their metadata.
 - Published ConfigMaps. kopf has one page size for all kinds and queues whole objects, so the operator's
-memory
-  would grow with their content. The publisher also needs to know when a list is complete.
+  memory would grow with their content. The publisher also needs to know when a list is complete.
 - Services and EndpointSlices. Their controller may write only after both lists are complete, and needs the
   deletions that a watch has missed. kopf reports neither.
 - LimitRanges and ResourceQuotas in the webhook, which does not run kopf.

@@ -14,7 +14,7 @@ import aiohttp
 import kopf
 import structlog
 
-from rollbook_common.kubernetes.kubernetes_api import KubeError
+from rollbook_common.kubernetes.kubernetes_api import raise_kube_error
 from rollbook_operator import retry
 from rollbook_operator.cluster.object_watch import WATCH_PAUSE
 from rollbook_operator.core.resource_kinds import API_GROUP, API_VERSION
@@ -132,9 +132,7 @@ class KopfRunner:
         """Raise the errors of optional watches, which kopf would otherwise log and retry indefinitely."""
         if request.url.name not in self._listeners:
             return
-        response = request.response
-        if not response.ok:
-            raise await _read_error(response)
+        await raise_kube_error(request.response)
         if "watch" in request.url.query:
             await asyncio.sleep(WATCH_PAUSE)
 
@@ -164,12 +162,3 @@ class _CrdListener:
             log.warning("crds_not_watched", error=text)
         self._last_error = text
         return self._retry_interval
-
-
-async def _read_error(response: aiohttp.ClientResponse) -> KubeError:
-    text = await response.text()
-    try:
-        status = await response.json(content_type=None)
-        return KubeError(response.status, status.get("reason", ""), status.get("message", ""))
-    except (ValueError, AttributeError):
-        return KubeError(response.status, response.reason or "", text[:200])
