@@ -105,8 +105,8 @@ class Side:
         return [w for source in self.registry.server.nacos_context.subscription_sources for w in source()]
 
     def counts(self):
-        metrics = self.registry.core.metrics
-        return dict(metrics.events.counts), dict(metrics.heartbeats.counts)
+        events, heartbeats = self.registry.core.metrics.events, self.registry.server.api.metrics.heartbeats
+        return dict(events.counts), dict(heartbeats.counts)
 
     def contents(self):
         services = self.registry.catalog.services.services_in("public")

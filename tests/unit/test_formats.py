@@ -363,7 +363,7 @@ def test_in_a_map_of_records_each_is_replaced_by_itself():
     before = b'{"gone":{"later":1},"same":{"type":"none","later":1},"changed":{"later":1}}'
     after = b'{"new":{},"same":{"type":"none"},"changed":{"port":1}}'
     kept = b'{"new":{},"same":{"type":"none","later":1},"changed":{"port":1}}'
-    assert codec._keep_unknown_fields(before, after, dict[str, Check]) == kept
+    assert RECORD_CODEC._keep_unknown_fields(before, after, dict[str, Check]) == kept
 
 
 def test_without_unknown_fields_a_changed_record_is_written_as_ever():

@@ -162,7 +162,7 @@ class InstanceChange(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 class InstancesApi:
     def __init__(self, context: ApiContext, records_api: RecordsApi, long_polls: LongPolls) -> None:
         self._registry = context.registry
-        self._namespace_rules = context.settings.namespace_rules
+        self._settings = context.settings
         self._records_api = records_api
         self._list_cache = ServiceListCache(context)
         self._long_polls = long_polls
@@ -412,7 +412,7 @@ class InstancesApi:
 
     def _check_ephemeral(self, identity: ClientIdentity, entry: Entry, ref: EntryRef) -> None:
         permissions.check_can_act_for_owner(identity, entry.owner)
-        permissions.check_can_register_in_service(identity, entry.service_key, self._namespace_rules)
+        permissions.check_can_register_in_service(identity, entry.service_key, self._settings.namespace_rules)
         self._registry.catalog.operators.check_not_refused_by_operator(ref)
 
     def _register_ephemeral(self, identity: ClientIdentity, entry: Entry) -> HttpReply:
@@ -454,7 +454,7 @@ class InstancesApi:
         self, identity: ClientIdentity, lease: LeaseId, ref: EntryRef, term: int, body: bytes
     ) -> HttpReply:
         permissions.check_can_act_for_owner(identity, ref.owner)
-        permissions.check_can_register_in_service(identity, ref.service_key, self._namespace_rules)
+        permissions.check_can_register_in_service(identity, ref.service_key, self._settings.namespace_rules)
         sent_entry = None
         if body:
             sent_entry = decode_json_body(body, InstanceBody).build_validated_entry(ref.service_key)

@@ -225,7 +225,7 @@ class RecordsApi:
     ) -> None:
         self._configs = configs
         registry = self._registry = context.registry
-        self._namespace_rules = context.settings.namespace_rules
+        self._settings = context.settings
         self._records = registry.catalog.durable_records
         self._record_service = record_service
         self._record_writer = record_writer
@@ -314,7 +314,7 @@ class RecordsApi:
         """Apply the same namespace rules to a custom resource as to pods in its Kubernetes namespace."""
         kubernetes_namespace = request.headers.get(KUBERNETES_NAMESPACE_HEADER)
         if kubernetes_namespace is not None:
-            self._namespace_rules.check_registration(kubernetes_namespace, key)
+            self._settings.namespace_rules.check_registration(kubernetes_namespace, key)
 
     # --- persistent instances --------------------------------------------------------------------------
 

@@ -114,7 +114,9 @@ async def test_another_pods_token_can_neither_register_renew_change_nor_deregist
 
 
 async def test_a_pods_token_enters_only_what_its_kubernetes_namespace_may(registry, key):
-    registry.core.namespace_rules = NamespaceRules.parse_rules(["*=./*"], "--kubernetes-namespaces")
+    vars(registry.server.settings)["namespace_rules"] = NamespaceRules.parse_rules(
+        ["*=./*"], "--kubernetes-namespaces"
+    )
     token = key.token(uid="u", account="shop/default")
     problem = await registry.problem("POST", INSTANCES, json=BODY, token=token)
     assert (problem["status"], problem["accepted"]) == (403, "shop/*")

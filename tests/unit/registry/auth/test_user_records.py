@@ -19,7 +19,7 @@ from rollbook_registry.auth.core.user_records import (
     UserChange,
     check_username,
 )
-from rollbook_registry.storage.core import codec as records
+from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.core.record_kind import UnreadableReason
 
@@ -57,7 +57,7 @@ def test_equal_passwords_have_different_hashes():
 
 def test_the_default_cost_is_recommended_and_allowed_in_records():
     assert passwords.SCRYPT_COST == (2**14, 8, 5)
-    records.encode_record(UserChange("ann", User(password=passwords.make_dummy_hash(), series="x")))
+    RECORD_CODEC.encode_record(UserChange("ann", User(password=passwords.make_dummy_hash(), series="x")))
 
 
 def test_the_password_of_an_unknown_user_takes_the_default_cost():
@@ -143,20 +143,22 @@ def test_an_unacceptable_username_is_refused_with_the_accepted_form(name):
     ],
 )
 def test_an_encoded_record_is_decoded_again(record_change, key):
-    change = records.encode_record(record_change)
+    change = RECORD_CODEC.encode_record(record_change)
     assert change.key == key
-    assert records.decode_record(change) == record_change
+    assert RECORD_CODEC.decode_record(change) == record_change
 
 
 def test_nested_fields_of_a_newer_version_are_ignored():
-    raw = json.loads(records.encode_record(UserChange("ann", USER)).value)
+    raw = json.loads(RECORD_CODEC.encode_record(UserChange("ann", USER)).value)
     raw["phone"] = "1"
     raw["password"]["pepper"] = "2"
-    assert records.decode_record(KeyChange("user/ann", json.dumps(raw).encode())) == UserChange("ann", USER)
+    assert RECORD_CODEC.decode_record(KeyChange("user/ann", json.dumps(raw).encode())) == UserChange(
+        "ann", USER
+    )
 
 
 def _changed(**password):
-    raw = json.loads(records.encode_record(UserChange("ann", USER)).value)
+    raw = json.loads(RECORD_CODEC.encode_record(UserChange("ann", USER)).value)
     raw["password"] |= password
     return raw
 
@@ -190,7 +192,7 @@ def _changed(**password):
 )
 def test_a_damaged_user_is_reported_without_its_hash(value):
     data = value if isinstance(value, bytes) else json.dumps(value).encode()
-    found = records.decode_record(KeyChange("user/ann", data))
+    found = RECORD_CODEC.decode_record(KeyChange("user/ann", data))
     assert (found.key, found.reason) == ("user/ann", UnreadableReason.BAD_VALUE)
     assert base64.b64encode(HASH.hash).decode() not in found.detail
     assert repr(HASH.hash) not in found.detail
@@ -198,14 +200,14 @@ def test_a_damaged_user_is_reported_without_its_hash(value):
 
 @pytest.mark.parametrize("value", [b"{}", b'{"secret": "c2hvcnQ="}', b'{"secret": 7}'])
 def test_a_damaged_key_is_reported_without_its_secret(value):
-    found = records.decode_record(KeyChange("key/nacos-token", value))
+    found = RECORD_CODEC.decode_record(KeyChange("key/nacos-token", value))
     assert found.reason is UnreadableReason.BAD_VALUE
     assert "c2hvcnQ" not in found.detail
 
 
 @pytest.mark.parametrize("key", ["user/", "user/a/b", "user/a b", "key/", "key/A", "key/a/b"])
 def test_a_record_with_a_wrong_username_is_reported(key):
-    assert records.decode_record(KeyChange(key, None)).reason is UnreadableReason.BAD_KEY
+    assert RECORD_CODEC.decode_record(KeyChange(key, None)).reason is UnreadableReason.BAD_KEY
 
 
 @pytest.mark.parametrize(
@@ -221,7 +223,7 @@ def test_a_record_with_a_wrong_username_is_reported(key):
 )
 def test_a_record_that_could_not_be_decoded_is_not_encoded(record_change):
     with pytest.raises(Problem) as refused:
-        records.encode_record(record_change)
+        RECORD_CODEC.encode_record(record_change)
     assert refused.value.code == "bad_value"
 
 

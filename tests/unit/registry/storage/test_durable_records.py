@@ -16,7 +16,7 @@ from rollbook_registry.naming.record_kinds import (
     PersistentInstanceChange,
     ServiceSettingsChange,
 )
-from rollbook_registry.storage.core import codec as records
+from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange
 
 OFFLINE = Override(enabled=False, reason="disk replaced")
@@ -292,9 +292,9 @@ def test_the_types_of_a_records_fields_are_determined_only_once(monkeypatch):
         defined = PersistentInstanceChange(
             entry.ref, PersistentInstance(entry=entry, check=Check(type="none"))
         )
-        key, value = records.encode_record(defined)
+        key, value = RECORD_CODEC.encode_record(defined)
         newer = value.replace(b'"ip"', b'"of_a_newer_version":{"a":1},"ip"')
-        assert records.decode_record(KeyChange(key, newer)) == defined
+        assert RECORD_CODEC.decode_record(KeyChange(key, newer)) == defined
     assert inspected == [PersistentInstance]
 
 

@@ -18,7 +18,7 @@ from rollbook.model.records import ServiceSettings
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.naming.record_kinds import ServiceSettingsChange
-from rollbook_registry.storage.core import codec as records
+from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreState
 from rollbook_registry.storage.selection import RefusingStore, make_store
 from rollbook_registry.storage.sqlite.store import SqliteStore
@@ -84,7 +84,7 @@ async def test_a_change_through_nacos_keeps_what_another_replica_wrote(etcd, rep
     assert (await registry.request("PUT", "/services/orders/settings", json={}))[0] == 200
     etcd.deaf = True
     settings = ServiceSettings(balancing=Balancing(strategy="random"))
-    change = records.encode_record(ServiceSettingsChange(ORDERS, settings))
+    change = RECORD_CODEC.encode_record(ServiceSettingsChange(ORDERS, settings))
     etcd.commit({b"/rollbook/" + change.key.encode(): change.value})
     changing = asyncio.create_task(
         registry.request("PUT", "/nacos/v2/ns/service?serviceName=orders&protectThreshold=0.5")

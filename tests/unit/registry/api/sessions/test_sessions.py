@@ -481,7 +481,9 @@ async def test_instances_that_the_rules_forbid_now_are_removed_when_they_registe
     there = an_entry(owner="uid-1", kubernetes="shop")
     elsewhere = an_entry(owner="uid-2", ip="10.0.0.2", kubernetes="pay")
     await operator.register(there, elsewhere)
-    registry.core.namespace_rules = NamespaceRules.parse_rules(["pay=public/*"], "--kubernetes-namespaces")
+    vars(registry.server.settings)["namespace_rules"] = NamespaceRules.parse_rules(
+        ["pay=public/*"], "--kubernetes-namespaces"
+    )
     refused = await operator.ask(protocol.Register(id=5, entries=[there, elsewhere]), protocol.Refused)
     assert refused.problem.code == "forbidden"
     assert [i.owner for i in registry.catalog.get_service(ORDERS).instances.values()] == ["uid-2"]
