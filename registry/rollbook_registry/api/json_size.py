@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from rollbook.errors import Problem
 
 if TYPE_CHECKING:
-    from rollbook_registry.runtime.steps import Steps
+    from rollbook_registry.runtime.pausable_computations import Steps
 
 MAX_JSON_VALUES: Final = 50_000
 """The default limit on the number of values in a document."""

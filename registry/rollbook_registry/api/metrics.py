@@ -7,7 +7,7 @@ from typing import Final
 
 from prometheus_client import Gauge
 
-from rollbook_registry.api.rejections import SETTINGS, RejectionLog
+from rollbook_registry.api.rejected_clients import SETTINGS, RejectionLog
 from rollbook_registry.runtime.metrics import MetricsRegistry, StaticCounter
 
 HEARTBEAT_RESULTS: Final = (

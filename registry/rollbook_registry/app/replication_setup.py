@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.discovery.snapshots.snapshots import LoadedState
+    from rollbook_registry.discovery.snapshots.save_and_load import LoadedState
     from rollbook_registry.replication.core.hybrid_clock import HybridClock
     from rollbook_registry.runtime.metrics import MetricsRegistry
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor

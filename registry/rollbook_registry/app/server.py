@@ -18,54 +18,54 @@ import structlog
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.http.configs.clients import ConfigClientsApi
-from rollbook_registry.api.http.configs.content import ConfigsApi
-from rollbook_registry.api.http.configs.versions import ConfigVersionsApi
+from rollbook_registry.api.http.configs.history_and_gray_releases import ConfigVersionsApi
+from rollbook_registry.api.http.configs.read_and_publish import ConfigsApi
 from rollbook_registry.api.http.diagnostics import DiagnosticsApi
 from rollbook_registry.api.http.fast_path import FastPath
 from rollbook_registry.api.http.instances import InstancesApi
 from rollbook_registry.api.http.long_polls import LongPolls
-from rollbook_registry.api.http.monitoring import MonitoringApi
+from rollbook_registry.api.http.metrics_and_probes import MonitoringApi
+from rollbook_registry.api.http.middleware import ERROR_ENCODERS_KEY, Availability, make_application
 from rollbook_registry.api.http.namespace_instances import NamespaceInstancesApi
 from rollbook_registry.api.http.openapi import add_openapi_route
 from rollbook_registry.api.http.outages import OutagesApi
 from rollbook_registry.api.http.prometheus_targets import PrometheusDiscoveryApi
 from rollbook_registry.api.http.quota_check import QuotaCheckApi
 from rollbook_registry.api.http.records import RecordsApi
-from rollbook_registry.api.http.requests import ERROR_ENCODERS_KEY, Availability, make_application
 from rollbook_registry.api.http.roles import RolesApi
 from rollbook_registry.api.http.service_access import protect_routes
 from rollbook_registry.api.http.users import UsersApi
 from rollbook_registry.api.metrics import ApiMetrics
-from rollbook_registry.api.nacos.common import NacosContext
+from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
 from rollbook_registry.api.nacos.http.router import NacosHttpApi
 from rollbook_registry.api.nacos.udp import NacosUdpCodec, NacosUdpSubscribers
 from rollbook_registry.api.sessions.connections import SessionServer
+from rollbook_registry.auth.authenticator_factory import open_authenticator
 from rollbook_registry.auth.core.auth_records import AuthRecords
-from rollbook_registry.auth.core.token_extraction import extract_access_token
-from rollbook_registry.auth.logins import LoginService
-from rollbook_registry.auth.password_check import PasswordHasher
-from rollbook_registry.auth.roles import RoleService
-from rollbook_registry.auth.selection import open_authenticator
-from rollbook_registry.configs.center import ConfigCenter
+from rollbook_registry.auth.core.nacos_token_extraction import extract_access_token
+from rollbook_registry.auth.password_verification import PasswordHasher
+from rollbook_registry.auth.role_management import RoleService
+from rollbook_registry.auth.users_and_logins import LoginService
+from rollbook_registry.configs.reads_and_watches import ConfigCenter
 from rollbook_registry.console.context import ConsoleContext
-from rollbook_registry.console.entrance import CONSOLE_PATH_SEGMENTS, ConsoleEntrance
+from rollbook_registry.console.lazy_loading import CONSOLE_PATH_SEGMENTS, ConsoleEntrance
 from rollbook_registry.discovery.checks.checker import ActiveHealthChecker, UnverifiedInstanceChecker
-from rollbook_registry.discovery.checks.instance_checks import InstanceChecks
 from rollbook_registry.discovery.checks.metrics import CheckMetrics
+from rollbook_registry.discovery.checks.persistent_instances import InstanceChecks
 from rollbook_registry.discovery.checks.probes import Prober
 from rollbook_registry.discovery.metrics import UdpPushMetrics
-from rollbook_registry.discovery.outage_monitor import OutageMonitor
+from rollbook_registry.discovery.outage_persistence import OutageFile
+from rollbook_registry.discovery.outage_subscriber_counts import OutageMonitor
 from rollbook_registry.discovery.record_sync import RecordSync
 from rollbook_registry.discovery.record_writer import RecordWriter
 from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.discovery.snapshots.core.snapshot_format import MAX_SLICE_RECORDS
-from rollbook_registry.discovery.snapshots.outage_file import OutageFile
-from rollbook_registry.discovery.snapshots.reserved_time import ReservedTimeRange
-from rollbook_registry.discovery.snapshots.snapshots import SnapshotManager
+from rollbook_registry.discovery.snapshots.last_ref_time_file import ReservedTimeRange
+from rollbook_registry.discovery.snapshots.save_and_load import SnapshotManager
 from rollbook_registry.discovery.udp_socket import UdpPushSocket
-from rollbook_registry.naming.authorship import warn_of_unowned_records
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded, ServiceChanged, ServiceRemoved
+from rollbook_registry.naming.record_creators import warn_of_unowned_records
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.core.hybrid_clock import HybridClock
@@ -74,8 +74,8 @@ from rollbook_registry.runtime.metrics import MetricsRegistry, RuntimeMetrics
 from rollbook_registry.storage.directory_lock import lock_directory
 from rollbook_registry.storage.metrics import add_store_gauges, make_outcome_counter
 from rollbook_registry.storage.record_service import RecordService
-from rollbook_registry.storage.selection import make_store
 from rollbook_registry.storage.sqlite.local_socket import serve_store_socket
+from rollbook_registry.storage.store_factory import make_store
 from rollbook_registry.transport.connection_monitor import ConnectionMonitor
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from rollbook_registry.transport.http_ports import SHUTDOWN_TIMEOUT, HttpPorts, name_port_flag
@@ -87,11 +87,11 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook_registry.api.http.routes import Route
+    from rollbook_registry.api.http.route_types import Route
     from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.auth.api_server_client import ApiServerClient
     from rollbook_registry.auth.authenticator import Authenticator
-    from rollbook_registry.discovery.snapshots.snapshots import LoadedState
+    from rollbook_registry.discovery.snapshots.save_and_load import LoadedState
     from rollbook_registry.replication.replicator import Replication
 
 log = structlog.get_logger("rollbook.registry")

@@ -17,7 +17,7 @@ from rollbook_registry.api.settings import ApiSettings
 from rollbook_registry.console.dashboard_links import parse_dashboard_links
 from rollbook_registry.discovery.settings import DiscoverySettings
 from rollbook_registry.discovery.subscriptions.udp_push import UdpPushLimits
-from rollbook_registry.replication.core.distro_config import DistroConfig
+from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
 from rollbook_registry.storage.settings import StorageSettings
 
 

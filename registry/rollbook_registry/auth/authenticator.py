@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.logins import LoginService
+    from rollbook_registry.auth.users_and_logins import LoginService
 
 MAX_IDENTITY_AGE: Final = 3600.0
 """Seconds until a session must authenticate again. A deleted user's sessions can stay open this long."""

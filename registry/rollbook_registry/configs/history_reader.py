@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
-from rollbook_registry.configs.content_work import RequestQueue
 from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.records import VersionKey, restore_content
+from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
 
 if TYPE_CHECKING:
     from rollbook_registry.configs.core.catalog import ConfigCatalog

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry, Metric
 
     from rollbook_registry.configs.core.catalog import ConfigCatalog
-    from rollbook_registry.configs.core.deliveries import Deliveries
+    from rollbook_registry.configs.core.delivery_status import Deliveries
     from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
 
 PROTOCOLS: Final = ("session", "grpc", "http")

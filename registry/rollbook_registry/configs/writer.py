@@ -25,7 +25,6 @@ from rollbook.errors import Problem, bad_value
 from rollbook.model.config_content_validation import check_config_content
 from rollbook_registry.configs.core.catalog import CatalogGrowth
 from rollbook_registry.configs.core.history_retention import find_expired_deletions
-from rollbook_registry.configs.core.planner import ConfigPlanner, NoRoom, WritePlan
 from rollbook_registry.configs.core.records import (
     FORMAL,
     ConfigChange,
@@ -37,6 +36,7 @@ from rollbook_registry.configs.core.records import (
     VersionKey,
     pack_content,
 )
+from rollbook_registry.configs.core.write_planner import ConfigPlanner, NoRoom, WritePlan
 from rollbook_registry.configs.core.write_request import (
     MAX_WRITES,
     NO_DETAILS,

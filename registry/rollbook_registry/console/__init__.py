@@ -5,7 +5,7 @@ that templates display. Changes go through the handlers of the native API (see `
 and the API share the same validation and permissions.
 
 Every page works without JavaScript. The scripts in ``static`` add conveniences such as live updates, which
-re-fetch the page when the registry reports a change (see ``live``).
+re-fetch the page when the registry reports a change (see ``live_updates``).
 
 There is no build step, and all pages have a strict Content Security Policy.
 """

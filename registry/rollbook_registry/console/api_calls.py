@@ -20,15 +20,15 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from yarl import URL
 
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
-from rollbook_registry.api.http.requests import IDENTITY_KEY
-from rollbook_registry.api.http.routes import TEXT
+from rollbook_registry.api.http.middleware import IDENTITY_KEY
+from rollbook_registry.api.http.route_types import TEXT
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.api.http.routes import Route
+    from rollbook_registry.api.http.route_types import Route
     from rollbook_registry.auth.core.identity import ClientIdentity
 
 PASSWORD_PLACEHOLDER: Final = "\N{BULLET}password\N{BULLET}"  # noqa: S105  # not a real password

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from rollbook.model.identifiers import check_ip
-from rollbook_registry.console.page import Page
+from rollbook_registry.console.page_types import Page
 from rollbook_registry.console.views.client import build_client_view
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_registry.console.context import ConsoleContext
-    from rollbook_registry.console.page import PageRequest
+    from rollbook_registry.console.page_types import PageRequest
     from rollbook_registry.console.rendering import Renderer
 
 MAX_ITEMS: Final = 500

@@ -13,8 +13,8 @@ from rollbook.model.identifiers import (
     format_url_host,
     make_service_key,
 )
-from rollbook_registry.console.abilities import Abilities, make_ref
-from rollbook_registry.console.action_pages import Action, compute_version
+from rollbook_registry.console.action_form import Action, compute_version
+from rollbook_registry.console.allowed_actions import Abilities, make_ref
 from rollbook_registry.console.api_calls import make_service_call
 from rollbook_registry.console.forms import (
     FormField,
@@ -31,10 +31,10 @@ from rollbook_registry.naming.record_kinds import Override
 if TYPE_CHECKING:
     from rollbook.model import EntryRef, Instance
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.console.action_pages import ActionPages
+    from rollbook_registry.auth.core.service_access import ServiceAccess
+    from rollbook_registry.console.action_form import ActionPages
     from rollbook_registry.console.api_calls import ApiCall
-    from rollbook_registry.console.page import Page, PageRequest
+    from rollbook_registry.console.page_types import Page, PageRequest
     from rollbook_registry.discovery.registry import Registry
 
 INSTANCE_PATH = "/console/services/{namespace}/{group}/{service}/instances/{key}"

@@ -11,8 +11,8 @@ from rollbook.errors import Problem
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.forms import read_form
-from rollbook_registry.console.page import Page
-from rollbook_registry.console.sessions import (
+from rollbook_registry.console.page_types import Page
+from rollbook_registry.console.sessions_and_csrf import (
     COOKIE_PATH,
     ENDED_SESSION_KEY,
     FORM_TOKEN_FIELD,
@@ -23,9 +23,9 @@ from rollbook_registry.console.sessions import (
 
 if TYPE_CHECKING:
     from rollbook_registry.console.api_calls import ApiCaller
-    from rollbook_registry.console.page import PageRequest
+    from rollbook_registry.console.page_types import PageRequest
     from rollbook_registry.console.rendering import Renderer
-    from rollbook_registry.console.sessions import BrowserSessions
+    from rollbook_registry.console.sessions_and_csrf import BrowserSessions
 
 LOGIN_PATH: Final = "/console/login"
 ACCOUNT_PATH: Final = "/console/account"

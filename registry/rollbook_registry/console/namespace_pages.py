@@ -8,7 +8,7 @@ from urllib.parse import quote
 from rollbook.model.identifiers import check_namespace
 from rollbook_common.program.wording import format_count
 from rollbook_registry.api.http.service_access import prepare_filter
-from rollbook_registry.console.action_pages import (
+from rollbook_registry.console.action_form import (
     Action,
     check_name_is_free,
     compute_version,
@@ -16,16 +16,16 @@ from rollbook_registry.console.action_pages import (
 )
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.forms import FormField, FormValues, drop_empty, format_number_field
-from rollbook_registry.console.page import Page
+from rollbook_registry.console.page_types import Page
 from rollbook_registry.naming.namespaces import count_readable_usage, find_namespaces
 from rollbook_registry.naming.record_kinds import Namespace
 
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.console.action_pages import ActionPages
-    from rollbook_registry.console.page import PageRequest
+    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+    from rollbook_registry.console.action_form import ActionPages
+    from rollbook_registry.console.page_types import PageRequest
     from rollbook_registry.console.rendering import Renderer
     from rollbook_registry.discovery.registry import Registry
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
-from rollbook_registry.console.action_pages import Action
+from rollbook_registry.console.action_form import Action
 from rollbook_registry.console.api_calls import make_service_call
 from rollbook_registry.console.service_pages import SERVICE_PATH, parse_service_path
 
 if TYPE_CHECKING:
-    from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.console.action_pages import ActionPages
-    from rollbook_registry.console.page import Page, PageRequest
-    from rollbook_registry.naming.outages import OutageTracker
+    from rollbook_registry.auth.core.service_access import ServiceAccess
+    from rollbook_registry.console.action_form import ActionPages
+    from rollbook_registry.console.page_types import Page, PageRequest
+    from rollbook_registry.discovery.outage_detection import OutageTracker
 
 
 def make_outage_pages(outages: OutageTracker, access: ServiceAccess, actions: ActionPages) -> list[Page]:

@@ -23,7 +23,7 @@ from rollbook.model.identifiers import format_url_host, parse_instance_key
 from rollbook_common.api.config_delivery import describe_state
 from rollbook_common.api.store_failures import get_store_advice
 from rollbook_common.program.wording import format_count
-from rollbook_registry.configs.content_work import run_in_worker
+from rollbook_registry.configs.parse_and_diff_queue import run_in_worker
 from rollbook_registry.console.views.code_examples import make_config_examples, make_service_examples
 
 if TYPE_CHECKING:

@@ -23,19 +23,19 @@ from rollbook_registry.auth.core.role_records import (
     check_role_name,
     is_built_in,
 )
-from rollbook_registry.console.abilities import find_refusal
-from rollbook_registry.console.action_pages import Action, compute_version
+from rollbook_registry.console.action_form import Action, compute_version
+from rollbook_registry.console.allowed_actions import find_refusal
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.forms import MAX_FIELDS, FormField, FormValues, drop_empty
-from rollbook_registry.console.page import Page
+from rollbook_registry.console.page_types import Page
 from rollbook_registry.console.views.service_list import paginate
 
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from rollbook_registry.auth.roles import RoleService
-    from rollbook_registry.console.action_pages import ActionPages
-    from rollbook_registry.console.page import PageRequest
+    from rollbook_registry.auth.role_management import RoleService
+    from rollbook_registry.console.action_form import ActionPages
+    from rollbook_registry.console.page_types import PageRequest
     from rollbook_registry.console.rendering import Renderer
     from rollbook_registry.console.views.service_list import PageNumbers
 

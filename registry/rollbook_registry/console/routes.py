@@ -13,27 +13,27 @@ from aiohttp import web
 
 from rollbook import __version__
 from rollbook.errors import Problem
-from rollbook_registry.api.http.requests import AUTHENTICATOR_KEY, IDENTITY_KEY, authenticate_request
+from rollbook_registry.api.http.middleware import AUTHENTICATOR_KEY, IDENTITY_KEY, authenticate_request
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT
-from rollbook_registry.console.abilities import Abilities
-from rollbook_registry.console.action_pages import ActionPages
+from rollbook_registry.console.action_form import ActionPages
+from rollbook_registry.console.allowed_actions import Abilities
 from rollbook_registry.console.api_calls import ApiCaller
 from rollbook_registry.console.client_pages import ClientPages
 from rollbook_registry.console.configs.actions import ConfigActions
+from rollbook_registry.console.configs.bulk_actions import ConfigSelection
 from rollbook_registry.console.configs.editor import ConfigEditor
 from rollbook_registry.console.configs.imports import ConfigImport
 from rollbook_registry.console.configs.pages import ConfigPages
-from rollbook_registry.console.configs.selection import ConfigSelection
 from rollbook_registry.console.dashboard_links import parse_dashboard_links
 from rollbook_registry.console.instance_actions import InstanceActions
-from rollbook_registry.console.live import LiveUpdates
+from rollbook_registry.console.live_updates import LiveUpdates
 from rollbook_registry.console.login_pages import LoginPages, make_login_url
 from rollbook_registry.console.namespace_pages import NamespacePages
 from rollbook_registry.console.namespace_switcher import build_switcher
 from rollbook_registry.console.outage_actions import make_outage_pages
-from rollbook_registry.console.page import Page, PageRequest
+from rollbook_registry.console.page_types import Page, PageRequest
 from rollbook_registry.console.rendering import (
     PAGE_NOTICE,
     REGISTRY_URL,
@@ -44,7 +44,7 @@ from rollbook_registry.console.rendering import (
 from rollbook_registry.console.role_pages import RolePages
 from rollbook_registry.console.service_pages import ServicePages, parse_service_path
 from rollbook_registry.console.service_settings import SettingsActions
-from rollbook_registry.console.sessions import COOKIE_PATH, BrowserSessions, get_scheme
+from rollbook_registry.console.sessions_and_csrf import COOKIE_PATH, BrowserSessions, get_scheme
 from rollbook_registry.console.user_pages import UserPages
 
 if TYPE_CHECKING:

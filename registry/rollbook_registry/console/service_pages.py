@@ -27,8 +27,8 @@ from rollbook.selector import parse_selector
 from rollbook_registry.api.http.diagnostics import collect_rejections
 from rollbook_registry.api.http.service_access import prepare_filter
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
-from rollbook_registry.console.configs.summaries import ConfigSearch, list_recent_changes
-from rollbook_registry.console.page import Page
+from rollbook_registry.console.configs.search_and_activity import ConfigSearch, list_recent_changes
+from rollbook_registry.console.page_types import Page
 from rollbook_registry.console.rendering import format_address, make_service_url
 from rollbook_registry.console.views.instance import build_instance_view
 from rollbook_registry.console.views.instance_search import INSTANCE_HEALTH_CHOICES, InstanceSearch
@@ -52,13 +52,13 @@ from rollbook_registry.runtime.pacing import run_paced
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.console.configs.summaries import ConfigMatch, RecentChange
+    from rollbook_registry.console.configs.search_and_activity import ConfigMatch, RecentChange
     from rollbook_registry.console.context import ConsoleContext
-    from rollbook_registry.console.page import PageRequest
+    from rollbook_registry.console.page_types import PageRequest
     from rollbook_registry.console.rendering import Renderer
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.overview import Overview
-    from rollbook_registry.discovery.subscriptions.progress import SubscriberReport
+    from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
     from rollbook_registry.naming.event_history import PastEvent
 
 SERVICE_PATH = "/console/services/{namespace}/{group}/{service}"

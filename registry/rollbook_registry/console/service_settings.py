@@ -10,8 +10,8 @@ from rollbook.balance.strategies import DEFAULT_STRATEGY, STRATEGIES
 from rollbook.model.balancing_settings import Balancing
 from rollbook.model.identifiers import check_cluster, make_service_key
 from rollbook.model.records import Check, ClusterSettings, ServiceSettings
-from rollbook_registry.console.abilities import Abilities
-from rollbook_registry.console.action_pages import Action, compute_version
+from rollbook_registry.console.action_form import Action, compute_version
+from rollbook_registry.console.allowed_actions import Abilities
 from rollbook_registry.console.api_calls import make_service_call
 from rollbook_registry.console.forms import (
     FormField,
@@ -24,10 +24,10 @@ from rollbook_registry.console.rendering import make_service_url
 
 if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.console.action_pages import ActionPages
+    from rollbook_registry.auth.core.service_access import ServiceAccess
+    from rollbook_registry.console.action_form import ActionPages
     from rollbook_registry.console.api_calls import ApiCall
-    from rollbook_registry.console.page import Page, PageRequest
+    from rollbook_registry.console.page_types import Page, PageRequest
     from rollbook_registry.discovery.registry import Registry
 
 SETTINGS_PATH: Final = "/console/services/{namespace}/{group}/{service}/settings"

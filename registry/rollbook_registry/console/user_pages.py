@@ -9,12 +9,12 @@ from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.auth.core.role_records import BUILT_IN_ROLES, MAX_ROLES, is_built_in
 from rollbook_registry.auth.core.user_records import check_username
-from rollbook_registry.console.abilities import find_refusal
-from rollbook_registry.console.action_pages import Action, check_name_is_free, compute_version
+from rollbook_registry.console.action_form import Action, check_name_is_free, compute_version
+from rollbook_registry.console.allowed_actions import find_refusal
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.forms import MAX_FIELDS, FormField, FormValues, drop_empty
 from rollbook_registry.console.login_pages import LOGIN_PATH
-from rollbook_registry.console.page import Page
+from rollbook_registry.console.page_types import Page
 from rollbook_registry.console.role_pages import describe_built_in
 
 if TYPE_CHECKING:
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 
     from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.logins import LoginService
-    from rollbook_registry.console.action_pages import ActionPages
-    from rollbook_registry.console.page import PageRequest
+    from rollbook_registry.auth.users_and_logins import LoginService
+    from rollbook_registry.console.action_form import ActionPages
+    from rollbook_registry.console.page_types import PageRequest
     from rollbook_registry.console.rendering import Renderer
 
 USERS_PATH: Final = "/console/users"

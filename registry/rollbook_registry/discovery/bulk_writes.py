@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.quotas import Demand
-    from rollbook_registry.runtime.steps import Steps
+    from rollbook_registry.runtime.pausable_computations import Steps
 
 T = TypeVar("T")
 

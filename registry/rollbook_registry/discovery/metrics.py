@@ -17,10 +17,10 @@ from rollbook_registry.runtime.metrics import LATENCY_BUCKETS, MetricsRegistry, 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from rollbook_registry.discovery.outage_detection import OutageTracker
     from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.drift import DriftKind
-    from rollbook_registry.naming.outages import OutageTracker
     from rollbook_registry.naming.self_preservation import SelfPreservation
     from rollbook_registry.naming.services import ServiceIndex
 

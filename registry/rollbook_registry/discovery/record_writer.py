@@ -22,9 +22,9 @@ from rollbook.model.records import ServiceSettings
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role, format_record_creator
 from rollbook_registry.discovery.bulk_writes import split_into_steps
-from rollbook_registry.naming.authorship import anonymous_creator_address
 from rollbook_registry.naming.explanations import find_listed_instance
 from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID
+from rollbook_registry.naming.record_creators import anonymous_creator_address
 from rollbook_registry.naming.record_kinds import (
     NamespaceChange,
     Override,
@@ -40,10 +40,10 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook.model.records import PersistentInstance
     from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.authorship import CreatedRecord
     from rollbook_registry.naming.quotas import Demand
+    from rollbook_registry.naming.record_creators import CreatedRecord
     from rollbook_registry.naming.record_kinds import Namespace
-    from rollbook_registry.runtime.steps import Steps
+    from rollbook_registry.runtime.pausable_computations import Steps
     from rollbook_registry.storage.record_service import RecordService
 
 

@@ -20,6 +20,7 @@ from rollbook.clock import StallAwareClock
 from rollbook.errors import Problem
 from rollbook_common.program.wording import format_count
 from rollbook_registry.discovery.metrics import DiscoveryMetrics, add_catalog_metrics
+from rollbook_registry.discovery.outage_detection import LOSS_REASONS, OutageTracker
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
 from rollbook_registry.naming import drift
 from rollbook_registry.naming.catalog import Catalog
@@ -37,9 +38,8 @@ from rollbook_registry.naming.events import (
 )
 from rollbook_registry.naming.expiry import LeaseExpiry
 from rollbook_registry.naming.health_history import HealthHistory
-from rollbook_registry.naming.outages import LOSS_REASONS, OutageTracker
+from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
-from rollbook_registry.naming.timeouts import ExpiryTimings
 from rollbook_registry.naming.timer_wheel import TimerWheel
 from rollbook_registry.runtime.metrics import MetricsRegistry
 
@@ -49,8 +49,8 @@ if TYPE_CHECKING:
 
     from rollbook.model import Entry, EntryRef
     from rollbook.model.identifiers import LeaseId, ServiceKey
+    from rollbook_registry.discovery.outage_detection import OutageState
     from rollbook_registry.discovery.settings import DiscoverySettings
-    from rollbook_registry.naming.outages import OutageState
 
     class OtherReplicas(Protocol):
         def handle_http_heartbeat(self, lease: LeaseId, ref: EntryRef, term: int) -> None: ...

@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.model.identifiers import format_instance_key
 from rollbook_registry.naming.commands.http_instances import HttpInstanceCommands
-from rollbook_registry.naming.commands.operators import OperatorCommands
+from rollbook_registry.naming.commands.operator_leases import OperatorCommands
 from rollbook_registry.naming.commands.orphaned_leases import OrphanCommands
 from rollbook_registry.naming.commands.pod_removal import PodRemovalCommands
 from rollbook_registry.naming.commands.record_changes import RecordCommands
+from rollbook_registry.naming.commands.registration_fast_path import SingleEntryCommands
 from rollbook_registry.naming.commands.registrations import RegistrationCommands
 from rollbook_registry.naming.commands.replicated_writes import ReplicatedWriteCommands
 from rollbook_registry.naming.commands.restored_leases import RestoreCommands
-from rollbook_registry.naming.commands.single_entries import SingleEntryCommands
 from rollbook_registry.naming.commands.superseded_entries import SupersededEntries
 from rollbook_registry.naming.durable_records import DurableRecords
 from rollbook_registry.naming.events import Event, InstanceRegistered
@@ -42,8 +42,8 @@ if TYPE_CHECKING:
 
     from rollbook.model import EntryRef, Instance
     from rollbook.model.identifiers import LeaseId
+    from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
     from rollbook_registry.naming.leases import Lease
-    from rollbook_registry.naming.timeouts import ExpiryTimings
 
 FENCE_CLEANUP_INTERVAL: Final = 60.0
 

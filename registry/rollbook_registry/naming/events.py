@@ -17,7 +17,7 @@ from rollbook_registry.naming.leases import LeaseWrite, PodRecord
 
 
 class EventReason(StrEnum):
-    """Why an entry or a lease changed. Add reasons that indicate a failure to ``outages.LOSS_REASONS``."""
+    """Why an entry or a lease changed. Add failure reasons to ``outage_detection.LOSS_REASONS``."""
 
     REGISTERED = "registered"
     UPDATED = "updated"

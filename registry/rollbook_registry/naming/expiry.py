@@ -24,11 +24,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from rollbook.model.identifiers import LeaseId
+    from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
     from rollbook_registry.naming.leases import Lease
     from rollbook_registry.naming.self_preservation import SelfPreservation
     from rollbook_registry.naming.state.entry_table import EntryTable
     from rollbook_registry.naming.state.lease_table import LeaseTable
-    from rollbook_registry.naming.timeouts import ExpiryTimings
     from rollbook_registry.naming.timer_wheel import TimerWheel
 
 ENTRIES_PER_STEP: Final = 256

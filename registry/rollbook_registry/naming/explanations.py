@@ -14,7 +14,6 @@ from rollbook.model.digest import format_digest
 from rollbook_common.api.bridge_report import get_origin
 from rollbook_common.api.responses import EntryExplanation, InstanceExplanation, OverrideExplanation
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
-from rollbook_registry.naming.authorship import describe_override_creator
 from rollbook_registry.naming.event_history import REMOVAL_REASONS, PastEvent
 from rollbook_registry.naming.leases import CHECK_FAILURE_KEY, LeaseEntry
 from rollbook_registry.naming.merge import (
@@ -25,6 +24,7 @@ from rollbook_registry.naming.merge import (
     is_pod_exclusion,
     newest_check_result,
 )
+from rollbook_registry.naming.record_creators import describe_override_creator
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

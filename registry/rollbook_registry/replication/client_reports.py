@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 import msgspec
 
 from rollbook_registry.configs.core.listener_reports import ListenedConfig
-from rollbook_registry.discovery.subscriptions.progress import ClientSubscription
+from rollbook_registry.discovery.subscriptions.subscriber_reports import ClientSubscription
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -22,7 +22,7 @@ from rollbook_common.api.cluster_view import ClusterView, MemberView, StreamView
 from rollbook_common.api.rejections import Rejection, RejectionReport
 from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_registry.configs.core.listener_reports import ListeningReport
-from rollbook_registry.discovery.subscriptions.progress import SubscriberReport
+from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded
 from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.core.distro import DistroProtocol
@@ -53,15 +53,15 @@ if TYPE_CHECKING:
     from rollbook.model import EntryRef
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import LeaseId, ServiceKey
+    from rollbook_registry.discovery.outage_detection import OutageState
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.events import Event
     from rollbook_registry.naming.leases import LeaseWrite, PodRecord
-    from rollbook_registry.naming.outages import OutageState
     from rollbook_registry.replication.core.bootstrap import Readiness, SavedReplicaState
     from rollbook_registry.replication.core.client_queries import Question, Report
-    from rollbook_registry.replication.core.distro_config import DistroConfig
     from rollbook_registry.replication.core.hybrid_clock import HybridClock
+    from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
     from rollbook_registry.replication.core.messages import RefusalReason, StreamPosition
     from rollbook_registry.replication.peer_connections import PeerConnections
 

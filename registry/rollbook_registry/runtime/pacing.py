@@ -11,12 +11,12 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from rollbook_registry.runtime.steps import sort_in_steps
+from rollbook_registry.runtime.pausable_computations import sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 
-    from rollbook_registry.runtime.steps import Steps
+    from rollbook_registry.runtime.pausable_computations import Steps
 
 T = TypeVar("T")
 

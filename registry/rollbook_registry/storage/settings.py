@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from rollbook.errors import bad_value
 from rollbook_common.settings.declarations import setting
 from rollbook_registry.runtime.settings_group import SettingsGroup
-from rollbook_registry.storage.etcd.core.access import EtcdAccess
+from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

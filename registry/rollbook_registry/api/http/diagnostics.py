@@ -13,10 +13,10 @@ from rollbook_common.api.rejections import RejectionReport
 from rollbook_common.api.responses import DriftReport, ExplainedInstance, ServiceEvent, ServiceEvents
 from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.json_stream import encode_in_parts, make_large_response
-from rollbook_registry.api.http.requests import authenticate_request, make_json_response
-from rollbook_registry.api.http.routes import ResponseSpec, Route
+from rollbook_registry.api.http.middleware import authenticate_request, make_json_response
+from rollbook_registry.api.http.route_types import ResponseSpec, Route
 from rollbook_registry.api.http.service_access import find_service_filter
-from rollbook_registry.api.rejections import merge_rejections
+from rollbook_registry.api.rejected_clients import merge_rejections
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.drift import find_drifting_pods
 from rollbook_registry.naming.event_history import MAX_EVENTS_PER_SERVICE
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.http.routes import ParameterValues
+    from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.naming.event_history import PastEvent
     from rollbook_registry.replication.replicator import Replication

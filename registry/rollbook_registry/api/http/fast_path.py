@@ -20,15 +20,15 @@ from aiohttp.http import SERVER_SOFTWARE
 
 from rollbook.errors import Problem
 from rollbook_common.net.http_fast_path import ResponseEncoder
-from rollbook_registry.api.http.requests import Availability, make_problem_reply
-from rollbook_registry.api.http.routes import HttpReply
+from rollbook_registry.api.http.middleware import Availability, make_problem_reply
+from rollbook_registry.api.http.route_types import HttpReply
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, UNRESTRICTED_CLIENT
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
     from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.api.http.routes import FastPathReply, ImmediateHandler, Route
+    from rollbook_registry.api.http.route_types import FastPathReply, ImmediateHandler, Route
     from rollbook_registry.auth.authenticator import Authenticator
     from rollbook_registry.auth.core.identity import ClientIdentity
 

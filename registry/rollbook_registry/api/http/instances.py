@@ -32,7 +32,7 @@ from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.dry_run import DRY_RUN, allow_dry_run
 from rollbook_registry.api.http.json_stream import make_large_response
 from rollbook_registry.api.http.list_cache import ServiceListCache
-from rollbook_registry.api.http.requests import (
+from rollbook_registry.api.http.middleware import (
     authenticate_request,
     decode_json_body,
     dump_json,
@@ -40,7 +40,7 @@ from rollbook_registry.api.http.requests import (
     read_json_body,
     read_request_body,
 )
-from rollbook_registry.api.http.routes import HttpReply, RequestBody, ResponseSpec, Route
+from rollbook_registry.api.http.route_types import HttpReply, RequestBody, ResponseSpec, Route
 from rollbook_registry.api.http.service_access import find_service_filter
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.long_polls import LongPolls
     from rollbook_registry.api.http.records import RecordsApi
-    from rollbook_registry.api.http.routes import FastPathReply, ImmediateHandler, ParameterValues
+    from rollbook_registry.api.http.route_types import FastPathReply, ImmediateHandler, ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.naming.catalog import Catalog
 

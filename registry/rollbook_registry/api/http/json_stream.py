@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from aiohttp import web
 
-from rollbook_registry.api.http.routes import JSON
+from rollbook_registry.api.http.route_types import JSON
 from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:

@@ -10,10 +10,10 @@ from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.json_stream import send_json_array
 from rollbook_registry.api.http.list_cache import ServiceListCache
 from rollbook_registry.api.http.prometheus_targets import GROUP_PATTERN, SERVICE_PATTERN
-from rollbook_registry.api.http.routes import ResponseSpec, Route
+from rollbook_registry.api.http.route_types import ResponseSpec, Route
 from rollbook_registry.api.http.service_access import find_service_filter
 from rollbook_registry.runtime.pacing import run_paced, select_paced
-from rollbook_registry.runtime.steps import sort_in_steps
+from rollbook_registry.runtime.pausable_computations import sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from rollbook.filters import InstanceFilter
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.http.routes import ParameterValues
+    from rollbook_registry.api.http.route_types import ParameterValues
 
 
 class NamespaceInstancesApi:

@@ -16,12 +16,12 @@ from aiohttp import web
 
 import rollbook
 from rollbook.errors import HTTP_STATUS_BY_CODE, PROBLEM_CONTENT_TYPE, Problem, ProblemDetails
-from rollbook_registry.api.http.routes import JSON, ResponseSpec, Route
+from rollbook_registry.api.http.route_types import JSON, ResponseSpec, Route
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from rollbook_registry.api.http.routes import ParameterValues, RouteParameter
+    from rollbook_registry.api.http.route_types import ParameterValues, RouteParameter
 
 OPENAPI_VERSION: Final = "3.1.0"
 OPENAPI_PATH: Final = "/openapi.json"

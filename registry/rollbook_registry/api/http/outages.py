@@ -9,15 +9,15 @@ from aiohttp import web
 
 from rollbook_common.api.outages import OutageReport
 from rollbook_registry.api.http import parameters
-from rollbook_registry.api.http.requests import authenticate_request, make_json_response
-from rollbook_registry.api.http.routes import ResponseSpec, Route
+from rollbook_registry.api.http.middleware import authenticate_request, make_json_response
+from rollbook_registry.api.http.route_types import ResponseSpec, Route
 from rollbook_registry.api.http.service_access import find_service_filter
 
 if TYPE_CHECKING:
-    from rollbook_registry.api.http.routes import ParameterValues
-    from rollbook_registry.auth.core.service_roles import ServiceAccess
+    from rollbook_registry.api.http.route_types import ParameterValues
+    from rollbook_registry.auth.core.service_access import ServiceAccess
+    from rollbook_registry.discovery.outage_persistence import OutageFile
     from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.discovery.snapshots.outage_file import OutageFile
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -29,10 +29,10 @@ from rollbook_common.settings.parsing import (
     parse_integer,
 )
 from rollbook_registry.api.http import schemas
-from rollbook_registry.api.http.routes import RouteParameter
+from rollbook_registry.api.http.route_types import RouteParameter
 
 if TYPE_CHECKING:
-    from rollbook_registry.api.http.routes import ParameterValues
+    from rollbook_registry.api.http.route_types import ParameterValues
 
 MAX_LONG_POLL: Final = 60.0
 

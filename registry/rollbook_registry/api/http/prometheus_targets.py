@@ -24,7 +24,7 @@ from rollbook.model.identifiers import (
 from rollbook.patterns import WILDCARD, Pattern, check_group_pattern, check_service_pattern
 from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.json_stream import send_json_array
-from rollbook_registry.api.http.routes import ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.http.route_types import ResponseSpec, Route, RouteParameter
 from rollbook_registry.api.http.service_access import find_service_filter
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook.filters import InstanceFilter
-    from rollbook_registry.api.http.routes import ParameterValues
+    from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.service_filter import ServiceFilter
 

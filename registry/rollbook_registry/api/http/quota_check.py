@@ -20,15 +20,15 @@ from rollbook.model.identifiers import (
 )
 from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.instances import ClusterField, IpField, MetadataField, PortField
-from rollbook_registry.api.http.requests import authenticate_request, read_json_body
-from rollbook_registry.api.http.routes import RequestBody, ResponseSpec, Route
+from rollbook_registry.api.http.middleware import authenticate_request, read_json_body
+from rollbook_registry.api.http.route_types import RequestBody, ResponseSpec, Route
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.naming.record_kinds import MAX_QUOTA, Namespace, check_namespace_limits
 from rollbook_registry.runtime.pacing import paced, run_paced
 
 if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.api.http.routes import ParameterValues
+    from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.discovery.record_writer import RecordWriter
 
 _NamespaceField = Annotated[str, msgspec.Meta(extra_json_schema=schemas.NAMESPACE)]

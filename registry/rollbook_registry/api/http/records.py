@@ -40,8 +40,8 @@ from rollbook_common.api.responses import (
 from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.dry_run import allow_dry_run
 from rollbook_registry.api.http.json_stream import make_list_response
-from rollbook_registry.api.http.requests import authenticate_request, make_json_response, read_json_body
-from rollbook_registry.api.http.routes import RequestBody, ResponseSpec, Route
+from rollbook_registry.api.http.middleware import authenticate_request, make_json_response, read_json_body
+from rollbook_registry.api.http.route_types import RequestBody, ResponseSpec, Route
 from rollbook_registry.api.http.service_access import find_service_filter, prepare_filter
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Role
@@ -60,15 +60,15 @@ from rollbook_registry.naming.record_kinds import (
 )
 from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.runtime.pacing import run_paced
-from rollbook_registry.runtime.steps import sort_in_steps
+from rollbook_registry.runtime.pausable_computations import sort_in_steps
 
 if TYPE_CHECKING:
     from rollbook.model import EntryRef
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.http.routes import ParameterValues, RouteParameter
+    from rollbook_registry.api.http.route_types import ParameterValues, RouteParameter
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.center import ConfigCenter
+    from rollbook_registry.configs.reads_and_watches import ConfigCenter
     from rollbook_registry.discovery.record_writer import RecordWriter
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.storage.core.record_kind import RecordChange

@@ -26,8 +26,8 @@ from rollbook.patterns import WILDCARD
 from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.dry_run import allow_dry_run
 from rollbook_registry.api.http.json_stream import encode_in_parts, make_large_response
-from rollbook_registry.api.http.requests import authenticate_request, make_json_response, read_json_body
-from rollbook_registry.api.http.routes import RequestBody, ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.http.middleware import authenticate_request, make_json_response, read_json_body
+from rollbook_registry.api.http.route_types import RequestBody, ResponseSpec, Route, RouteParameter
 from rollbook_registry.auth.core import role_records
 from rollbook_registry.auth.core.identity import ClientIdentity, Role, make_user_identity
 from rollbook_registry.auth.core.role_records import (
@@ -40,11 +40,11 @@ from rollbook_registry.auth.core.role_records import (
 from rollbook_registry.auth.core.user_records import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
 
 if TYPE_CHECKING:
-    from rollbook_registry.api.http.routes import ParameterValues
+    from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.core.config_access import ConfigAccess
     from rollbook_registry.auth.core.identity import PrivilegedAccounts
-    from rollbook_registry.auth.roles import RoleService
+    from rollbook_registry.auth.role_management import RoleService
 
 _MAX_ACCOUNT_LENGTH: Final = 317
 """The longest ``NAMESPACE/NAME`` of a service account: 63 characters, a slash, and 253 characters."""

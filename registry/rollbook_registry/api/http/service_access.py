@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
 
+from rollbook_registry.api.http.middleware import authenticate_request
 from rollbook_registry.api.http.parameters import build_service_key
-from rollbook_registry.api.http.requests import authenticate_request
 from rollbook_registry.auth.core.config_access import READ, WRITE
-from rollbook_registry.auth.core.service_roles import ServiceAccess
+from rollbook_registry.auth.core.service_access import ServiceAccess
 from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.runtime.pacing import paced
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.api.http.routes import FastPathReply, ImmediateHandler, ParameterValues, Route
+    from rollbook_registry.api.http.route_types import FastPathReply, ImmediateHandler, ParameterValues, Route
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.services import Service

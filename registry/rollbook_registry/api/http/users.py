@@ -10,19 +10,19 @@ from aiohttp import web
 from rollbook.errors import Problem
 from rollbook_common.api.responses import UserList, UserShown
 from rollbook_registry.api.http import schemas
-from rollbook_registry.api.http.requests import authenticate_request, make_json_response, read_json_body
+from rollbook_registry.api.http.middleware import authenticate_request, make_json_response, read_json_body
 from rollbook_registry.api.http.roles import ROLE
-from rollbook_registry.api.http.routes import RequestBody, ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.http.route_types import RequestBody, ResponseSpec, Route, RouteParameter
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.role_records import MAX_ROLES
 from rollbook_registry.auth.core.user_records import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
 from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
-    from rollbook_registry.api.http.routes import ParameterValues
+    from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.logins import LoginService
-    from rollbook_registry.auth.roles import RoleService
+    from rollbook_registry.auth.role_management import RoleService
+    from rollbook_registry.auth.users_and_logins import LoginService
 
 _RoleNames = Annotated[
     list[Annotated[str, msgspec.Meta(extra_json_schema=ROLE.schema)]], msgspec.Meta(max_length=MAX_ROLES)

@@ -6,7 +6,7 @@ an equal timestamp. The value must therefore increase with every change to a ser
 The timestamp is the :class:`~rollbook_registry.replication.core.hybrid_clock.HybridClock` time in
 milliseconds, or the previous timestamp plus one if that is greater. Because the clock can be set back before
 a restart, an upper bound is written to disk before a timestamp is used (see
-:mod:`rollbook_registry.discovery.snapshots.reserved_time`).
+:mod:`rollbook_registry.discovery.snapshots.last_ref_time_file`).
 """
 
 from __future__ import annotations

@@ -19,9 +19,12 @@ import msgspec
 from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
 from rollbook_registry.api.nacos import service_names
-from rollbook_registry.api.nacos.common import NacosSubscription
+from rollbook_registry.api.nacos.context import NacosSubscription
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
-from rollbook_registry.discovery.subscriptions.progress import ClientSubscription, SubscriberProgress
+from rollbook_registry.discovery.subscriptions.subscriber_reports import (
+    ClientSubscription,
+    SubscriberProgress,
+)
 from rollbook_registry.naming.service_filter import any_service
 
 if TYPE_CHECKING:
@@ -29,7 +32,7 @@ if TYPE_CHECKING:
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.metrics import ApiMetrics
-    from rollbook_registry.api.nacos.common import NacosContext
+    from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.discovery.subscriptions.udp_push import UdpSubscriptions
     from rollbook_registry.naming.service_filter import ServiceFilter
 

@@ -21,11 +21,11 @@ from aiohttp import WSCloseCode
 from rollbook import protocol
 from rollbook.errors import Problem, bad_value
 from rollbook.model.limits import MAX_FRAME_BYTES
-from rollbook_registry.api.http.requests import authenticate_request
-from rollbook_registry.api.http.routes import ResponseSpec, Route
-from rollbook_registry.api.sessions.config_requests import ConfigRequestQueue
-from rollbook_registry.api.sessions.core.configs import ConfigFrames, ConfigServices
-from rollbook_registry.api.sessions.core.messages import RegistrySession
+from rollbook_registry.api.http.middleware import authenticate_request
+from rollbook_registry.api.http.route_types import ResponseSpec, Route
+from rollbook_registry.api.sessions.config_read_queue import ConfigRequestQueue
+from rollbook_registry.api.sessions.core.config_subscriptions import ConfigFrames, ConfigServices
+from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
 from rollbook_registry.api.sessions.core.transport import SessionTransport
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import Role
@@ -47,12 +47,12 @@ if TYPE_CHECKING:
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.http.routes import ParameterValues
+    from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.configs.center import ConfigCenter
-    from rollbook_registry.discovery.subscriptions.subscribers import Subscriber
-    from rollbook_registry.runtime.steps import Steps
+    from rollbook_registry.auth.core.service_access import ServiceAccess
+    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
+    from rollbook_registry.runtime.pausable_computations import Steps
     from rollbook_registry.transport.websocket import ServerWebSocket
 
 log = structlog.get_logger("rollbook.session")

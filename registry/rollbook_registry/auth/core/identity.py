@@ -7,7 +7,11 @@ from enum import Enum
 from typing import Any, Final, NamedTuple
 
 from rollbook.model.identifiers import unmap_ipv4
-from rollbook_registry.naming.authorship import ADMINISTRATOR_CREATOR, ANONYMOUS_CREATOR, OPERATOR_CREATOR
+from rollbook_registry.naming.record_creators import (
+    ADMINISTRATOR_CREATOR,
+    ANONYMOUS_CREATOR,
+    OPERATOR_CREATOR,
+)
 
 
 class Role(Enum):

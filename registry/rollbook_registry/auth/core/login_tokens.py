@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 import jwt
 
-from rollbook_registry.auth.core.token_extraction import make_invalid_token_error
+from rollbook_registry.auth.core.nacos_token_extraction import make_invalid_token_error
 
 MAX_TOKEN_LENGTH: Final = 4096
 

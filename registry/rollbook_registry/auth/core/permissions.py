@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from rollbook.errors import Problem
 from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
 from rollbook_registry.auth.core.identity import Role
-from rollbook_registry.naming.authorship import is_administrator_record
+from rollbook_registry.naming.record_creators import is_administrator_record
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_common.kubernetes.namespace_rules import NamespaceRules
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.naming.authorship import CreatedRecord
+    from rollbook_registry.naming.record_creators import CreatedRecord
 
 _UNRESTRICTED_ROLES = {Role.UNRESTRICTED, Role.OPERATOR}
 

@@ -29,7 +29,7 @@ from rollbook_registry.configs.core.records import (
     VersionKey,
     restore_content,
 )
-from rollbook_registry.configs.core.sizes import measure_entry, measure_record
+from rollbook_registry.configs.core.size_accounting import measure_entry, measure_record
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence

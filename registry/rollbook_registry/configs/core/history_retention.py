@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from rollbook_registry.configs.core.records import HistoryKey
-from rollbook_registry.configs.core.sizes import measure_entry
+from rollbook_registry.configs.core.size_accounting import measure_entry
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping

@@ -12,9 +12,9 @@ from collections import Counter, deque
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
-from rollbook_registry.configs.core.answered_polls import AnsweredPolls
 from rollbook_registry.configs.core.listener import ListenerState
-from rollbook_registry.configs.core.rollouts import Rollouts
+from rollbook_registry.configs.core.returning_long_polls import AnsweredPolls
+from rollbook_registry.configs.core.rollout_time import Rollouts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.auth.core.config_access import READ, WRITE
-from rollbook_registry.configs.content_work import RequestQueue
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey, check_gray_name
 from rollbook_registry.configs.history_reader import HistoryReader
-from rollbook_registry.console.action_pages import Action
+from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
+from rollbook_registry.console.action_form import Action
 from rollbook_registry.console.api_calls import make_config_call
 from rollbook_registry.console.configs.pages import (
     CONFIG_PATH,
@@ -26,12 +26,12 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.console.action_pages import ActionPages
+    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+    from rollbook_registry.console.action_form import ActionPages
     from rollbook_registry.console.api_calls import ApiCall
     from rollbook_registry.console.forms import FormValues
-    from rollbook_registry.console.page import Page, PageRequest
+    from rollbook_registry.console.page_types import Page, PageRequest
     from rollbook_registry.console.views.config_text import DiffLine
 
 _MAX_VERSION_DIGITS = 15

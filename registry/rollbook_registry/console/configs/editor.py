@@ -22,21 +22,21 @@ from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.configs import BETA, CONFIG_TYPES, TAG_PREFIX, guess_config_type, make_config_key
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
 from rollbook_common.configs.syntax import check_syntax
-from rollbook_registry.api.http.configs.requests import split_names
+from rollbook_registry.api.http.configs.parameters_and_etags import split_names
 from rollbook_registry.auth.core.config_access import READ, WRITE
-from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey, check_gray_name
 from rollbook_registry.configs.core.write_request import MAX_NOTE_LENGTH, check_note
 from rollbook_registry.configs.history_reader import HistoryReader
+from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_worker
 from rollbook_registry.console.api_calls import ApiCall, make_config_call
 from rollbook_registry.console.configs.pages import CONFIG_PATH, find_write_refusal, get_config_key
-from rollbook_registry.console.configs.summaries import make_variant_url
+from rollbook_registry.console.configs.search_and_activity import make_variant_url
 from rollbook_registry.console.forms import FormValues, read_form
 from rollbook_registry.console.highlighting import MAX_HIGHLIGHTED_BYTES, highlight_lines
-from rollbook_registry.console.page import Page
+from rollbook_registry.console.page_types import Page
 from rollbook_registry.console.rendering import SECURITY_HEADERS, make_config_url
 from rollbook_registry.console.secret_masking import MASK, guess_format
-from rollbook_registry.console.sessions import FORM_TOKEN_FIELD, get_scheme
+from rollbook_registry.console.sessions_and_csrf import FORM_TOKEN_FIELD, get_scheme
 from rollbook_registry.console.views.config_text import (
     can_be_typed,
     compare_texts,
@@ -49,12 +49,12 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook.parsers.findings import Finding
-    from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.reads_and_watches import ConfigCenter
     from rollbook_registry.console.api_calls import ApiCaller
-    from rollbook_registry.console.page import PageRequest
+    from rollbook_registry.console.page_types import PageRequest
     from rollbook_registry.console.rendering import Renderer
-    from rollbook_registry.console.sessions import BrowserSessions
+    from rollbook_registry.console.sessions_and_csrf import BrowserSessions
     from rollbook_registry.console.views.config_text import DiffLine
 
 MAX_INLINE_CONTENT_BYTES: Final = 32 * 1024

@@ -28,30 +28,30 @@ from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_n
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_common.files.text_files import convert_to_utf8
 from rollbook_common.program.wording import format_count
-from rollbook_registry.api.nacos.http.configs.archives import check_may_import, open_archive, read_upload
-from rollbook_registry.api.nacos.http.configs.exports import describe_gray_releases, pack_configs
+from rollbook_registry.api.nacos.http.configs.zip_exports import describe_gray_releases, pack_configs
+from rollbook_registry.api.nacos.http.configs.zip_uploads import check_may_import, open_archive, read_upload
 from rollbook_registry.auth.core.config_access import WRITE
-from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
 from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.configs.core.write_request import MAX_WRITES, ConfigDetails, check_details
+from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_worker
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.configs.pages import CONFIGS_PATH, reveals_secrets
-from rollbook_registry.console.page import Page
+from rollbook_registry.console.page_types import Page
 from rollbook_registry.console.rendering import make_query_url
 from rollbook_registry.console.secret_masking import guess_format
-from rollbook_registry.console.sessions import FORM_TOKEN_FIELD
+from rollbook_registry.console.sessions_and_csrf import FORM_TOKEN_FIELD
 from rollbook_registry.console.views.config_text import compare_texts
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from rollbook_common.configs.archive import ArchivedConfig, ConfigArchive
-    from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.reads_and_watches import ConfigCenter
     from rollbook_registry.console.api_calls import ApiCaller
-    from rollbook_registry.console.page import PageRequest
+    from rollbook_registry.console.page_types import PageRequest
     from rollbook_registry.console.rendering import Renderer
-    from rollbook_registry.console.sessions import BrowserSessions
+    from rollbook_registry.console.sessions_and_csrf import BrowserSessions
     from rollbook_registry.console.views.config_text import DiffLine
 
 IMPORT_PATH: Final = "/console/import-configs"

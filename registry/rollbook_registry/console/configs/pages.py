@@ -12,9 +12,9 @@ from rollbook.errors import Problem, bad_value
 from rollbook.model.configs import CONFIG_TYPES, check_config_group, check_data_id, make_config_key
 from rollbook.model.identifiers import check_namespace
 from rollbook.patterns import WILDCARD, compile_wildcards
-from rollbook_registry.api.http.configs.requests import split_names
-from rollbook_registry.api.http.configs.versions import ConfigVersionsApi
-from rollbook_registry.api.nacos.http.configs.exports import (
+from rollbook_registry.api.http.configs.history_and_gray_releases import ConfigVersionsApi
+from rollbook_registry.api.http.configs.parameters_and_etags import split_names
+from rollbook_registry.api.nacos.http.configs.zip_exports import (
     ConfigExporter,
     Export,
     describe_gray_releases,
@@ -22,12 +22,12 @@ from rollbook_registry.api.nacos.http.configs.exports import (
 )
 from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES
-from rollbook_registry.configs.content_work import RequestQueue, run_in_worker
 from rollbook_registry.configs.core.records import FORMAL, VersionKey, check_gray_name
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
-from rollbook_registry.configs.unlisted_configs import search_gray_releases
+from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
+from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_worker
 from rollbook_registry.console.api_calls import make_config_call
-from rollbook_registry.console.page import Page
+from rollbook_registry.console.page_types import Page
 from rollbook_registry.console.rendering import SECURITY_HEADERS
 from rollbook_registry.console.secret_masking import guess_format
 from rollbook_registry.console.views.config_text import (
@@ -39,17 +39,17 @@ from rollbook_registry.console.views.config_text import (
 )
 from rollbook_registry.console.views.service_list import PageNumbers, paginate
 from rollbook_registry.runtime.pacing import paced, run_paced, select_paced
-from rollbook_registry.runtime.steps import sort_in_steps
+from rollbook_registry.runtime.pausable_computations import sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.configs.core.records import ConfigRecord
+    from rollbook_registry.configs.reads_and_watches import ConfigCenter
     from rollbook_registry.console.api_calls import ApiCaller
-    from rollbook_registry.console.page import PageRequest
+    from rollbook_registry.console.page_types import PageRequest
     from rollbook_registry.console.rendering import Renderer
 
 CONFIGS_PATH: Final = "/console/configs"

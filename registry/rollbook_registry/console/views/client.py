@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.configs.core.catalog import ConfigCatalog
     from rollbook_registry.configs.core.listener_reports import ConfigClientState
-    from rollbook_registry.discovery.subscriptions.progress import ClientSubscription
+    from rollbook_registry.discovery.subscriptions.subscriber_reports import ClientSubscription
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.replication.client_reports import ClientReport

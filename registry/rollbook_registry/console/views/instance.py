@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.model.identifiers import format_url_host
 from rollbook_registry.console.views.event_texts import group_events
 from rollbook_registry.console.views.publishers import describe_publisher
-from rollbook_registry.naming.authorship import describe_override_creator
 from rollbook_registry.naming.event_history import REMOVAL_REASONS
 from rollbook_registry.naming.explanations import explain_instance
 from rollbook_registry.naming.merge import group_key
+from rollbook_registry.naming.record_creators import describe_override_creator
 
 if TYPE_CHECKING:
     from rollbook.model import EntryRef, Instance

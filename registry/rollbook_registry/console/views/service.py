@@ -10,15 +10,15 @@ from rollbook_registry.console.views.instance import put_decisive_reason_first
 from rollbook_registry.console.views.instance_search import InstanceSearch
 from rollbook_registry.console.views.publishers import describe_publisher
 from rollbook_registry.console.views.service_list import paginate
-from rollbook_registry.console.views.shares import compute_request_shares
 from rollbook_registry.console.views.subscribers import combine_reports
+from rollbook_registry.console.views.traffic_shares import compute_request_shares
 from rollbook_registry.naming.durable_records import instance_ref
 from rollbook_registry.naming.event_history import REMOVAL_REASONS
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.explanations import explain_instance
 from rollbook_registry.naming.merge import group_key
 from rollbook_registry.naming.service_filter import any_service
-from rollbook_registry.runtime.steps import finish_steps
+from rollbook_registry.runtime.pausable_computations import finish_steps
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -29,10 +29,10 @@ if TYPE_CHECKING:
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.publishers import Publisher
     from rollbook_registry.console.views.service_list import PageNumbers
-    from rollbook_registry.console.views.shares import RequestShares
     from rollbook_registry.console.views.subscribers import SubscriberView
+    from rollbook_registry.console.views.traffic_shares import RequestShares
     from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.discovery.subscriptions.progress import SubscriberReport
+    from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.event_history import PastEvent
 

@@ -9,7 +9,7 @@ from rollbook.patterns import compile_wildcards
 from rollbook_registry.configs.core.search import make_name_pattern
 from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.naming.services import Service, ServiceTotals
-from rollbook_registry.runtime.steps import finish_steps, sort_in_steps
+from rollbook_registry.runtime.pausable_computations import finish_steps, sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.durable_records import DurableRecords
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.runtime.steps import Steps
+    from rollbook_registry.runtime.pausable_computations import Steps
 
 SERVICES_PER_PAGE: Final = 50
 

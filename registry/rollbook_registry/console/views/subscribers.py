@@ -6,13 +6,16 @@ import heapq
 from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook_registry.discovery.subscriptions.progress import CallerCount, subscriber_order
+from rollbook_registry.discovery.subscriptions.subscriber_reports import CallerCount, subscriber_order
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.discovery.subscriptions.progress import SubscriberProgress, SubscriberReport
+    from rollbook_registry.discovery.subscriptions.subscriber_reports import (
+        SubscriberProgress,
+        SubscriberReport,
+    )
 
 MAX_SUBSCRIBERS: Final = 50
 MAX_CALLERS: Final = 20

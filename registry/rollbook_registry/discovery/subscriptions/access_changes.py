@@ -8,20 +8,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rollbook_registry.discovery.subscriptions.notices import Notice
-from rollbook_registry.discovery.subscriptions.pattern_work import SUBSCRIPTION_COST
-from rollbook_registry.discovery.subscriptions.subscribers import NO_LIST
+from rollbook_registry.discovery.subscriptions.initial_list_queue import Notice
+from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import SUBSCRIPTION_COST
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import NO_LIST
 from rollbook_registry.naming.service_filter import any_service
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.discovery.subscriptions.notices import NoticeQueue
-    from rollbook_registry.discovery.subscriptions.pattern_work import PatternWork
-    from rollbook_registry.discovery.subscriptions.subscribers import Subscriber
+    from rollbook_registry.discovery.subscriptions.initial_list_queue import NoticeQueue
+    from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import PatternWork
+    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
     from rollbook_registry.discovery.subscriptions.subscription_table import SubscriptionTable
-    from rollbook_registry.runtime.steps import Steps
+    from rollbook_registry.runtime.pausable_computations import Steps
 
 
 class RestrictedSubscribers:

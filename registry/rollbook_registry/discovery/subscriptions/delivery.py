@@ -15,17 +15,17 @@ from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
 from rollbook.model.digest import format_digest
+from rollbook_registry.discovery.subscriptions.initial_list_queue import Notice, make_unsubscribed_frame
 from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION
-from rollbook_registry.discovery.subscriptions.notices import Notice, make_unsubscribed_frame
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from rollbook import protocol
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.discovery.subscriptions.initial_list_queue import NoticeQueue
     from rollbook_registry.discovery.subscriptions.list_frames import ListFrames
-    from rollbook_registry.discovery.subscriptions.notices import NoticeQueue
-    from rollbook_registry.discovery.subscriptions.subscribers import (
+    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import (
         KnownList,
         Subscriber,
         Subscription,

@@ -1,8 +1,8 @@
 """Subscriptions to patterns, which cover every matching service, including services that are created later.
 
 A matching service is **omitted** if the subscriber has reached its subscription limit, and is subscribed once
-there is room again. `pattern_work` spreads the matching over several event loop iterations if there is a lot
-of it, so services and subscribers can come and go at every ``yield`` in this module.
+there is room again. `pattern_cpu_budget` spreads the matching over several event loop iterations if there is
+a lot of it, so services and subscribers can come and go at every ``yield`` in this module.
 """
 
 from __future__ import annotations
@@ -11,10 +11,17 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from rollbook_common.program.wording import format_count
-from rollbook_registry.discovery.subscriptions.notices import Notice
-from rollbook_registry.discovery.subscriptions.pattern_work import SUBSCRIPTION_COST, estimate_match_cost
-from rollbook_registry.discovery.subscriptions.subscribers import NO_LIST, KnownList, subscription_limit_error
-from rollbook_registry.runtime.steps import finish_steps, sort_in_steps
+from rollbook_registry.discovery.subscriptions.initial_list_queue import Notice
+from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import (
+    SUBSCRIPTION_COST,
+    estimate_match_cost,
+)
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import (
+    NO_LIST,
+    KnownList,
+    subscription_limit_error,
+)
+from rollbook_registry.runtime.pausable_computations import finish_steps, sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -23,12 +30,12 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook.patterns import Pattern
     from rollbook_registry.discovery.subscriptions.access_changes import RestrictedSubscribers
-    from rollbook_registry.discovery.subscriptions.notices import NoticeQueue
-    from rollbook_registry.discovery.subscriptions.pattern_work import PatternWork
-    from rollbook_registry.discovery.subscriptions.subscribers import Subscriber
+    from rollbook_registry.discovery.subscriptions.initial_list_queue import NoticeQueue
+    from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import PatternWork
+    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
     from rollbook_registry.discovery.subscriptions.subscription_table import SubscriptionTable
     from rollbook_registry.naming.services import Service
-    from rollbook_registry.runtime.steps import Steps
+    from rollbook_registry.runtime.pausable_computations import Steps
 
 SUBSCRIPTIONS_STARTED_AT_ONCE = 1000
 """The number of subscriptions that a pattern can start before it postpones the rest."""

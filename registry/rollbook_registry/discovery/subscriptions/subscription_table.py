@@ -9,16 +9,16 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from rollbook_registry.discovery.subscriptions.notices import Notice
-from rollbook_registry.discovery.subscriptions.subscribers import Subscription, Topic
+from rollbook_registry.discovery.subscriptions.initial_list_queue import Notice
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscription, Topic
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.discovery.subscriptions.delivery import ListDelivery
-    from rollbook_registry.discovery.subscriptions.notices import NoticeQueue
-    from rollbook_registry.discovery.subscriptions.subscribers import KnownList, Subscriber
+    from rollbook_registry.discovery.subscriptions.initial_list_queue import NoticeQueue
+    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import KnownList, Subscriber
 
 
 class SubscriptionTable:

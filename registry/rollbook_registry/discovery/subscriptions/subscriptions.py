@@ -10,12 +10,15 @@ from typing import TYPE_CHECKING
 
 from rollbook_registry.discovery.subscriptions.access_changes import RestrictedSubscribers
 from rollbook_registry.discovery.subscriptions.delivery import ListDelivery
+from rollbook_registry.discovery.subscriptions.initial_list_queue import NoticeQueue
 from rollbook_registry.discovery.subscriptions.list_frames import ListFrames
-from rollbook_registry.discovery.subscriptions.notices import NoticeQueue
+from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import PatternWork
 from rollbook_registry.discovery.subscriptions.pattern_subscriptions import PatternSubscriptions
-from rollbook_registry.discovery.subscriptions.pattern_work import PatternWork
-from rollbook_registry.discovery.subscriptions.progress import SubscriberReporter
-from rollbook_registry.discovery.subscriptions.subscribers import KnownList, subscription_limit_error
+from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReporter
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import (
+    KnownList,
+    subscription_limit_error,
+)
 from rollbook_registry.discovery.subscriptions.subscription_table import SubscriptionTable
 from rollbook_registry.discovery.subscriptions.version_barriers import VersionBarriers
 from rollbook_registry.naming.durable_records import DEFAULT_SUBSCRIBER_SETTINGS
@@ -24,8 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.discovery.subscriptions.progress import ClientSubscription
-    from rollbook_registry.discovery.subscriptions.subscribers import Subscriber, Subscription
+    from rollbook_registry.discovery.subscriptions.subscriber_reports import ClientSubscription
+    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber, Subscription
     from rollbook_registry.naming.durable_records import SubscriberSettings
     from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
     from rollbook_registry.naming.services import Service

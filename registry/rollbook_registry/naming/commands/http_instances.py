@@ -15,7 +15,7 @@ from rollbook_registry.naming.merge import group_key
 if TYPE_CHECKING:
     from rollbook.model import Entry, EntryRef
     from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.commands.single_entries import SingleEntryCommands
+    from rollbook_registry.naming.commands.registration_fast_path import SingleEntryCommands
     from rollbook_registry.naming.commands.superseded_entries import SupersededEntries
     from rollbook_registry.naming.fencing import EndedPods
     from rollbook_registry.naming.quotas import QuotaChecks

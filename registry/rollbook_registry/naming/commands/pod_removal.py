@@ -13,10 +13,10 @@ if TYPE_CHECKING:
 
     from rollbook.protocol import GonePod
     from rollbook_registry.naming.fencing import EndedPods
+    from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
     from rollbook_registry.naming.state.entry_groups import EntryGroups
     from rollbook_registry.naming.state.entry_table import EntryTable
     from rollbook_registry.naming.state.lease_table import LeaseTable
-    from rollbook_registry.naming.timeouts import ExpiryTimings
 
 
 class PodRemovalCommands:

@@ -27,11 +27,11 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook.model.records import PersistentInstance, ServiceSettings
     from rollbook_registry.naming.durable_records import DurableRecords
+    from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
     from rollbook_registry.naming.state.entry_groups import EntryGroups
     from rollbook_registry.naming.state.entry_table import EntryTable
     from rollbook_registry.naming.state.instance_lists import InstanceLists
     from rollbook_registry.naming.state.lease_table import LeaseTable
-    from rollbook_registry.naming.timeouts import ExpiryTimings
 
 
 class RecordCommands:

@@ -18,16 +18,16 @@ if TYPE_CHECKING:
 
     from rollbook.model import Entry, EntryRef
     from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.commands.operators import OperatorCommands
+    from rollbook_registry.naming.commands.operator_leases import OperatorCommands
     from rollbook_registry.naming.commands.superseded_entries import SupersededEntries
     from rollbook_registry.naming.fencing import EndedPods
+    from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
     from rollbook_registry.naming.quotas import Demand, QuotaChecks
     from rollbook_registry.naming.state.ended_leases import EndedLeases
     from rollbook_registry.naming.state.entry_groups import EntryGroups
     from rollbook_registry.naming.state.entry_table import EntryTable
     from rollbook_registry.naming.state.lease_table import LeaseTable
     from rollbook_registry.naming.state.pending_writes import PendingWrites
-    from rollbook_registry.naming.timeouts import ExpiryTimings
 
 
 class AttachedLease(NamedTuple):

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rollbook.model import EntryRef
-    from rollbook_registry.naming.commands.operators import OperatorCommands
-    from rollbook_registry.naming.commands.single_entries import SingleEntryCommands
+    from rollbook_registry.naming.commands.operator_leases import OperatorCommands
+    from rollbook_registry.naming.commands.registration_fast_path import SingleEntryCommands
     from rollbook_registry.naming.commands.superseded_entries import SupersededEntries
     from rollbook_registry.naming.fencing import EndedPods
     from rollbook_registry.naming.state.entry_groups import EntryGroups

@@ -12,14 +12,14 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.commands.operators import OperatorCommands
+    from rollbook_registry.naming.commands.operator_leases import OperatorCommands
     from rollbook_registry.naming.commands.pod_removal import PodRemovalCommands
-    from rollbook_registry.naming.commands.single_entries import SingleEntryCommands
+    from rollbook_registry.naming.commands.registration_fast_path import SingleEntryCommands
     from rollbook_registry.naming.fencing import EndedPods
+    from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
     from rollbook_registry.naming.state.entry_table import EntryTable
     from rollbook_registry.naming.state.lease_table import LeaseTable
     from rollbook_registry.naming.state.pending_writes import PendingWrites
-    from rollbook_registry.naming.timeouts import ExpiryTimings
 
 
 class RestoreCommands:

@@ -13,10 +13,10 @@ if TYPE_CHECKING:
     from rollbook.model import Instance
     from rollbook.model.identifiers import InstanceKey, ServiceKey
     from rollbook_registry.naming.durable_records import DurableRecords
+    from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
     from rollbook_registry.naming.merge import GroupKey, ListedInstances
     from rollbook_registry.naming.services import ServiceIndex
     from rollbook_registry.naming.state.entry_groups import EntryGroups
-    from rollbook_registry.naming.timeouts import ExpiryTimings
 
 _get_key: Callable[[Instance], InstanceKey] = attrgetter("key")
 

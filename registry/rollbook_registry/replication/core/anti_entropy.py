@@ -6,7 +6,7 @@ the missing writes. Only one pull per peer is outstanding at a time, and request
 message can safely be lost.
 
 Copies that are at the right position but have the wrong content are detected by
-:mod:`~rollbook_registry.replication.core.comparison`.
+:mod:`~rollbook_registry.replication.core.divergence_repair`.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import LeaseId
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.leases import LeaseWrite
-    from rollbook_registry.replication.core.distro_config import DistroConfig
+    from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
     from rollbook_registry.replication.core.membership import Membership, ReplicaPeer
     from rollbook_registry.replication.core.outbox import Outbox
 

@@ -15,7 +15,7 @@ from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import ServiceKey
 from rollbook_common.api.rejections import Rejection, RejectionReport
 from rollbook_registry.configs.core.listener_reports import ListeningReport
-from rollbook_registry.discovery.subscriptions.progress import SubscriberReport
+from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
 from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.core.messages import (
     ClientAnswer,

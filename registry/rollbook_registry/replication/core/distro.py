@@ -14,8 +14,9 @@ from rollbook_registry.replication.core.anti_entropy import AntiEntropy
 from rollbook_registry.replication.core.barriers import ReplicaBarriers
 from rollbook_registry.replication.core.bootstrap import Bootstrap, Readiness, ReadinessReason
 from rollbook_registry.replication.core.client_queries import ClientQueries
-from rollbook_registry.replication.core.comparison import ContentComparison
+from rollbook_registry.replication.core.divergence_repair import ContentComparison
 from rollbook_registry.replication.core.heartbeat_forwarding import HeartbeatForwarder
+from rollbook_registry.replication.core.lost_replicas import OrphanedLeases
 from rollbook_registry.replication.core.membership import Membership
 from rollbook_registry.replication.core.messages import (
     MERGE_RULES_VERSION,
@@ -45,7 +46,6 @@ from rollbook_registry.replication.core.messages import (
     SubscribersAnswer,
     SubscribersRequest,
 )
-from rollbook_registry.replication.core.orphans import OrphanedLeases
 from rollbook_registry.replication.core.outbox import ClusterEvent, Outbox
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.leases import LeaseWrite, PodRecord
     from rollbook_registry.replication.core.bootstrap import SavedReplicaState
-    from rollbook_registry.replication.core.distro_config import DistroConfig
+    from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
     from rollbook_registry.replication.core.membership import ReplicaPeer
     from rollbook_registry.replication.core.messages import AnyPeerMessage
 

@@ -18,9 +18,9 @@ from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook.model.unknown_fields import TolerantDecoder
 from rollbook_common.api.rejections import RejectionReport
 from rollbook_registry.configs.core.listener_reports import ListeningReport
-from rollbook_registry.discovery.subscriptions.progress import SubscriberReport
+from rollbook_registry.discovery.outage_detection import OutageState
+from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
 from rollbook_registry.naming.leases import LeaseWrite, PodRecord
-from rollbook_registry.naming.outages import OutageState
 from rollbook_registry.replication.client_reports import ClientReport
 
 PROTOCOL_VERSION: Final = 1

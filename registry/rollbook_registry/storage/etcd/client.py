@@ -19,12 +19,12 @@ import structlog
 
 from rollbook_registry.storage.core.interface import StoreOutcome
 from rollbook_registry.storage.etcd.core import json_codec
-from rollbook_registry.storage.etcd.core.access import EtcdTlsContext
+from rollbook_registry.storage.etcd.core.connection_settings import EtcdTlsContext
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
-    from rollbook_registry.storage.etcd.core.access import EtcdAccess, EtcdEndpoints
+    from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess, EtcdEndpoints
 
 log = structlog.get_logger("rollbook.registry")
 

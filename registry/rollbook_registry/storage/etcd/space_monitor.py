@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from rollbook_registry.storage.core.interface import KeyChange
     from rollbook_registry.storage.etcd.client import EtcdClient
     from rollbook_registry.storage.etcd.core.space_planner import SpaceAction, SpaceSurvey
-    from rollbook_registry.storage.health import StoreHealth
+    from rollbook_registry.storage.failure_recovery import StoreHealth
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -34,13 +34,13 @@ from rollbook_registry.storage.core.interface import (
 from rollbook_registry.storage.etcd.client import EtcdClient, EtcdError, WriteProgress
 from rollbook_registry.storage.etcd.committer import EtcdCommitter
 from rollbook_registry.storage.etcd.core import json_codec
-from rollbook_registry.storage.etcd.core.access import EtcdEndpoints
+from rollbook_registry.storage.etcd.core.connection_settings import EtcdEndpoints
+from rollbook_registry.storage.etcd.linearizable_reads import ReadConfirmer
 from rollbook_registry.storage.etcd.loader import WatchCallbacks
 from rollbook_registry.storage.etcd.local_copy import EtcdCopy
-from rollbook_registry.storage.etcd.read_confirmation import ReadConfirmer
 from rollbook_registry.storage.etcd.space_monitor import SpaceMonitor
 from rollbook_registry.storage.etcd.watcher import COPY_WAIT, EtcdWatcher
-from rollbook_registry.storage.health import StoreHealth
+from rollbook_registry.storage.failure_recovery import StoreHealth
 from rollbook_registry.storage.sqlite.store import check_records_moved
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from rollbook_common.api.store_failures import EtcdSpace
-    from rollbook_registry.storage.etcd.core.access import EtcdAccess
+    from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess
     from rollbook_registry.storage.etcd.space_monitor import SpacePolicy
 
 log = structlog.get_logger("rollbook.registry")

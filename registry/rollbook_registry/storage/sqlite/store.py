@@ -30,7 +30,7 @@ from rollbook_registry.storage.core.interface import (
     StoreOutcome,
     check_batch,
 )
-from rollbook_registry.storage.health import StoreHealth
+from rollbook_registry.storage.failure_recovery import StoreHealth
 from rollbook_registry.storage.sqlite.database import (
     JobResult,
     PageJob,

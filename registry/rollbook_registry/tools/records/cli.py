@@ -31,19 +31,19 @@ from rollbook_registry.storage.core.interface import (
     StoreState,
 )
 from rollbook_registry.storage.etcd.local_copy import ORIGIN_KEY
-from rollbook_registry.storage.location_checks import find_other_place
 from rollbook_registry.storage.move_state import (
     describe_etcd,
     digest_value,
     read_marker,
     remove_marker,
 )
-from rollbook_registry.storage.selection import make_etcd_store_without_copy
 from rollbook_registry.storage.settings import StorageSettings
 from rollbook_registry.storage.sqlite.local_socket import SocketStore, store_socket_path
 from rollbook_registry.storage.sqlite.store import MOVED_SUFFIX, RECORDS_FILE, SqliteStore
+from rollbook_registry.storage.store_factory import make_etcd_store_without_copy
+from rollbook_registry.storage.wrong_store_guard import find_other_place
 from rollbook_registry.tools.records.digests import IndexedStore, find_equivalent_keys, list_differing_keys
-from rollbook_registry.tools.records.export import ExportEncoder, plan_import
+from rollbook_registry.tools.records.export_format import ExportEncoder, plan_import
 from rollbook_registry.tools.records.import_input import ImportInput
 from rollbook_registry.tools.records.move import Mover, check_copy_complete
 
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 
     from rollbook_registry.storage.core.interface import RecordStore
-    from rollbook_registry.tools.records.export import ImportPlan
+    from rollbook_registry.tools.records.export_format import ImportPlan
     from rollbook_registry.tools.records.move_plan import Side
 
 ETCD_PLACE: Final = "etcd"

@@ -21,7 +21,7 @@ from rollbook.errors import Problem
 from rollbook_registry.storage.disk_space import advise_on_space, format_mib, measure_room
 from rollbook_registry.storage.move_state import digest_value
 from rollbook_registry.tools.records.digests import make_changed_problem
-from rollbook_registry.tools.records.export import ExportReader
+from rollbook_registry.tools.records.export_format import ExportReader
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping

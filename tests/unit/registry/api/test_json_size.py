@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from rollbook.errors import Problem
 from rollbook_registry.api import json_size
-from rollbook_registry.runtime.steps import finish_steps
+from rollbook_registry.runtime.pausable_computations import finish_steps
 
 
 def check(value, max_values=json_size.MAX_JSON_VALUES):

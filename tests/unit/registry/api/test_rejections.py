@@ -23,7 +23,7 @@ from tests.support.registry.replicas import replicas
 from rollbook import protocol
 from rollbook.errors import Problem, bad_value
 from rollbook_cli.commands import main
-from rollbook_registry.api.rejections import FORGET_AFTER, SETTINGS, RejectionLog
+from rollbook_registry.api.rejected_clients import FORGET_AFTER, SETTINGS, RejectionLog
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.api_server_client import ApiServerClient
 

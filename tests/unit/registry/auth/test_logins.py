@@ -18,8 +18,8 @@ from tests.support.registry.logins import CHEAP, HERE, SECRET, Rig
 from tests.support.registry.servers import starter
 
 from rollbook.errors import Problem
-from rollbook_registry.auth import logins
-from rollbook_registry.auth.core import passwords
+from rollbook_registry.auth import users_and_logins
+from rollbook_registry.auth.core import password_rules
 from rollbook_registry.auth.core.identity import (
     ANONYMOUS_CLIENT,
     ANONYMOUS_NACOS_CLIENT,
@@ -77,13 +77,13 @@ def no(rig, token) -> Problem:
 def hashes(monkeypatch):
     """With what passwords are compared, at which cost."""
     compared = []
-    real = passwords.compare_password_hash
+    real = password_rules.compare_password_hash
 
     def matches(password, known):
         compared.append((password, (known.n, known.r, known.p)))
         return real(password, known)
 
-    monkeypatch.setattr(passwords, "compare_password_hash", matches)
+    monkeypatch.setattr(password_rules, "compare_password_hash", matches)
     return compared
 
 
@@ -199,7 +199,7 @@ class Slow:
 @pytest.fixture
 async def slow(monkeypatch):
     slow = Slow()
-    monkeypatch.setattr(passwords, "compare_password_hash", slow.matches)
+    monkeypatch.setattr(password_rules, "compare_password_hash", slow.matches)
     yield slow
     slow.end()
 
@@ -242,7 +242,7 @@ async def proven(start, monkeypatch):
     await rig.enroll("ann")
     await rig.prove()
     slow = Slow()
-    monkeypatch.setattr(passwords, "compare_password_hash", slow.matches)
+    monkeypatch.setattr(password_rules, "compare_password_hash", slow.matches)
     yield rig, slow
     slow.end()
 
@@ -435,7 +435,7 @@ async def test_a_token_is_verified_once_and_then_cached(rig, monkeypatch):
 
 
 async def test_the_token_cache_is_limited(rig, monkeypatch):
-    monkeypatch.setattr(logins, "TOKEN_CACHE_SIZE", 3)
+    monkeypatch.setattr(users_and_logins, "TOKEN_CACHE_SIZE", 3)
     for n in range(5):
         rig.wall += n
         rig.logins.authenticate_token((await rig.login()).access_token)
@@ -490,7 +490,7 @@ async def test_forged_tokens_are_refused(rig):
     claims = jwt.decode(token, options={"verify_signature": False})
     head, payload, signature = token.split(".")
     nobodys = jwt.encode(claims, "k" * 32, algorithm="HS256")
-    secret = rig.records.signing_keys[logins.SIGNING_KEY_NAME].secret
+    secret = rig.records.signing_keys[users_and_logins.SIGNING_KEY_NAME].secret
     made_up = [
         nobodys,
         _unsigned(claims),
@@ -506,7 +506,7 @@ async def test_forged_tokens_are_refused(rig):
         "\u00fc.\u00fc.\u00fc",
         "a.b.c",
         "x" * 100_000,
-        logins.PLACEHOLDER_TOKEN,
+        users_and_logins.PLACEHOLDER_TOKEN,
     ]
     for one in made_up:
         problem = no(rig, one)
@@ -562,9 +562,9 @@ async def test_concurrent_first_logins_share_one_key(rig):
 
 async def test_a_key_created_by_another_replica_meanwhile_is_used(rig, monkeypatch):
     other = SigningKey(secret=b"o" * 32)
-    await rig.record_service.write_records(SigningKeyChange(logins.SIGNING_KEY_NAME, other))
+    await rig.record_service.write_records(SigningKeyChange(users_and_logins.SIGNING_KEY_NAME, other))
     # The store has it, but this replica has not received it yet.
-    del rig.records.signing_keys[logins.SIGNING_KEY_NAME]
+    del rig.records.signing_keys[users_and_logins.SIGNING_KEY_NAME]
     token = (await rig.login()).access_token
     assert (
         jwt.decode(token, other.secret, algorithms=["HS256"], options={"verify_exp": False})["sub"] == "ann"
@@ -574,7 +574,7 @@ async def test_a_key_created_by_another_replica_meanwhile_is_used(rig, monkeypat
 async def test_deleting_the_key_invalidates_all_tokens(rig):
     token = (await rig.login()).access_token
     rig.logins.authenticate_token(token)
-    await rig.record_service.write_records(SigningKeyChange(logins.SIGNING_KEY_NAME, None))
+    await rig.record_service.write_records(SigningKeyChange(users_and_logins.SIGNING_KEY_NAME, None))
     assert no(rig, token).code == "unauthenticated"
     rig.logins.authenticate_token((await rig.login()).access_token)
     assert no(rig, token).code == "unauthenticated"
@@ -759,7 +759,9 @@ async def test_users_are_listed_by_name_and_pattern_without_hashes(rig):
     assert names("*n*") == ["a.n", "an", "ann", "anna"]
     assert names("a.n") == ["a.n"]
     assert names("[a]*") == []
-    assert rig.logins.list_users(by=ROOT, like="root") == [logins.ListedUser("root", global_admin=True)]
+    assert rig.logins.list_users(by=ROOT, like="root") == [
+        users_and_logins.ListedUser("root", global_admin=True)
+    ]
 
 
 async def test_every_pattern_is_matched_quickly(rig):
@@ -806,7 +808,7 @@ async def test_an_unacceptable_value_names_its_field(rig):
 
 
 async def test_the_number_of_users_is_limited(rig, monkeypatch):
-    monkeypatch.setattr(logins, "MAX_USERS", 2)
+    monkeypatch.setattr(users_and_logins, "MAX_USERS", 2)
     assert (await refusal(rig.logins.create_user("bob", SECRET, by=ROOT))).code == "limit_reached"
 
 
@@ -857,11 +859,11 @@ async def test_unrestricted_clients_may_manage_users(rig):
 
 async def test_without_logins_all_clients_are_equal(start, hashes):
     rig = await start(login_required=False)
-    for token in ("", "whatever", logins.PLACEHOLDER_TOKEN):
+    for token in ("", "whatever", users_and_logins.PLACEHOLDER_TOKEN):
         user = rig.logins.authenticate_token(token)
         assert user[:3] == ("", False, ANONYMOUS_NACOS_CLIENT)
     login = await rig.login("whoever", "whatever")
-    assert login == (logins.PLACEHOLDER_TOKEN, 18000, False, "whoever")
+    assert login == (users_and_logins.PLACEHOLDER_TOKEN, 18000, False, "whoever")
     assert hashes == []
     rig.logins.authenticate_token(login.access_token)
 
@@ -885,7 +887,7 @@ async def registries(tmp_path):
 
 async def test_logins_are_not_required_by_default(registries):
     registry = await registries()
-    assert registry.server.logins.authenticate_token("") == logins.ANONYMOUS_NACOS_USER
+    assert registry.server.logins.authenticate_token("") == users_and_logins.ANONYMOUS_NACOS_USER
 
 
 async def test_a_registry_applies_its_settings(registries, tmp_path):

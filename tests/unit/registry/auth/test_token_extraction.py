@@ -6,7 +6,7 @@ import pytest
 from multidict import CIMultiDict
 
 from rollbook.errors import Problem
-from rollbook_registry.auth.core.token_extraction import (
+from rollbook_registry.auth.core.nacos_token_extraction import (
     extract_access_token,
     format_nacos_auth_error,
     make_invalid_token_error,

@@ -8,8 +8,8 @@ import json
 import pytest
 
 from rollbook.errors import Problem
-from rollbook_registry.auth.core import passwords
-from rollbook_registry.auth.core.passwords import ScryptCost
+from rollbook_registry.auth.core import password_rules
+from rollbook_registry.auth.core.password_rules import ScryptCost
 from rollbook_registry.auth.core.user_records import (
     MAX_USERNAME_LENGTH,
     ScryptHash,
@@ -25,7 +25,7 @@ from rollbook_registry.storage.core.record_kind import UnreadableReason
 
 CHEAP = ScryptCost(2, 1, 1)
 PASSWORD = "correct horse"
-HASH = passwords.compute_password_hash(PASSWORD.encode(), salt=b"s" * 16, cost=CHEAP)
+HASH = password_rules.compute_password_hash(PASSWORD.encode(), salt=b"s" * 16, cost=CHEAP)
 USER = User(password=HASH, series="one", admin=True)
 KEY = SigningKey(secret=b"k" * 32)
 
@@ -34,35 +34,40 @@ KEY = SigningKey(secret=b"k" * 32)
 
 
 def test_a_password_matches_only_its_own_hash():
-    assert passwords.compare_password_hash(PASSWORD.encode(), HASH)
-    assert not passwords.compare_password_hash(b"correct horse ", HASH)
-    assert not passwords.compare_password_hash(b"", HASH)
+    assert password_rules.compare_password_hash(PASSWORD.encode(), HASH)
+    assert not password_rules.compare_password_hash(b"correct horse ", HASH)
+    assert not password_rules.compare_password_hash(b"", HASH)
 
 
 def test_hashes_are_those_of_the_rfc():
     # RFC 7914, section 12, the second vector, of which the first 32 of 64 bytes are all that we keep.
-    made = passwords.compute_password_hash(b"password", salt=b"NaCl", cost=ScryptCost(1024, 8, 16))
+    made = password_rules.compute_password_hash(b"password", salt=b"NaCl", cost=ScryptCost(1024, 8, 16))
     assert made.hash.hex() == "fdbabe1c9d3472007856e7190d01e9fe7c6ad7cbc8237830e77376634b373162"
 
 
 def test_a_hash_is_verified_with_the_parameters_of_its_record():
-    old = passwords.compute_password_hash(PASSWORD.encode(), salt=b"another!", cost=ScryptCost(4, 2, 3))
+    old = password_rules.compute_password_hash(PASSWORD.encode(), salt=b"another!", cost=ScryptCost(4, 2, 3))
     assert (old.n, old.r, old.p) == (4, 2, 3)
-    assert passwords.compare_password_hash(PASSWORD.encode(), old)
+    assert password_rules.compare_password_hash(PASSWORD.encode(), old)
 
 
 def test_equal_passwords_have_different_hashes():
-    assert passwords.compute_password_hash(PASSWORD.encode(), salt=b"t" * 16, cost=CHEAP).hash != HASH.hash
+    assert (
+        password_rules.compute_password_hash(PASSWORD.encode(), salt=b"t" * 16, cost=CHEAP).hash != HASH.hash
+    )
 
 
 def test_the_default_cost_is_recommended_and_allowed_in_records():
-    assert passwords.SCRYPT_COST == (2**14, 8, 5)
-    RECORD_CODEC.encode_record(UserChange("ann", User(password=passwords.make_dummy_hash(), series="x")))
+    assert password_rules.SCRYPT_COST == (2**14, 8, 5)
+    RECORD_CODEC.encode_record(UserChange("ann", User(password=password_rules.make_dummy_hash(), series="x")))
 
 
 def test_the_password_of_an_unknown_user_takes_the_default_cost():
-    dummy = passwords.make_dummy_hash()
-    assert (dummy.n, dummy.r, dummy.p, len(dummy.hash)) == (*passwords.SCRYPT_COST, passwords.HASH_BYTES)
+    dummy = password_rules.make_dummy_hash()
+    assert (dummy.n, dummy.r, dummy.p, len(dummy.hash)) == (
+        *password_rules.SCRYPT_COST,
+        password_rules.HASH_BYTES,
+    )
 
 
 @pytest.mark.parametrize(
@@ -77,11 +82,11 @@ def test_the_password_of_an_unknown_user_takes_the_default_cost():
 )
 def test_equivalent_unicode_forms_are_one_password(typed, same):
     assert typed != same
-    assert passwords.check_new_password(typed) == passwords.normalize_password(same)
+    assert password_rules.check_new_password(typed) == password_rules.normalize_password(same)
 
 
 def test_letters_that_only_look_alike_are_different():
-    assert passwords.normalize_password("p\u0430ssword") != passwords.normalize_password("password")
+    assert password_rules.normalize_password("p\u0430ssword") != password_rules.normalize_password("password")
 
 
 @pytest.mark.parametrize(
@@ -99,7 +104,7 @@ def test_letters_that_only_look_alike_are_different():
 )
 def test_an_unacceptable_password_is_refused_without_being_shown(password, why):
     with pytest.raises(Problem) as refused:
-        passwords.check_new_password(password, "newPassword")
+        password_rules.check_new_password(password, "newPassword")
     problem = refused.value
     assert (problem.code, problem.field) == ("bad_value", "newPassword")
     assert why in problem.detail
@@ -109,7 +114,7 @@ def test_an_unacceptable_password_is_refused_without_being_shown(password, why):
 
 @pytest.mark.parametrize("password", ["x" * 8, "x" * 1024, "\u00fc" * 512, "\U0001f511" * 8, "with spaces "])
 def test_acceptable_passwords(password):
-    assert passwords.check_new_password(password) == password.encode()
+    assert password_rules.check_new_password(password) == password.encode()
 
 
 # --- names ----------------------------------------------------------------------------------------------

@@ -13,9 +13,9 @@ from tests.support.registry.servers import until
 
 from rollbook import protocol
 from rollbook.model.configs import compute_md5, make_config_key
-from rollbook_registry.configs.core.answered_polls import RETURN_TIME
 from rollbook_registry.configs.core.catalog import ConfigCatalog
 from rollbook_registry.configs.core.listener import ConfigListener
+from rollbook_registry.configs.core.returning_long_polls import RETURN_TIME
 from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
 
 APP = "/configs/app.yaml"

@@ -12,7 +12,7 @@ from tests.support.configs.config_center import ALICE, KEY
 from tests.support.console.html_client import visitor
 
 from rollbook_cli.commands import main
-from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
+from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id
 from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.configs.core.write_request import ConfigDetails, get_details
 

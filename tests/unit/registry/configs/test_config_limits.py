@@ -12,7 +12,7 @@ from tests.support.registry.peak_memory import make_content
 
 from rollbook.errors import Problem
 from rollbook_registry.configs.core.records import BETA, ConfigText, GrayRule, pack_content
-from rollbook_registry.configs.core.sizes import RECORD_BYTES
+from rollbook_registry.configs.core.size_accounting import RECORD_BYTES
 from rollbook_registry.configs.core.write_request import ConfigDetails, ConfigWrite
 
 KEYS = [KEY._replace(data_id=f"{number}.txt") for number in range(30)]

@@ -18,8 +18,8 @@ from tests.support.registry.logins import SECRET, start_with_users
 from yarl import URL
 
 from rollbook.model.configs import make_config_key
-from rollbook_registry.api.nacos.http.configs import archives
-from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
+from rollbook_registry.api.nacos.http.configs import zip_uploads
+from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id
 from rollbook_registry.configs.core.records import GrayRule
 from rollbook_registry.configs.core.write_request import ConfigDetails
 from rollbook_registry.console.configs import imports
@@ -135,9 +135,9 @@ async def test_an_export_names_the_import_limit_that_it_exceeds(registry, monkey
     _, headers, small = await send(registry, path)
     assert "Rollbook-Warning" not in headers
     monkeypatch.setattr(
-        archives, "MAX_ARCHIVE_BYTES", len(small) + (500 if limit == "MAX_INDEX_BYTES" else 9999)
+        zip_uploads, "MAX_ARCHIVE_BYTES", len(small) + (500 if limit == "MAX_INDEX_BYTES" else 9999)
     )
-    monkeypatch.setattr(archives, limit, value)
+    monkeypatch.setattr(zip_uploads, limit, value)
     status, headers, data = await send(registry, path)
     archive = zipfile.ZipFile(io.BytesIO(data))
     assert (status, archive.testzip(), archive.namelist()[:3]) == (200, None, ["G/c0", "G/c1", "G/c2"])
@@ -168,7 +168,7 @@ async def test_an_export_warns_about_corrupted_configurations(registry, path):
 
 async def test_metadata_can_use_the_memory_that_a_small_upload_leaves(registry, monkeypatch):
     await publish(registry, "a", details=ConfigDetails(schema="x" * 30_000))
-    monkeypatch.setattr(archives, "MAX_INDEX_BYTES", 2000)
+    monkeypatch.setattr(zip_uploads, "MAX_INDEX_BYTES", 2000)
     _, headers, data = await send(registry, EXPORTS[1])
     _, result = await upload_zip(registry, data, "/v1/cs/configs?import=true&namespace=copy")
     assert (result["data"]["succCount"], "Rollbook-Warning" in headers) == (1, False)

@@ -15,7 +15,7 @@ from tests.support.configs.config_center import ALICE, KEY, RecordingListener, o
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
 from rollbook.model.limits import MAX_CONFIG_BYTES
-from rollbook_registry.api.http.configs.requests import make_config_reply
+from rollbook_registry.api.http.configs.parameters_and_etags import make_config_reply
 from rollbook_registry.configs.core import history_retention
 from rollbook_registry.configs.core.gray_releases import ConfigClient
 from rollbook_registry.configs.core.history_retention import MIN_HISTORY_AGE

@@ -21,10 +21,10 @@ from rollbook.model.configs import compute_md5
 from rollbook_cli.commands import main
 from rollbook_common.api.config_delivery import MAX_REASON_LENGTH
 from rollbook_registry.api.http.configs import clients
-from rollbook_registry.api.sessions.core.configs import ConfigServices, SessionConfigs
+from rollbook_registry.api.sessions.core.config_subscriptions import ConfigServices, SessionConfigs
 from rollbook_registry.auth.core.identity import ClientIdentity, Role
-from rollbook_registry.configs.core import deliveries
-from rollbook_registry.configs.core.deliveries import LATE_AFTER, Deliveries
+from rollbook_registry.configs.core import delivery_status
+from rollbook_registry.configs.core.delivery_status import LATE_AFTER, Deliveries
 from rollbook_registry.configs.core.listener import FileStatus
 from rollbook_registry.configs.core.write_request import Author
 from rollbook_sidecar.configs.atomic_directory import ConfigDirectory
@@ -248,7 +248,7 @@ async def test_a_client_can_neither_report_for_other_pods_nor_list_them(
 
 
 def test_a_pending_reload_becomes_a_problem_only_when_it_is_late(monkeypatch):
-    monkeypatch.setattr(deliveries, "MAX_LISTED_PROBLEMS", 2)
+    monkeypatch.setattr(delivery_status, "MAX_LISTED_PROBLEMS", 2)
     now = 0.0
     tracked = Deliveries(lambda: now)
     for now in (0.0, LATE_AFTER - 1):  # noqa: B007  # the clock reads it

@@ -16,7 +16,7 @@ import pytest
 from tests.support.configs.config_center import ALICE
 
 from rollbook.model.configs import make_config_key
-from rollbook_registry.api.nacos.http.configs import exports
+from rollbook_registry.api.nacos.http.configs import zip_exports
 
 NACOS = "/nacos/v1/cs/configs?exportV2=true"
 CONSOLE = "/console/configs/export?namespace=public"
@@ -74,7 +74,7 @@ async def test_memory_does_not_grow_with_the_size_of_an_export(download):
 
 
 async def test_a_download_that_holds_too_much_outdated_content_fails_visibly(registry, download, monkeypatch):
-    monkeypatch.setattr(exports, "MAX_OUTDATED_BYTES", 3_000_000)
+    monkeypatch.setattr(zip_exports, "MAX_OUTDATED_BYTES", 3_000_000)
     stalled = await download(NACOS)
     await publish(registry, range(COUNT - 4, COUNT), b"new")
     with pytest.raises(aiohttp.ClientPayloadError):
@@ -82,13 +82,13 @@ async def test_a_download_that_holds_too_much_outdated_content_fails_visibly(reg
 
 
 async def test_an_export_that_is_canceled_before_it_starts_gets_an_error(registry, download, monkeypatch):
-    describe_omissions = exports.describe_omissions
+    describe_omissions = zip_exports.describe_omissions
 
     async def change_after_selection(*arguments):
         await publish(registry, range(4), b"new")
         return await describe_omissions(*arguments)
 
-    monkeypatch.setattr(exports, "MAX_OUTDATED_BYTES", 3_000_000)
+    monkeypatch.setattr(zip_exports, "MAX_OUTDATED_BYTES", 3_000_000)
     monkeypatch.setattr("rollbook_registry.console.configs.pages.describe_omissions", change_after_selection)
     response = await download(CONSOLE)
     assert (response.status, "3000000 bytes of configurations changed" in await response.text()) == (
@@ -98,7 +98,7 @@ async def test_an_export_that_is_canceled_before_it_starts_gets_an_error(registr
 
 
 async def test_the_slowest_download_makes_room_for_a_new_one(download, monkeypatch):
-    monkeypatch.setattr(exports, "MAX_WORKING_BYTES", 2_000_000)
+    monkeypatch.setattr(zip_exports, "MAX_WORKING_BYTES", 2_000_000)
     slowest, slow = await download(NACOS), await download(CONSOLE)
     assert await read_contents(await download(f"{NACOS}&dataId=00")) == [CONTENT]
     with pytest.raises(aiohttp.ClientPayloadError):
@@ -116,4 +116,4 @@ async def test_abandoned_downloads_and_head_requests_release_their_selection(reg
     async with asyncio.timeout(20):
         while listeners != before:  # The end of a request has no event to await.
             await asyncio.sleep(0.01)
-    assert not exports._DOWNLOADS
+    assert not zip_exports._DOWNLOADS

@@ -9,8 +9,12 @@ from tests.support.configs.config_center import ALICE, KEY, open_config_center
 
 from rollbook.errors import Problem
 from rollbook_registry.configs import history_reader
-from rollbook_registry.configs.content_work import MAX_PENDING_REQUESTS, MAX_RUNNING_REQUESTS, RequestQueue
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey
+from rollbook_registry.configs.parse_and_diff_queue import (
+    MAX_PENDING_REQUESTS,
+    MAX_RUNNING_REQUESTS,
+    RequestQueue,
+)
 
 
 @pytest.fixture

@@ -21,8 +21,8 @@ from tests.support.registry.servers import until
 
 from rollbook.model.configs import make_config_key
 from rollbook_common.configs.archive import ArchivedConfig, write_config_archive
-from rollbook_registry.api.nacos.http.configs import listeners as config_listeners
-from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
+from rollbook_registry.api.nacos.http.configs import long_polling
+from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id
 
 ANSWERS = Path(__file__).parents[3] / "fixtures" / "nacos-config-answers.txt"
 
@@ -172,8 +172,8 @@ def find_differences(sample, answer):
 
 async def test_answers_are_those_of_a_real_nacos(start, monkeypatch):
     # The poll that ends without a change says 10 s.
-    monkeypatch.setattr(config_listeners, "MIN_POLL_TIME", 0.1)
-    monkeypatch.setattr(config_listeners, "RESPONSE_TIME", 9.9)
+    monkeypatch.setattr(long_polling, "MIN_POLL_TIME", 0.1)
+    monkeypatch.setattr(long_polling, "RESPONSE_TIME", 9.9)
     registry = await start()
     url = f"{registry.url}/nacos/v1/cs"
     ids = {SAMPLE_HISTORY_ID: ""}

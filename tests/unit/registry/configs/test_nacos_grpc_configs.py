@@ -13,10 +13,10 @@ from tests.support.registry.servers import until
 
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_common.nacos.payload import Payload, encode_payload
-from rollbook_registry.api.nacos.grpc import config_listener
+from rollbook_registry.api.nacos.grpc import config_pushes
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord
-from rollbook_registry.auth.password_check import PasswordHasher
+from rollbook_registry.auth.password_verification import PasswordHasher
 from rollbook_registry.configs.core.gray_releases import ANY_CLIENT
 from rollbook_registry.configs.core.write_request import Author, ConfigDetails
 from rollbook_registry.storage.core.interface import KeyChange
@@ -259,7 +259,7 @@ async def test_client_that_has_stopped_to_listen_keeps_its_connection(registry, 
     await client.publish("a")
     await client.hear("ConfigChangeNotifyRequest")
     with monkeypatch.context() as patch:
-        patch.setattr(config_listener, "PUSH_TIMEOUT", 0.0)
+        patch.setattr(config_pushes, "PUSH_TIMEOUT", 0.0)
         registry.server.nacos_grpc.check_silent_clients()
     assert subscriptions.count == 1
     await client.publish("b")
@@ -291,7 +291,7 @@ async def test_a_push_that_the_client_acknowledges_but_loses_is_repeated(registr
 async def test_repeated_pushes_back_off_and_end_when_the_client_catches_up(registry, connect, ending):
     await (await connect()).publish("a")
     now, pushed_at = 0.0, []
-    listener = config_listener.GrpcConfigListener(
+    listener = config_pushes.GrpcConfigListener(
         registry.server.configs, ANY_CLIENT, send=lambda _: pushed_at.append(now), clock=lambda: now
     )
     md5 = compute_md5(b"a")
@@ -310,11 +310,11 @@ async def test_repeated_pushes_back_off_and_end_when_the_client_catches_up(regis
 
 async def test_many_changes_at_once_are_pushed_in_portions(connect):
     client = await connect()
-    ids = [f"c{n}" for n in range(config_listener.MAX_PUSHES + 20)]
+    ids = [f"c{n}" for n in range(config_pushes.MAX_PUSHES + 20)]
     contexts = [{"dataId": id_, "group": "G", "tenant": "", "md5": ""} for id_ in ids]
     await client.ask("ConfigBatchListenRequest", listen=True, configListenContexts=contexts)
     await asyncio.gather(*(client.publish("x", data_id=id_) for id_ in ids))
-    seen = [(await client.hear_change(acknowledge=None))["dataId"] for _ in range(config_listener.MAX_PUSHES)]
+    seen = [(await client.hear_change(acknowledge=None))["dataId"] for _ in range(config_pushes.MAX_PUSHES)]
     for id_ in seen[:20]:
         await client.listen(compute_md5(b"x"), data_id=id_)
     seen += [(await client.hear_change())["dataId"] for _ in range(20)]

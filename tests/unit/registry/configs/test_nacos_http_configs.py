@@ -17,10 +17,9 @@ from tests.support.registry.servers import until
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook.model.limits import MAX_CONFIG_BYTES
-from rollbook_registry.api.nacos.http.configs import archives
-from rollbook_registry.api.nacos.http.configs import transfer as config_transfer
+from rollbook_registry.api.nacos.http.configs import bulk_operations, zip_uploads
 from rollbook_registry.api.nacos.http.configs.history import list_history
-from rollbook_registry.api.nacos.http.configs.listeners import parse_listened_configs
+from rollbook_registry.api.nacos.http.configs.long_polling import parse_listened_configs
 from rollbook_registry.api.nacos.http.errors import NacosError
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core.config_access import ConfigAccess
@@ -645,8 +644,8 @@ async def test_files_that_are_no_archive_are_refused(registry, nacos, monkeypatc
     status, text = await upload(registry, b"no zip file")
     assert (status, "cannot read the zip file" in text) == (400, True)
     status, report = await upload(registry, zip_of())
-    assert (status, report["code"]) == (200, config_transfer.NOTHING_TO_IMPORT)
-    monkeypatch.setattr(archives, "MAX_ARCHIVE_BYTES", 1000)
+    assert (status, report["code"]) == (200, bulk_operations.NOTHING_TO_IMPORT)
+    monkeypatch.setattr(zip_uploads, "MAX_ARCHIVE_BYTES", 1000)
     assert (await upload(registry, bytes(2000)))[0] == 413
     answer = await nacos.ask("POST", "/cs/configs", form=APP, **{"import": "true"})
     assert (answer.status, "curl -F file=@configs.zip" in answer.body) == (400, True)
@@ -676,7 +675,7 @@ async def test_clone_keeps_details_and_takes_new_names(registry, nacos):
     assert report["data"] == {"succCount": 2, "skipCount": 0}
     shown = await nacos.ok("GET", "/cs/configs", show="all", tenant="shop", dataId="copy", group="H")
     assert (shown["content"], shown["desc"], shown["type"]) == ("a: 1", "of orders", "toml")
-    assert (await clone([{"cfgId": 1}], tenant="shop"))["code"] == config_transfer.NOTHING_SELECTED
+    assert (await clone([{"cfgId": 1}], tenant="shop"))["code"] == bulk_operations.NOTHING_SELECTED
 
 
 async def test_author_is_the_one_who_logged_in_or_says_a_name(nacos):

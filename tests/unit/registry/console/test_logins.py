@@ -17,8 +17,8 @@ from tests.support.storage.fake_etcd import serve_scripted_etcd
 from rollbook.errors import Problem
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.auth.password_check import PasswordHasher
-from rollbook_registry.console.sessions import get_local_path
+from rollbook_registry.auth.password_verification import PasswordHasher
+from rollbook_registry.console.sessions_and_csrf import get_local_path
 
 PASSWORD = "correct horse"
 SERVICE = "/console/services/public/DEFAULT_GROUP/orders"

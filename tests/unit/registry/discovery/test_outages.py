@@ -22,10 +22,10 @@ from rollbook.model.records import PersistentInstance, ServiceSettings
 from rollbook_cli.commands import main
 from rollbook_cli.diagnose import doctor
 from rollbook_common.api.bridge_report import ORIGIN_KEY
-from rollbook_registry.naming import outages
+from rollbook_registry.discovery import outage_detection
+from rollbook_registry.discovery.outage_detection import OutageRecord, OutageState
 from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.naming.outages import OutageRecord, OutageState
-from rollbook_registry.runtime.steps import finish_steps
+from rollbook_registry.runtime.pausable_computations import finish_steps
 
 ORDERS = key_of("orders")
 FAST = {"expiry_tick": 0.02}
@@ -277,15 +277,15 @@ async def test_retention_ends_an_outage_unless_there_are_subscribers(start):
 
 
 async def test_memory_and_metric_labels_are_bounded(registry):
-    count = outages.MAX_OUTAGES + 50
+    count = outage_detection.MAX_OUTAGES + 50
     for n in range(count):
         expire(registry, register(registry, service=f"s{n}", namespace=f"n{n}"))
     registry.core.outages.merge_state(1, OutageState([OutageRecord(ORDERS, 2e9, (), "expired", 2e9)]))
-    assert len(list_down(registry)) == outages.MAX_OUTAGES
+    assert len(list_down(registry)) == outage_detection.MAX_OUTAGES
     assert f"s{count - 1}" in list_down(registry)
     lines = (await registry.text("/metrics")).splitlines()
     values = [float(line.split()[1]) for line in lines if line.startswith("rollbook_services_down")]
-    assert (len(values), sum(values)) == (102, outages.MAX_OUTAGES)
+    assert (len(values), sum(values)) == (102, outage_detection.MAX_OUTAGES)
 
 
 async def test_roles_decide_who_sees_and_dismisses_an_outage(start):

@@ -9,9 +9,9 @@ from tests.support.registry.catalog import TICK, SimulatedCatalog, a_ref, an_ent
 
 from rollbook.errors import Problem
 from rollbook_registry.naming.expiry import ENTRIES_PER_STEP
+from rollbook_registry.naming.heartbeat_timeouts import MIN_HTTP_TIMEOUT
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.naming.self_preservation import SelfPreservationLimits
-from rollbook_registry.naming.timeouts import MIN_HTTP_TIMEOUT
 
 UNHEALTHY, REMOVE = "preserved.heart.beat.timeout", "preserved.ip.delete.timeout"
 

@@ -9,7 +9,7 @@ from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.naming import health_history
 from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.runtime.steps import finish_steps
+from rollbook_registry.runtime.pausable_computations import finish_steps
 
 
 class World:

@@ -10,9 +10,9 @@ from tests.support.registry.catalog import ORDERS, TICK, SimulatedCatalog, a_ref
 from rollbook.errors import Problem
 from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 from rollbook_registry.naming.record_kinds import Override, OverrideChange
-from rollbook_registry.naming.timeouts import ExpiryTimings
 
 
 @pytest.fixture

@@ -13,9 +13,9 @@ from rollbook.model.records import PersistentInstance
 from rollbook.protocol import GonePod
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import EntryEvent, LeaseWritten, PodsEnded, ServiceChanged
+from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.leases import EntryRecord, LeaseKind, PodRecord, http_lease_id
 from rollbook_registry.naming.record_kinds import Override, OverrideChange, PersistentInstanceChange
-from rollbook_registry.naming.timeouts import ExpiryTimings
 
 HTTP = http_lease_id(a_ref())
 

@@ -12,13 +12,13 @@ from rollbook.errors import Problem
 from rollbook.protocol import GonePod
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import LeaseDeadline, LeaseWritten, PodsEnded, ServiceChanged
+from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
-from rollbook_registry.naming.timeouts import ExpiryTimings
 from rollbook_registry.replication.core import distro, membership
 from rollbook_registry.replication.core.bootstrap import ReadinessReason, SavedReplicaState
 from rollbook_registry.replication.core.distro import DIGESTS_PER_TICK, DistroProtocol
-from rollbook_registry.replication.core.distro_config import DistroConfig
 from rollbook_registry.replication.core.full_sync import MAX_PARTS_AHEAD, make_stream_parts
+from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
 from rollbook_registry.replication.core.messages import (
     MERGE_RULES_VERSION,
     PROTOCOL_VERSION,

@@ -8,14 +8,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rollbook_registry.runtime import pacing, steps
+from rollbook_registry.runtime import pacing, pausable_computations
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers())))
 def test_sorting_in_steps_is_stable(items):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(steps, "SORTED_PER_STEP", 3)
-        found = steps.finish_steps(steps.sort_in_steps(items, lambda item: item[0]))
+        patch.setattr(pausable_computations, "SORTED_PER_STEP", 3)
+        found = pausable_computations.finish_steps(
+            pausable_computations.sort_in_steps(items, lambda item: item[0])
+        )
     assert found == sorted(items, key=lambda item: item[0])
 
 

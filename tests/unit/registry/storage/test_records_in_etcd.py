@@ -20,8 +20,8 @@ from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.naming.record_kinds import ServiceSettingsChange
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreState
-from rollbook_registry.storage.selection import RefusingStore, make_store
 from rollbook_registry.storage.sqlite.store import SqliteStore
+from rollbook_registry.storage.store_factory import RefusingStore, make_store
 
 INSTANCES = "/services/orders/instances"
 PERSISTENT = {"ip": "10.0.0.1", "port": 8080, "ephemeral": False, "check": {"type": "none"}}

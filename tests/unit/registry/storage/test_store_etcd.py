@@ -15,13 +15,13 @@ from tests.support.storage.fake_etcd import Revised, ScriptedEtcd, events, text
 from tests.support.storage.record_sink import RecordSink
 
 from rollbook.errors import Problem
-from rollbook_registry.storage import health
+from rollbook_registry.storage import failure_recovery
 from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreOutcome, StoreState
 from rollbook_registry.storage.etcd import loader, local_copy, paging, watcher
 from rollbook_registry.storage.etcd import store as module
 from rollbook_registry.storage.etcd.core import json_codec, synced_records
-from rollbook_registry.storage.etcd.core.access import EtcdAccess
-from rollbook_registry.storage.etcd.read_confirmation import ReadConfirmer
+from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess
+from rollbook_registry.storage.etcd.linearizable_reads import ReadConfirmer
 from rollbook_registry.storage.etcd.store import EtcdStore
 from rollbook_registry.storage.sqlite.store import SqliteStore
 
@@ -780,7 +780,7 @@ async def test_a_damaged_copy_is_renamed_and_one_of_another_prefix_ignored(etcd,
 @pytest.fixture
 def quick_retries(monkeypatch):
     for name in ("MIN_PROBE_INTERVAL", "MAX_PROBE_INTERVAL"):
-        monkeypatch.setattr(health, name, 0.01)
+        monkeypatch.setattr(failure_recovery, name, 0.01)
     for name in ("COPY_DELAY", "COPY_RETRY_INTERVAL"):
         monkeypatch.setattr(local_copy, name, 0.01)
 

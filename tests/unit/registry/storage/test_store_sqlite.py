@@ -24,7 +24,7 @@ from tests.support.registry.servers import until
 
 from rollbook.errors import Problem
 from rollbook_registry.runtime.memory_compaction import MemoryCompaction
-from rollbook_registry.storage import health
+from rollbook_registry.storage import failure_recovery
 from rollbook_registry.storage.core.interface import (
     MAX_BATCH_BYTES,
     MAX_CHANGES,
@@ -357,7 +357,10 @@ async def test_a_failing_disk_is_logged_once_and_the_store_recovers_with_it(open
     monkeypatch.setattr(Failing, "failing", False)
     lines = []
     monkeypatch.setattr(
-        health.log, "error", lambda event, **fields: lines.append((event, fields["reason"])), raising=False
+        failure_recovery.log,
+        "error",
+        lambda event, **fields: lines.append((event, fields["reason"])),
+        raising=False,
     )
     store, memory = await open_store()
     await store.write_batch([KeyChange("a", b"1")])
@@ -391,8 +394,8 @@ def faults(monkeypatch):
 
     connect = sqlite3.connect
     monkeypatch.setattr(sqlite3, "connect", lambda *a, **k: connect(*a, **k, factory=Faulty))
-    monkeypatch.setattr(health, "MIN_PROBE_INTERVAL", 0.01)
-    monkeypatch.setattr(health, "MAX_PROBE_INTERVAL", 0.01)
+    monkeypatch.setattr(failure_recovery, "MIN_PROBE_INTERVAL", 0.01)
+    monkeypatch.setattr(failure_recovery, "MAX_PROBE_INTERVAL", 0.01)
     return faults
 
 

@@ -1,6 +1,7 @@
 """The configuration routes of the native HTTP API.
 
-`content` reads and writes configurations, `versions` covers history and gray releases, and `clients` reports
-which version each client has. `requests` contains their shared helpers. These modules translate between HTTP
-and `ConfigCenter`, which also serves sessions and the Nacos API.
+`read_and_publish` reads and writes configurations, `history_and_gray_releases` covers history and gray
+releases, and `clients` reports which version each client has. `parameters_and_etags` contains their shared
+helpers. These modules translate between HTTP and `ConfigCenter`, which also serves sessions and the Nacos
+API.
 """

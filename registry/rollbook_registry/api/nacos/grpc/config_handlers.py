@@ -12,16 +12,16 @@ from rollbook.errors import Problem
 from rollbook.model.configs import BETA
 from rollbook_common.nacos import messages
 from rollbook_registry.api.nacos import config_parameters
-from rollbook_registry.api.nacos.grpc.config_watches import ConfigWatcher, ConfigWatches
+from rollbook_registry.api.nacos.grpc.fuzzy_config_watches import ConfigWatcher, ConfigWatches
 from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.api.nacos.grpc.connection import NacosConnection
-    from rollbook_registry.api.nacos.grpc.handlers import RequestHandler
+    from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
+    from rollbook_registry.api.nacos.grpc.instance_handlers import RequestHandler
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.center import ConfigCenter
+    from rollbook_registry.configs.reads_and_watches import ConfigCenter
 
 
 CANCEL_WATCH: Final = "CANCEL_WATCH"

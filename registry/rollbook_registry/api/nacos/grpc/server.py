@@ -26,19 +26,19 @@ from rollbook_common.nacos.messages import ErrorCode
 from rollbook_common.nacos.payload import PROTO_MODULE, InvalidPayload, Payload, decode_payload
 from rollbook_registry.api.json_size import MAX_JSON_VALUES, MAX_UNCHECKED_BYTES
 from rollbook_registry.api.nacos import lenient_json
-from rollbook_registry.api.nacos.common import ConnectedClient
 from rollbook_registry.api.nacos.config_parameters import make_config_client
+from rollbook_registry.api.nacos.context import ConnectedClient
+from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer, NacosConnection
 from rollbook_registry.api.nacos.grpc.config_handlers import ConfigRequestHandlers
-from rollbook_registry.api.nacos.grpc.connection import GrpcPeer, NacosConnection
 from rollbook_registry.api.nacos.grpc.errors import make_error_response
-from rollbook_registry.api.nacos.grpc.handlers import NamingRequestHandlers
+from rollbook_registry.api.nacos.grpc.instance_handlers import NamingRequestHandlers
 from rollbook_registry.api.nacos.grpc.shared_connections import (
     is_other_host,
     make_shared_connection_error,
     needs_own_connection,
 )
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role
-from rollbook_registry.configs.center import make_configs_disabled_error
+from rollbook_registry.configs.reads_and_watches import make_configs_disabled_error
 from rollbook_registry.runtime.metrics import StaticCounter
 from rollbook_registry.runtime.pacing import run_paced
 from rollbook_registry.transport.grpc.methods import GrpcMethods
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from rollbook_common.grpc.framing import GrpcCall
-    from rollbook_registry.api.nacos.common import NacosContext, NacosSubscription
+    from rollbook_registry.api.nacos.context import NacosContext, NacosSubscription
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
     from rollbook_registry.transport.grpc.connection import GrpcServerConnection

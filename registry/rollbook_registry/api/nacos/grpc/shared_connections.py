@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from rollbook.errors import Problem
 
 if TYPE_CHECKING:
-    from rollbook_registry.api.nacos.grpc.connection import GrpcPeer
+    from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer
     from rollbook_registry.transport.grpc.connection import GrpcServerConnection
 
 _SDKS_THAT_NEVER_SHARE: Final = ("Nacos-Java-Client", "Nacos-Go-Client")

@@ -10,13 +10,13 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from rollbook_registry.api.http.routes import HttpReply
-from rollbook_registry.api.nacos.http.codecs import RequestContext, V1Codec
+from rollbook_registry.api.http.route_types import HttpReply
+from rollbook_registry.api.nacos.http.response_formats import RequestContext, V1Codec
 from rollbook_registry.auth.core.identity import ClientIdentity
 
 if TYPE_CHECKING:
     from rollbook.model import Entry
-    from rollbook_registry.api.http.routes import FastPathReply
+    from rollbook_registry.api.http.route_types import FastPathReply
     from rollbook_registry.api.nacos.http.parameters import Parameters
 
 Handler = Callable[[RequestContext], Any]

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 
     from rollbook.model import EntryRef
     from rollbook.model.identifiers import LeaseId, ServiceKey
-    from rollbook_registry.api.nacos.common import NacosContext, NacosSubscription
-    from rollbook_registry.api.nacos.http.codecs import RequestContext
+    from rollbook_registry.api.nacos.context import NacosContext, NacosSubscription
     from rollbook_registry.api.nacos.http.parameters import Parameters
+    from rollbook_registry.api.nacos.http.response_formats import RequestContext
 
 
 EPHEMERAL_SUFFIX: Final = "#true"

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from rollbook.model import EntryRef
-    from rollbook_registry.api.nacos.common import NacosContext
+    from rollbook_registry.api.nacos.context import NacosContext
 
 log = structlog.get_logger("rollbook.nacos")
 

@@ -20,13 +20,13 @@ from rollbook.model.identifiers import (
     format_instance_key,
 )
 from rollbook.model.records import PersistentInstance
-from rollbook_registry.api.http.routes import HttpReply
+from rollbook_registry.api.http.route_types import HttpReply
 from rollbook_registry.api.nacos import lenient_json
-from rollbook_registry.api.nacos.common import InstanceInput, clamp_weight
-from rollbook_registry.api.nacos.http.codecs import V1
+from rollbook_registry.api.nacos.context import InstanceInput, clamp_weight
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.api.nacos.http.instance_query import read_instance_entry
+from rollbook_registry.api.nacos.http.instance_parameters import read_instance_entry
 from rollbook_registry.api.nacos.http.parameters import parse_nacos_metadata
+from rollbook_registry.api.nacos.http.response_formats import V1
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.api.nacos.service_names import (
     GROUP_SEPARATOR,
@@ -44,12 +44,12 @@ if TYPE_CHECKING:
 
     from rollbook.model import Entry, Instance
     from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.api.nacos.common import NacosContext
+    from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.http.call_types import PreparedCall
-    from rollbook_registry.api.nacos.http.codecs import RequestContext, V1Codec
+    from rollbook_registry.api.nacos.http.health_and_switches import NacosSwitches
     from rollbook_registry.api.nacos.http.instance_overrides import InstanceOverrides
     from rollbook_registry.api.nacos.http.parameters import Parameters
-    from rollbook_registry.api.nacos.http.server_state import NacosSwitches
+    from rollbook_registry.api.nacos.http.response_formats import RequestContext, V1Codec
     from rollbook_registry.api.nacos.udp import NacosUdpSubscribers
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.naming.record_kinds import Override

@@ -15,8 +15,8 @@ from rollbook.errors import Problem
 from rollbook.model import identifiers, limits
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_registry.api.http.service_access import prepare_filter
-from rollbook_registry.api.nacos.http.codecs import V1
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.response_formats import V1
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.naming.namespaces import find_namespaces
 from rollbook_registry.naming.record_kinds import Namespace
@@ -24,8 +24,8 @@ from rollbook_registry.naming.record_kinds import Namespace
 if TYPE_CHECKING:
     from collections import Counter
 
-    from rollbook_registry.api.nacos.common import NacosContext
-    from rollbook_registry.api.nacos.http.codecs import RequestContext
+    from rollbook_registry.api.nacos.context import NacosContext
+    from rollbook_registry.api.nacos.http.response_formats import RequestContext
     from rollbook_registry.naming.service_filter import ServiceFilter
 
 MAX_NAMED_NAMESPACES: Final = 1000

@@ -17,7 +17,7 @@ from rollbook.errors import Problem
 from rollbook.model.identifiers import MAX_PORT, NO_PORT
 from rollbook.model.limits import MAX_METADATA_BYTES
 from rollbook_registry.api.nacos import lenient_json, service_names
-from rollbook_registry.api.nacos.common import page_slice
+from rollbook_registry.api.nacos.context import page_slice
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, illegal_parameter
 
 if TYPE_CHECKING:

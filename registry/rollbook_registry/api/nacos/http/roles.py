@@ -36,9 +36,9 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook_registry.api.nacos.http.codecs import RequestContext
-    from rollbook_registry.auth.logins import LoginService
-    from rollbook_registry.auth.roles import RoleService
+    from rollbook_registry.api.nacos.http.response_formats import RequestContext
+    from rollbook_registry.auth.role_management import RoleService
+    from rollbook_registry.auth.users_and_logins import LoginService
 
 T = TypeVar("T")
 _Permission = Grant | ServiceGrant

@@ -22,24 +22,24 @@ from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
 from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
+from rollbook_registry.api.http.middleware import CONTEXT_KEY, read_request_body, record_http_rejection
 from rollbook_registry.api.http.multipart_forms import MULTIPART, read_multipart_form
-from rollbook_registry.api.http.requests import CONTEXT_KEY, read_request_body, record_http_rejection
-from rollbook_registry.api.http.routes import JSON, HttpReply
-from rollbook_registry.api.nacos.http.admin_calls import make_admin_calls, make_unsupported_error
+from rollbook_registry.api.http.route_types import JSON, HttpReply
 from rollbook_registry.api.nacos.http.call_table import make_call_table
 from rollbook_registry.api.nacos.http.clients import ClientHandlers
-from rollbook_registry.api.nacos.http.codecs import RequestContext, encode_json, find_codec
-from rollbook_registry.api.nacos.http.configs.calls import make_config_calls
+from rollbook_registry.api.nacos.http.configs.call_table import make_config_calls
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, problem_to_nacos_error
+from rollbook_registry.api.nacos.http.health_and_switches import NacosSwitches, ServerStateHandlers
 from rollbook_registry.api.nacos.http.instance_overrides import InstanceOverrides
-from rollbook_registry.api.nacos.http.instance_query import read_instance_query
+from rollbook_registry.api.nacos.http.instance_parameters import read_instance_query
 from rollbook_registry.api.nacos.http.instances import InstanceHandlers
 from rollbook_registry.api.nacos.http.namespaces import NamespaceHandlers
 from rollbook_registry.api.nacos.http.parameters import Parameters, is_form_content
+from rollbook_registry.api.nacos.http.response_formats import RequestContext, encode_json, find_codec
 from rollbook_registry.api.nacos.http.roles import RoleHandlers
-from rollbook_registry.api.nacos.http.server_state import NacosSwitches, ServerStateHandlers
 from rollbook_registry.api.nacos.http.services import ServiceHandlers
 from rollbook_registry.api.nacos.http.users import UserHandlers
+from rollbook_registry.api.nacos.http.v3_admin import make_admin_calls, make_unsupported_error
 from rollbook_registry.api.nacos.service_names import grouped_service_name
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
@@ -49,8 +49,8 @@ from rollbook_registry.auth.core.identity import (
     REFUSED_NACOS_CLIENT,
     Role,
 )
-from rollbook_registry.auth.core.token_extraction import extract_access_token, format_nacos_auth_error
-from rollbook_registry.configs.center import make_configs_disabled_error
+from rollbook_registry.auth.core.nacos_token_extraction import extract_access_token, format_nacos_auth_error
+from rollbook_registry.configs.reads_and_watches import make_configs_disabled_error
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -59,14 +59,14 @@ if TYPE_CHECKING:
     from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
     from rollbook_registry.api.http.fast_path import FastPathCallable
     from rollbook_registry.api.http.long_polls import LongPolls
-    from rollbook_registry.api.http.routes import FastPathReply
-    from rollbook_registry.api.nacos.common import NacosContext
+    from rollbook_registry.api.http.route_types import FastPathReply
+    from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.http.call_types import FormHandler, NacosCall, PreparedCall
-    from rollbook_registry.api.nacos.http.codecs import V1Codec
+    from rollbook_registry.api.nacos.http.response_formats import V1Codec
     from rollbook_registry.api.nacos.udp import NacosUdpSubscribers
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.logins import LoginService
-    from rollbook_registry.auth.roles import RoleService
+    from rollbook_registry.auth.role_management import RoleService
+    from rollbook_registry.auth.users_and_logins import LoginService
 
 NACOS_PREFIX: Final = "/nacos"
 

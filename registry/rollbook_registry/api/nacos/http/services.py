@@ -22,9 +22,9 @@ from rollbook.model.records import (
 )
 from rollbook_registry.api.http.prometheus_targets import TargetGroup, make_metadata_labels
 from rollbook_registry.api.nacos import lenient_json
-from rollbook_registry.api.nacos.http.codecs import V1
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.parameters import parse_nacos_boolean
+from rollbook_registry.api.nacos.http.response_formats import V1
 from rollbook_registry.api.nacos.service_names import grouped_service_name, parse_cluster_name
 from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.runtime.pacing import select_paced
@@ -37,9 +37,9 @@ if TYPE_CHECKING:
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
     from rollbook.model.records import Check
-    from rollbook_registry.api.nacos.common import NacosContext
-    from rollbook_registry.api.nacos.http.codecs import RequestContext
+    from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.http.parameters import Parameters
+    from rollbook_registry.api.nacos.http.response_formats import RequestContext
     from rollbook_registry.api.nacos.service_info import HostInfo
     from rollbook_registry.naming.services import Service
 

@@ -1,7 +1,7 @@
 """Handlers for the Nacos login and user management endpoints.
 
 These handlers only translate requests and errors. Passwords and permissions are checked by
-:class:`~rollbook_registry.auth.logins.LoginService`.
+:class:`~rollbook_registry.auth.users_and_logins.LoginService`.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, Any, Final
 from aiohttp import web
 
 from rollbook.errors import Problem
-from rollbook_registry.api.http.routes import JSON, HttpReply
-from rollbook_registry.api.nacos.http.codecs import V1, encode_json
+from rollbook_registry.api.http.route_types import JSON, HttpReply
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.auth.core.token_extraction import format_nacos_auth_error
+from rollbook_registry.api.nacos.http.response_formats import V1, encode_json
+from rollbook_registry.auth.core.nacos_token_extraction import format_nacos_auth_error
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from rollbook_registry.api.nacos.http.codecs import RequestContext
     from rollbook_registry.api.nacos.http.parameters import Parameters
-    from rollbook_registry.auth.logins import LoginService
+    from rollbook_registry.api.nacos.http.response_formats import RequestContext
+    from rollbook_registry.auth.users_and_logins import LoginService
 
 _HAS_ADMIN: Final = "have admin user cannot use it"
 """Copied from Nacos, which returns it in ``data`` in v1 and in ``message`` in v3. Rollbook sets both."""

@@ -13,7 +13,7 @@ from rollbook.errors import Problem
 from rollbook_registry.api.json_size import MAX_JSON_CONTAINERS, MAX_OBJECT_FIELDS, check_json_size
 
 if TYPE_CHECKING:
-    from rollbook_registry.runtime.steps import Steps
+    from rollbook_registry.runtime.pausable_computations import Steps
 
 MAX_UNCHECKED_FRAME_BYTES: Final = 256 * 1024
 """Frames up to this size are decoded within a few milliseconds, whatever they contain."""

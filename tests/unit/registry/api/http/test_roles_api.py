@@ -18,7 +18,7 @@ from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, make_user_
 from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord
 from rollbook_registry.configs.core.write_request import Author
 from rollbook_registry.record_kinds import RECORD_CODEC
-from rollbook_registry.tools.records import export
+from rollbook_registry.tools.records import export_format
 
 PASSWORD = "correct horse"
 ANN = make_user_identity("ann", admin=False)
@@ -238,11 +238,11 @@ def test_roles_are_exported_and_imported():
     role = RoleRecord(users=("ann",), grants=(Grant(access="read", namespace="shop"),))
     change = RECORD_CODEC.encode_record(RoleChange("readers", role))
     assert change == ("role/readers", b'{"users":["ann"],"grants":[{"access":"read","namespace":"shop"}]}')
-    lines = b"".join(export.encode_export({change.key: change.value}))
-    assert export.parse_export(lines) == ({change.key: change.value}, [])
+    lines = b"".join(export_format.encode_export({change.key: change.value}))
+    assert export_format.parse_export(lines) == ({change.key: change.value}, [])
     wrong = b'{"key":"role/a","value":{"grants":[{"access":"read","data_id":"a b"}]}}'
     with pytest.raises(Exception, match=r"invalid grants\[0\].data_id 'a b'"):
-        export.parse_export(wrong)
+        export_format.parse_export(wrong)
 
 
 # --- Nacos' calls ----------------------------------------------------------------------------------------

@@ -22,9 +22,9 @@ from rollbook.model.records import (
 )
 from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from rollbook_registry.discovery.checks.instance_checks import effective_health_check
+from rollbook_registry.discovery.checks.persistent_instances import effective_health_check
 from rollbook_registry.discovery.metrics import MAX_NAMESPACES
-from rollbook_registry.naming.authorship import is_administrator_record
+from rollbook_registry.naming.record_creators import is_administrator_record
 from rollbook_registry.naming.record_kinds import Namespace, PersistentInstanceChange, ServiceSettingsChange
 
 HERE = {"serviceName": "orders", "ip": "127.0.0.1", "port": 8080}

@@ -18,10 +18,10 @@ from rollbook.errors import Problem
 from rollbook.model.identifiers import check_ip
 from rollbook.model.limits import MAX_METADATA_BYTES, MAX_METADATA_PAIRS
 from rollbook_common.net.address_filter import AddressFilter
-from rollbook_registry.api.nacos.http.configs import archives
+from rollbook_registry.api.nacos.http.configs import zip_uploads
 from rollbook_registry.app.settings import RegistrySettings
-from rollbook_registry.configs import content_work
-from rollbook_registry.configs.content_work import RequestQueue
+from rollbook_registry.configs import parse_and_diff_queue
+from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
 from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeTarget
 from rollbook_registry.discovery.checks.probes import Prober
 
@@ -199,7 +199,7 @@ async def test_concurrent_imports_and_exports_all_succeed(registry):
 
 
 async def test_stalled_upload_gives_up_its_turn(registry, connect, monkeypatch):
-    monkeypatch.setattr(archives, "UPLOAD_IDLE_TIMEOUT", 0.5)
+    monkeypatch.setattr(zip_uploads, "UPLOAD_IDLE_TIMEOUT", 0.5)
     stalled = await connect(registry.server.http_port)
     await stalled.say(
         b"POST /nacos/v1/cs/configs?import=true HTTP/1.1\r\nHost: x\r\nContent-Length: 9999\r\n"
@@ -210,7 +210,7 @@ async def test_stalled_upload_gives_up_its_turn(registry, connect, monkeypatch):
 
 
 async def test_waiting_for_a_turn_is_limited_but_the_turn_is_not(monkeypatch):
-    monkeypatch.setattr(content_work, "MAX_WAIT_SECONDS", 0.01)
+    monkeypatch.setattr(parse_and_diff_queue, "MAX_WAIT_SECONDS", 0.01)
     queue = RequestQueue("imports", max_running=1)
     async with queue.take_turn():
         with pytest.raises(Problem, match="other imports were still in progress"):

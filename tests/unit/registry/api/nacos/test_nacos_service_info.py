@@ -15,8 +15,8 @@ from rollbook.errors import Problem
 from rollbook.model.identifiers import ServiceKey
 from rollbook.model.records import PersistentInstance, ServiceSettings
 from rollbook_registry.api.http import list_cache
-from rollbook_registry.api.nacos import service_names
-from rollbook_registry.api.nacos import service_persistence as kinds_module
+from rollbook_registry.api.nacos import ephemeral_or_persistent, service_names
+from rollbook_registry.api.nacos.ephemeral_or_persistent import ServicePersistence
 from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
 from rollbook_registry.api.nacos.service_info import (
     NacosTransport,
@@ -24,7 +24,6 @@ from rollbook_registry.api.nacos.service_info import (
     ServiceInfoQuery,
     shown_instance_id,
 )
-from rollbook_registry.api.nacos.service_persistence import ServicePersistence
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
@@ -139,7 +138,7 @@ def test_settings_decide_persistence_of_an_empty_service():
 
 
 def test_persistence_of_removed_services_is_forgotten(monkeypatch):
-    monkeypatch.setattr(kinds_module, "MIN_CLEANUP_SIZE", 10)
+    monkeypatch.setattr(ephemeral_or_persistent, "MIN_CLEANUP_SIZE", 10)
     kinds = ServicePersistence(make_registry())
     for number in range(100):
         kinds.claim_service(key_of(f"s{number}"), ephemeral=True)
@@ -147,7 +146,7 @@ def test_persistence_of_removed_services_is_forgotten(monkeypatch):
 
 
 def test_persistence_cleanup_is_amortized(monkeypatch):
-    monkeypatch.setattr(kinds_module, "MIN_CLEANUP_SIZE", 10)
+    monkeypatch.setattr(ephemeral_or_persistent, "MIN_CLEANUP_SIZE", 10)
     registry = make_registry()
     kinds, swept = ServicePersistence(registry), []
     sweep = kinds._forget_removed_services

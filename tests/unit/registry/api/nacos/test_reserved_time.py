@@ -10,8 +10,8 @@ import pytest
 from tests.support.registry.catalog import ORDERS
 
 from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
-from rollbook_registry.discovery.snapshots import reserved_time
-from rollbook_registry.discovery.snapshots.reserved_time import (
+from rollbook_registry.discovery.snapshots import last_ref_time_file
+from rollbook_registry.discovery.snapshots.last_ref_time_file import (
     FILE_NAME,
     RESERVED_MILLISECONDS,
     ReservedTimeRange,
@@ -120,7 +120,7 @@ async def test_hanging_disk_is_waited_for_once(reserve, monkeypatch):
         waits.append(timeout)
         return SimpleNamespace(done=set(), not_done=set(futures))
 
-    monkeypatch.setattr(reserved_time, "wait", wait)
+    monkeypatch.setattr(last_ref_time_file, "wait", wait)
     monkeypatch.setattr(reserved, "_write_range_end", lambda _: None)
     for time in range(1_000_000, 2_000_000, RESERVED_MILLISECONDS):
         reserved.reserve_time(time)

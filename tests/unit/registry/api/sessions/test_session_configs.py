@@ -13,9 +13,9 @@ from tests.support.registry.servers import make_api_context
 from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5, make_config_key
-from rollbook_registry.api.sessions.config_requests import ConfigRequestQueue
-from rollbook_registry.api.sessions.core.configs import ConfigFrames, ConfigServices
-from rollbook_registry.api.sessions.core.messages import RegistrySession
+from rollbook_registry.api.sessions.config_read_queue import ConfigRequestQueue
+from rollbook_registry.api.sessions.core.config_subscriptions import ConfigFrames, ConfigServices
+from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
 from rollbook_registry.api.sessions.core.transport import SessionTransport
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, ClientIdentity, Role

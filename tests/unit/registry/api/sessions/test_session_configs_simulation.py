@@ -16,9 +16,9 @@ from rollbook._session.core.state import SessionState
 from rollbook.configs import ConfigRef
 from rollbook.model.configs import make_config_key
 from rollbook.model.identifiers import LeaseId
-from rollbook_registry.api.sessions.config_requests import ConfigRequestQueue
-from rollbook_registry.api.sessions.core.configs import ConfigFrames, ConfigServices
-from rollbook_registry.api.sessions.core.messages import RegistrySession
+from rollbook_registry.api.sessions.config_read_queue import ConfigRequestQueue
+from rollbook_registry.api.sessions.core.config_subscriptions import ConfigFrames, ConfigServices
+from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
 from rollbook_registry.api.sessions.core.transport import SessionTransport
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT

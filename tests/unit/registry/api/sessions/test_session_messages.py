@@ -7,11 +7,11 @@ from tests.support.registry.catalog import ORDERS, a_ref, an_entry
 from tests.support.registry.servers import make_api_context
 
 from rollbook import protocol
-from rollbook_registry.api.sessions.core.messages import RegistrySession
+from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.discovery.registry import Registry
-from rollbook_registry.discovery.subscriptions.subscribers import Subscriber
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
 
 CODEC = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
 

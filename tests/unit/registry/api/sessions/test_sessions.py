@@ -19,7 +19,7 @@ from rollbook.model.limits import MAX_ENTRIES_PER_FRAME, MAX_FRAME_BYTES, MAX_HE
 from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_registry.api.sessions import connections
 from rollbook_registry.api.sessions.connections import SessionConnection
-from rollbook_registry.api.sessions.core.messages import RegistrySession
+from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
 from rollbook_registry.transport.websocket import WebSocketUpgrade
 
 pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows what a signal raises

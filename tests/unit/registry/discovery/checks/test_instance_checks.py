@@ -15,7 +15,7 @@ from rollbook.model.records import Check, PersistentInstance
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.checks.checker import ActiveHealthChecker
 from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeResult
-from rollbook_registry.discovery.checks.instance_checks import InstanceChecks
+from rollbook_registry.discovery.checks.persistent_instances import InstanceChecks
 from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded
 from rollbook_registry.naming.record_kinds import PersistentInstanceChange

@@ -18,8 +18,8 @@ from tests.support.registry.servers import until
 from rollbook import protocol
 from rollbook.model.records import PersistentInstance
 from rollbook_common.files.durable_files import ReplaceableFile
+from rollbook_registry.discovery.outage_detection import RECONNECTION_GRACE
 from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.naming.outages import RECONNECTION_GRACE
 
 FAST = {"expiry_tick": 0.02, "check_type": "none"}
 SHORT_LIVED = {"preserved.heart.beat.timeout": "100", "preserved.ip.delete.timeout": "200"}

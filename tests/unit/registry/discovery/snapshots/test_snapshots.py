@@ -18,12 +18,12 @@ from tests.support.registry.catalog import a_ref, an_entry
 
 from rollbook.model.identifiers import LeaseId
 from rollbook_common.files import durable_files
-from rollbook_registry.discovery.snapshots import snapshots as module
+from rollbook_registry.discovery.snapshots import save_and_load
 from rollbook_registry.discovery.snapshots.core.snapshot_format import MAX_SLICE_RECORDS, SnapshotHeader
-from rollbook_registry.discovery.snapshots.snapshots import SnapshotDirectory, SnapshotEvent
+from rollbook_registry.discovery.snapshots.save_and_load import SnapshotDirectory, SnapshotEvent
 from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.leases import LeaseKind, PodRecord
-from rollbook_registry.naming.timeouts import ExpiryTimings
 
 WALL = 1_000_000.0
 
@@ -234,11 +234,11 @@ async def test_without_changes_nothing_is_saved(begin, monkeypatch):
     [(0.0, 30.0, 1.0), (0.01, 30.0, 1.0), (0.1, 30.0, 5.0), (2.0, 30.0, 30.0), (0.0, 0.5, 0.5)],
 )
 def test_small_catalogs_are_saved_soon_and_saving_never_exceeds_its_share(took, interval, seconds):
-    assert module.snapshot_pause(took, interval) == pytest.approx(seconds)
+    assert save_and_load.snapshot_pause(took, interval) == pytest.approx(seconds)
 
 
 async def test_a_change_is_saved_long_before_the_interval_is_over(begin, monkeypatch):
-    monkeypatch.setattr(module, "MIN_PAUSE", 0.01)
+    monkeypatch.setattr(save_and_load, "MIN_PAUSE", 0.01)
     harness = await begin(interval=3600)
     running = asyncio.create_task(harness.snapshots.save_snapshots_periodically())
     harness.register("a", 1)
@@ -301,7 +301,7 @@ async def test_many_removals_are_one_write(begin, monkeypatch):
 async def test_an_unusable_snapshot_is_renamed_and_logged_once(begin, tmp_path, monkeypatch, data, reason):
     lines = []
     monkeypatch.setattr(
-        module.log, "warning", lambda event, **fields: lines.append((event, fields)), raising=False
+        save_and_load.log, "warning", lambda event, **fields: lines.append((event, fields)), raising=False
     )
     (tmp_path / "snapshot").write_bytes(data)
     harness = await begin()
@@ -393,7 +393,9 @@ def failing(monkeypatch, name, error=errno.ENOSPC):
 @pytest.mark.parametrize("name", ["open", "write", "fsync"])
 async def test_a_failing_disk_is_logged_once_counted_and_tried_again(begin, tmp_path, monkeypatch, name):
     lines = []
-    monkeypatch.setattr(module.log, "error", lambda event, **fields: lines.append(event), raising=False)
+    monkeypatch.setattr(
+        save_and_load.log, "error", lambda event, **fields: lines.append(event), raising=False
+    )
     harness = await begin()
     harness.register("a", 1, 2)
     assert await harness.snapshots.save_snapshot()
@@ -428,7 +430,7 @@ async def test_a_hanging_disk_does_not_stop_the_registry(begin, tmp_path, monkey
 
 
 async def test_a_removal_missing_in_the_journal_triggers_a_snapshot_at_once(begin, tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "MIN_PAUSE", 0.01)
+    monkeypatch.setattr(save_and_load, "MIN_PAUSE", 0.01)
     harness = await begin()
     harness.register("a", 1, 2)
     assert await harness.snapshots.save_snapshot()
@@ -460,8 +462,8 @@ async def test_an_append_that_was_cut_short_is_taken_back(begin, tmp_path, monke
 
 
 async def test_a_long_journal_asks_for_a_snapshot_and_never_fills_the_disk(begin, tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "LONG_JOURNAL", 2_000)
-    monkeypatch.setattr(module, "MAX_JOURNALS", 5_000)
+    monkeypatch.setattr(save_and_load, "LONG_JOURNAL", 2_000)
+    monkeypatch.setattr(save_and_load, "MAX_JOURNALS", 5_000)
     harness = await begin()
     await harness.snapshots.save_snapshot()
     disk = failing(monkeypatch, "fsync")
@@ -483,7 +485,7 @@ async def test_a_long_journal_asks_for_a_snapshot_and_never_fills_the_disk(begin
 
 
 async def test_a_mistake_while_saving_does_not_end_it(begin, monkeypatch):
-    monkeypatch.setattr(module, "MIN_PAUSE", 0.01)
+    monkeypatch.setattr(save_and_load, "MIN_PAUSE", 0.01)
     harness = await begin(interval=0.01)
     leases = harness.snapshots._leases
     calls = []

@@ -15,7 +15,7 @@ from rollbook._session.core.state import SessionState
 from rollbook.events import ListChanged
 from rollbook.model.digest import compute_list_digest, format_digest
 from rollbook.model.identifiers import LeaseId
-from rollbook_registry.discovery.subscriptions.subscribers import Subscriber
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
 from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
 

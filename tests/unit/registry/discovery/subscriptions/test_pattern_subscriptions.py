@@ -21,7 +21,7 @@ from rollbook.events import Found, ListChanged, Lost, NotListed, PatternAnswered
 from rollbook.model.digest import compute_list_digest, format_digest
 from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook.patterns import Pattern
-from rollbook_registry.discovery.subscriptions.subscribers import KnownList
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import KnownList
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
 from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
 

@@ -8,8 +8,8 @@ from tests.support.registry.servers import until
 
 from rollbook import protocol
 from rollbook.patterns import Pattern
-from rollbook_registry.api.sessions.core import held_requests
-from rollbook_registry.discovery.subscriptions import pattern_work
+from rollbook_registry.api.sessions.core import request_ordering
+from rollbook_registry.discovery.subscriptions import pattern_cpu_budget
 from rollbook_registry.naming.leases import http_lease_id
 
 NAMES = [f"a{n:02}" for n in range(40)]
@@ -17,7 +17,7 @@ NAMES = [f"a{n:02}" for n in range(40)]
 
 @pytest.fixture(autouse=True)
 def _tiny_budget(monkeypatch):
-    monkeypatch.setattr(pattern_work, "WORK_PER_ITERATION", 10)
+    monkeypatch.setattr(pattern_cpu_budget, "WORK_PER_ITERATION", 10)
 
 
 def add_services(registry, names):
@@ -54,7 +54,7 @@ async def test_subscription_requests_keep_their_order_but_pings_do_not_wait(regi
 
 
 async def test_reading_resumes_after_too_many_requests_were_waiting(registry, monkeypatch):
-    monkeypatch.setattr(held_requests, "MAX_FRAME_BYTES", 1000)
+    monkeypatch.setattr(request_ordering, "MAX_FRAME_BYTES", 1000)
     add_services(registry, NAMES)
     speaker = await registry.speaker()
     subscribes = (protocol.Subscribe(id=n, service=f"b{n}") for n in range(1000))
@@ -85,7 +85,7 @@ async def test_stored_patterns_do_not_slow_down_a_large_registration(registry, m
     comparisons, matches = [], Pattern.matches
     monkeypatch.setattr(Pattern, "matches", lambda *both: comparisons.append(both) or matches(*both))
     add_services(registry, NAMES)
-    assert len(comparisons) <= pattern_work.WORK_PER_ITERATION
+    assert len(comparisons) <= pattern_cpu_budget.WORK_PER_ITERATION
     assert [(await speaker.hear(protocol.Snapshot)).service for _ in NAMES] == NAMES
 
 

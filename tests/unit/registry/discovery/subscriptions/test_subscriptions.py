@@ -8,7 +8,7 @@ from tests.support.registry.catalog import ORDERS, Patient, SimulatedCatalog, an
 from rollbook import protocol
 from rollbook.model.digest import format_digest
 from rollbook.patterns import Pattern
-from rollbook_registry.discovery.subscriptions.subscribers import Subscriber
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
 from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
 from rollbook_registry.naming.services import MAX_LOGGED_CHANGES

@@ -19,7 +19,7 @@ from click.testing import CliRunner
 from rollbook.errors import Problem
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.store import SqliteStore
-from rollbook_registry.tools.records import export, import_input
+from rollbook_registry.tools.records import export_format, import_input
 from rollbook_registry.tools.records.cli import main
 
 MIB = 1024 * 1024
@@ -44,7 +44,7 @@ def make_records(count, *, edition=0, size=25_000):
 
 
 def write_backup(path, records):
-    encoder = export.ExportEncoder()
+    encoder = export_format.ExportEncoder()
     with path.open("wb") as file:
         file.writelines(encoder.encode_record(*record) for record in records)
         file.write(encoder.encode_closing_line())
@@ -99,7 +99,7 @@ def run(*arguments, given=None, status=0):
 
 
 def encode(records):
-    return b"".join(export.encode_export(dict(records)))
+    return b"".join(export_format.encode_export(dict(records)))
 
 
 @pytest.fixture

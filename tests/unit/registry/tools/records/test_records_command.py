@@ -23,7 +23,7 @@ from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.local_socket import SocketStore, serve_store_socket, store_socket_path
 from rollbook_registry.storage.sqlite.store import SqliteStore
-from rollbook_registry.tools.records import export
+from rollbook_registry.tools.records import export_format
 from rollbook_registry.tools.records.cli import main
 
 MIXED = {
@@ -47,20 +47,20 @@ GOOD = {
 
 
 def read(data):
-    return export.parse_export(data, keep_unreadable=True).records
+    return export_format.parse_export(data, keep_unreadable=True).records
 
 
 def exported(found):
-    return b"".join(export.encode_export(found))
+    return b"".join(export_format.encode_export(found))
 
 
 @given(st.dictionaries(st.text(st.characters(exclude_categories=["Cs"])), st.binary()))
 def test_an_export_restores_the_same_bytes(found):
-    assert read(b"".join(export.encode_export(found))) == found
+    assert read(b"".join(export_format.encode_export(found))) == found
 
 
 def test_each_record_is_a_line_with_unchanged_json():
-    text = list(export.encode_export(MIXED))
+    text = list(export_format.encode_export(MIXED))
     assert len(text) == len(MIXED) + 1
     assert b'{"key":"user/nacos","value":{"admin": true,  "n":1e3}}\n' in text
     assert read(b"".join(text)) == MIXED
@@ -79,7 +79,7 @@ def test_each_record_is_a_line_with_unchanged_json():
     ids=["mark", "CRLF", "PowerShell", "UTF-16", "empty lines"],
 )
 def test_an_export_is_read_in_any_encoding(saved):
-    assert export.parse_export(saved(exported(GOOD))) == (GOOD, [])
+    assert export_format.parse_export(saved(exported(GOOD))) == (GOOD, [])
 
 
 def released_version(found):
@@ -89,7 +89,7 @@ def released_version(found):
 
 
 def test_an_export_of_the_released_version_is_read():
-    assert export.parse_export(released_version(GOOD)) == (GOOD, [])
+    assert export_format.parse_export(released_version(GOOD)) == (GOOD, [])
 
 
 class ReleasedLine(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
@@ -102,7 +102,9 @@ class ReleasedLine(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=Tru
 
 
 def test_the_released_version_reads_an_export():
-    *lines, last = [msgspec.json.decode(line, type=ReleasedLine) for line in export.encode_export(GOOD)]
+    *lines, last = [
+        msgspec.json.decode(line, type=ReleasedLine) for line in export_format.encode_export(GOOD)
+    ]
     assert last.records == len(GOOD)
     assert [line.records for line in lines] == [None] * len(GOOD)
     found = [RECORD_CODEC.decode_record(KeyChange(line.key, bytes(line.value))) for line in lines]
@@ -112,17 +114,17 @@ def test_the_released_version_reads_an_export():
 def test_a_file_written_by_hand_needs_no_closing_line():
     text = '{"key": "service/public/DEFAULT_GROUP/café", "value": {"protect_threshold": 0.3}}'
     key = "service/public/DEFAULT_GROUP/café"
-    assert export.parse_export(text.encode()).records == {key: b'{"protect_threshold": 0.3}'}
+    assert export_format.parse_export(text.encode()).records == {key: b'{"protect_threshold": 0.3}'}
 
 
 def test_an_export_truncated_at_any_byte_is_recognized():
     whole = exported(GOOD).rstrip(b"\n")
     for end in range(len(whole)):
         with pytest.raises(Problem):
-            export.parse_export(whole[:end])
-    assert export.parse_export(whole).records == GOOD
+            export_format.parse_export(whole[:end])
+    assert export_format.parse_export(whole).records == GOOD
     with pytest.raises(Problem, match=r'truncated.*end the file with the line \{"records":1\}'):
-        export.parse_export(exported(GOOD).splitlines()[0])
+        export_format.parse_export(exported(GOOD).splitlines()[0])
 
 
 SERVICE = '{"key":"service/public/DEFAULT_GROUP/orders","value":%s}'
@@ -185,7 +187,7 @@ INSTANCE = (
 )  # fmt: skip
 def test_an_unreadable_record_is_refused_with_field_and_accepted_form(line, message):
     with pytest.raises(Problem) as refused:
-        export.parse_export(f'{{"key":"namespace/first","value":{{}}}}\n\n{line}\n'.encode())
+        export_format.parse_export(f'{{"key":"namespace/first","value":{{}}}}\n\n{line}\n'.encode())
     assert refused.value.detail.startswith("line 3: ")
     assert message in refused.value.detail
     assert "hunter2" not in refused.value.detail
@@ -193,7 +195,7 @@ def test_an_unreadable_record_is_refused_with_field_and_accepted_form(line, mess
 
 def test_a_limited_number_of_wrong_lines_is_named():
     with pytest.raises(Problem) as refused:
-        export.parse_export(b'{"key":"x","value":1}\n' * 12)
+        export_format.parse_export(b'{"key":"x","value":1}\n' * 12)
     assert refused.value.detail.count("\nline ") == 9
     assert refused.value.detail.endswith("and 2 more invalid lines")
 
@@ -209,18 +211,20 @@ def test_a_limited_number_of_wrong_lines_is_named():
 )
 def test_an_incomplete_export_is_refused(text, message):
     with pytest.raises(Problem, match=message):
-        export.parse_export(text.encode())
+        export_format.parse_export(text.encode())
 
 
 def test_a_code_page_is_named_as_the_cause():
     with pytest.raises(Problem, match=r"line 1 is not valid UTF-8.*Windows code page"):
-        export.parse_export(released_version(GOOD).decode().replace("订单𝄞", "").encode("cp1252", "ignore"))
+        export_format.parse_export(
+            released_version(GOOD).decode().replace("订单𝄞", "").encode("cp1252", "ignore")
+        )
 
 
 def test_the_records_of_the_documentation_are_imported():
     page = (Path(__file__).parents[5] / "docs/guides/backup-and-restore.md").read_text()
     text = page.partition("### Handwritten records")[2].partition("```json\n")[2].partition("```")[0]
-    found = export.parse_export(text.encode())
+    found = export_format.parse_export(text.encode())
     assert [key.partition("/")[0] for key in found.records] == [
         "namespace",
         "service",
@@ -234,19 +238,19 @@ def test_the_records_of_the_documentation_are_imported():
 def test_a_record_in_a_later_format_is_refused_or_kept():
     line = (SERVICE % '{"format":9}').encode()
     with pytest.raises(Problem, match=r"line 1: .* uses format 9.*--keep-unreadable"):
-        export.parse_export(line)
+        export_format.parse_export(line)
     assert read(line) == {"service/public/DEFAULT_GROUP/orders": b'{"format":9}'}
 
 
 def test_another_unknown_field_makes_another_value():
     key = "service/public/DEFAULT_GROUP/orders"
     with pytest.raises(Problem, match="already exists with a different value"):
-        export.plan_import({key: b'{"later":1}'}, {key: b"{}"})
+        export_format.plan_import({key: b'{"later":1}'}, {key: b"{}"})
 
 
 def test_fields_of_later_versions_are_kept_and_named():
     value = '{"protect_treshold":0.3,"check":{"type":"tcp","colour":"red"}}'
-    found = export.parse_export((SERVICE % value).encode())
+    found = export_format.parse_export((SERVICE % value).encode())
     assert found.records == {"service/public/DEFAULT_GROUP/orders": value.encode()}
     assert [note.partition("ignores the unknown field ")[2] for note in found.notes] == [
         "protect_treshold; did you mean protect_threshold?",
@@ -257,11 +261,11 @@ def test_fields_of_later_versions_are_kept_and_named():
 def test_an_existing_record_is_only_replaced_if_requested():
     wanted, there = {"a": b"1", "b": b"1", "c": b"1"}, {"b": b"1", "c": b"2", "d": b"1"}
     with pytest.raises(Problem, match="c already exists"):
-        export.plan_import(wanted, there)
-    assert export.plan_import(wanted, there, overwrite=True) == (
+        export_format.plan_import(wanted, there)
+    assert export_format.plan_import(wanted, there, overwrite=True) == (
         [KeyChange("a", b"1"), KeyChange("c", b"1")], 1,
     )  # fmt: skip
-    assert export.plan_import(wanted, there, replace=True).changes == [
+    assert export_format.plan_import(wanted, there, replace=True).changes == [
         KeyChange("a", b"1"), KeyChange("c", b"1"), KeyChange("d", None),
     ]  # fmt: skip
 
@@ -270,10 +274,10 @@ def test_an_equivalent_value_is_no_conflict():
     key = "instance/public/DEFAULT_GROUP/db/10.0.0.7:5432:DEFAULT"
     short = b'{"entry":{"service":"db","ip":"10.0.0.7","port":5432,"ephemeral":false}}'
     long = short.replace(b'"port"', b'"group":"DEFAULT_GROUP","port"')
-    assert export.plan_import({key: long}, {key: short}) == ([], 1)
-    assert export.plan_import({key: long}, {key: short}, overwrite=True) == ([KeyChange(key, long)], 0)
+    assert export_format.plan_import({key: long}, {key: short}) == ([], 1)
+    assert export_format.plan_import({key: long}, {key: short}, overwrite=True) == ([KeyChange(key, long)], 0)
     with pytest.raises(Problem, match="already exists with a different value"):
-        export.plan_import({key: long}, {key: short.replace(b"}}", b',"weight":2}}')})
+        export_format.plan_import({key: long}, {key: short.replace(b"}}", b',"weight":2}}')})
 
 
 # --- the command -----------------------------------------------------------------------------------------

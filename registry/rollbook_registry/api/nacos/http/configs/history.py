@@ -11,12 +11,16 @@ import heapq
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rollbook_registry.api.http.routes import HttpReply
-from rollbook_registry.api.nacos.http.codecs import V1_CONFIGS, encode_json
-from rollbook_registry.api.nacos.http.configs.content import get_tenant, read_config_key
-from rollbook_registry.api.nacos.http.configs.numbers import get_config_id, get_history_id, is_history_id_of
-from rollbook_registry.api.nacos.http.configs.pages import EMPTY_REPLY, make_page, read_page
+from rollbook_registry.api.http.route_types import HttpReply
+from rollbook_registry.api.nacos.http.configs.numeric_ids import (
+    get_config_id,
+    get_history_id,
+    is_history_id_of,
+)
+from rollbook_registry.api.nacos.http.configs.pagination import EMPTY_REPLY, make_page, read_page
+from rollbook_registry.api.nacos.http.configs.read_and_publish import get_tenant, read_config_key
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.response_formats import V1_CONFIGS, encode_json
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey
 from rollbook_registry.configs.history_reader import HistoryReader
 
@@ -26,10 +30,10 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.api.nacos.http.codecs import RequestContext
-    from rollbook_registry.configs.center import ConfigCenter
+    from rollbook_registry.api.nacos.http.response_formats import RequestContext
     from rollbook_registry.configs.core.catalog import ConfigCatalog
     from rollbook_registry.configs.core.records import ConfigRecord, GrayRule
+    from rollbook_registry.configs.reads_and_watches import ConfigCenter
 
 _INSERTED: Final = "I"
 _UPDATED: Final = "U"

@@ -12,13 +12,13 @@ from rollbook.errors import Problem, bad_size
 from rollbook.model.configs import BETA, MAX_DATA_ID_LENGTH
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, MAX_NAMESPACE_LENGTH
 from rollbook.patterns import WILDCARD, check_name_pattern, compile_wildcards
-from rollbook_registry.api.http.configs.requests import split_names
-from rollbook_registry.api.nacos.http.codecs import V1, V1_CONFIGS
-from rollbook_registry.api.nacos.http.configs.content import get_tenant, read_config_key
+from rollbook_registry.api.http.configs.parameters_and_etags import split_names
 from rollbook_registry.api.nacos.http.configs.history import format_gray_rule
-from rollbook_registry.api.nacos.http.configs.numbers import get_config_id
-from rollbook_registry.api.nacos.http.configs.pages import EMPTY_REPLY, make_page, read_page
+from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id
+from rollbook_registry.api.nacos.http.configs.pagination import EMPTY_REPLY, make_page, read_page
+from rollbook_registry.api.nacos.http.configs.read_and_publish import get_tenant, read_config_key
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, illegal_parameter
+from rollbook_registry.api.nacos.http.response_formats import V1, V1_CONFIGS
 from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.configs.core.search import ConfigFilter
 from rollbook_registry.runtime.pacing import select_paced
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook_registry.api.nacos.http.codecs import RequestContext
-    from rollbook_registry.configs.center import ConfigCenter
+    from rollbook_registry.api.nacos.http.response_formats import RequestContext
     from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.reads_and_watches import ConfigCenter
 
 MAX_PAGE_BYTES: Final = 16 * 1024 * 1024
 """Maximum total size of the configuration content on one page."""

@@ -14,7 +14,7 @@ from tests.support.registry.catalog import ORDERS
 from tests.support.registry.servers import until
 
 from rollbook.model.identifiers import ServiceKey
-from rollbook_registry.api.nacos.grpc.connection import PushId
+from rollbook_registry.api.nacos.grpc.client_state import PushId
 
 OK = {"resultCode": 200, "errorCode": 0, "success": True}
 

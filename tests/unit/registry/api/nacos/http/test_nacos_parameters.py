@@ -10,14 +10,14 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from rollbook.errors import Problem
-from rollbook_registry.api.nacos.http.codecs import ENVELOPE, V1
 from rollbook_registry.api.nacos.http.errors import NacosError
-from rollbook_registry.api.nacos.http.instance_query import read_instance_entry, read_instance_query
+from rollbook_registry.api.nacos.http.instance_parameters import read_instance_entry, read_instance_query
 from rollbook_registry.api.nacos.http.parameters import (
     Parameters,
     is_form_content,
     parse_nacos_metadata,
 )
+from rollbook_registry.api.nacos.http.response_formats import ENVELOPE, V1
 
 TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
 NAMES = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=8)

@@ -1,0 +1,324 @@
+"""Parameters, authorization, preconditions, and responses that the configuration routes share."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from aiohttp import web
+
+from rollbook.errors import Problem, bad_value
+from rollbook.model.config_responses import ConfigInfo
+from rollbook.model.configs import (
+    BRIDGE_SOURCE_PREFIX,
+    CONFIG_TYPES,
+    DATA_ID_REGEX,
+    ENCRYPTED_DATA_KEY_HEADER,
+    GRAY_HEADER,
+    IF_VERSION_HEADER,
+    MAX_DATA_ID_LENGTH,
+    MAX_TAG_LENGTH,
+    SOURCE_HEADER,
+    TAG_REGEX,
+    TYPE_HEADER,
+    VERSION_HEADER,
+    ConfigKey,
+    check_config_group,
+    check_config_tag,
+    check_data_id,
+    get_content_type,
+)
+from rollbook.model.identifiers import DEFAULT_GROUP
+from rollbook.model.limits import MAX_CONFIG_BYTES
+from rollbook.model.records import KUBERNETES_NAMESPACE_HEADER
+from rollbook_registry.api.http import parameters, schemas
+from rollbook_registry.api.http.middleware import CONTEXT_KEY, authenticate_request, read_request_body
+from rollbook_registry.api.http.route_types import TEXT, HttpReply, RequestBody, ResponseSpec, RouteParameter
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.config_access import WRITE
+from rollbook_registry.configs.core.records import FORMAL
+from rollbook_registry.configs.core.write_request import (
+    MAX_NOTE_LENGTH,
+    Author,
+    ConfigDetails,
+    check_note,
+    make_blind_conflict,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rollbook_registry.api.http.route_types import ParameterValues
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.core.records import ConfigRecord
+    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+
+
+def make_config_info(key: ConfigKey, record: ConfigRecord) -> ConfigInfo:
+    namespace, group, data_id = key
+    return ConfigInfo(
+        namespace=namespace,
+        group=group,
+        data_id=data_id,
+        version=record.version,
+        md5=record.md5,
+        size=record.size,
+        type=record.type,
+        description=record.description,
+        tags=record.tags,
+        app=record.app,
+        use=record.use,
+        effect=record.effect,
+        schema=record.schema,
+        source=record.source,
+        created_at=record.created_at,
+        created_by=record.created_by,
+        changed_at=record.changed_at,
+        changed_by=record.changed_by,
+        changed_ip=record.changed_ip,
+        note=record.note,
+        restored_version=record.restored_version,
+    )
+
+
+def describe_republished(config: StoredConfig, author: Author) -> ConfigInfo:
+    """Describe a version whose content came from the registry, as in a rollback, to the client that made it.
+
+    A write-only client is not told the content's hash or size.
+    """
+    info = make_config_info(config.key.config, config.record)
+    return msgspec.structs.replace(info, md5="", size=0) if author.is_write_only else info
+
+
+TEXT_HEADERS: Final = {
+    "ETag": "The MD5 hash of the content, in quotes.",
+    TYPE_HEADER: f"The configuration's type, which is one of {', '.join(CONFIG_TYPES)}.",
+    VERSION_HEADER: "The version number, which increases with each change.",
+}
+TEXT_BODY: Final = RequestBody(
+    type=str,
+    description=f"The content, encoded as UTF-8 and no larger than {MAX_CONFIG_BYTES} bytes.",
+    content_type=TEXT,
+    example="greeting: hello\n",
+    additional_schema={"pattern": r"\S"},
+)
+TEXT_RESPONSE: Final = ResponseSpec(
+    200, "The configuration's content.", type=str, content_type=TEXT, headers=TEXT_HEADERS
+)
+READ_ERRORS: Final = ("not_found", "store_unavailable", "not_supported")
+WRITE_ERRORS: Final = (*READ_ERRORS, "precondition_failed", "conflict", "limit_reached")
+
+# --- parameters ------------------------------------------------------------------------------------------
+
+DATA_ID: Final = RouteParameter(
+    name="dataId",
+    description="The data ID, which is the name of the configuration.",
+    schema={
+        "type": "string",
+        "pattern": f"^{DATA_ID_REGEX}$",
+        "maxLength": MAX_DATA_ID_LENGTH,
+        "not": {"enum": [".", ".."]},
+    },
+    parse_value=check_data_id,
+    default="",
+    location="path",
+    example="app.yaml",
+)
+GROUP: Final = RouteParameter(
+    name="group",
+    description="The group that the configuration belongs to.",
+    schema={**schemas.CONFIG_GROUP, "default": DEFAULT_GROUP},
+    parse_value=check_config_group,
+    default=DEFAULT_GROUP,
+    example=DEFAULT_GROUP,
+)
+TAG: Final = RouteParameter(
+    name="tag",
+    description="The client's tag. If a gray release exists for this tag, its content is returned.",
+    schema={"type": "string", "pattern": f"^{TAG_REGEX}$", "maxLength": MAX_TAG_LENGTH},
+    parse_value=check_config_tag,
+    default="",
+    example="blue",
+)
+WAIT: Final = RouteParameter(
+    name="wait",
+    description="How long to wait for content that differs from the client's copy, such as `500ms` or "
+    f"`30s`. The maximum is {parameters.MAX_LONG_POLL:g} seconds. Identify the client's copy with `md5` or "
+    "`If-None-Match`.",
+    schema=parameters.WAIT.schema,
+    parse_value=parameters.WAIT.parse_value,
+    default=0.0,
+    example="1ms",
+)
+MD5: Final[RouteParameter[str | None]] = RouteParameter(
+    name="md5",
+    description="The MD5 hash of the client's copy, as an alternative to `If-None-Match`. An empty value "
+    "means that the client has no copy.",
+    schema={"type": "string"},
+    parse_value=str.lower,
+    default=None,
+    example="",
+)
+NOTE: Final = RouteParameter(
+    name="note",
+    description="A one-line description of the change, which is shown in the history. It is discarded if "
+    "the request changes nothing.",
+    schema={"type": "string", "maxLength": MAX_NOTE_LENGTH, "pattern": r"^[^\x00-\x1f\x7f-\x9f]*$"},
+    parse_value=check_note,
+    default="",
+    example="Raise the timeout",
+)
+
+
+def _make_detail_parameter(name: str, description: str, **schema: Any) -> RouteParameter[str | None]:
+    return RouteParameter(
+        name=name,
+        description=f"{description} If omitted, the current value is kept.",
+        schema={"type": "string", **schema},
+        parse_value=str,
+        default=None,
+    )
+
+
+TYPE: Final = _make_detail_parameter(
+    "type",
+    "The configuration's type. For a new configuration, the default is inferred from the file extension in "
+    "the data ID.",
+    enum=CONFIG_TYPES,
+)
+DESCRIPTION: Final = _make_detail_parameter("description", "A human-readable description.", maxLength=1024)
+TAGS: Final = _make_detail_parameter("tags", "Up to 5 comma-separated tags to search by.")
+APP: Final = _make_detail_parameter(
+    "app", "The application that the configuration belongs to.", maxLength=128
+)
+
+DETAIL_PARAMETERS: Final[tuple[RouteParameter[Any], ...]] = (TYPE, DESCRIPTION, TAGS, APP)
+
+KEY_PARAMETERS: Final[tuple[RouteParameter[Any], ...]] = (DATA_ID, parameters.NAMESPACE, GROUP)
+
+
+def build_config_key(values: ParameterValues) -> ConfigKey:
+    return ConfigKey(values[parameters.NAMESPACE], values[GROUP], values[DATA_ID])
+
+
+def split_names(text: str) -> tuple[str, ...]:
+    return tuple(name.strip() for name in text.split(",") if name.strip())
+
+
+def build_details(values: ParameterValues, encrypted_data_key: str | None = None) -> ConfigDetails:
+    tags = values[TAGS]
+    return ConfigDetails(
+        type=values[TYPE],
+        description=values[DESCRIPTION],
+        tags=None if tags is None else split_names(tags),
+        app=values[APP],
+        encrypted_data_key=encrypted_data_key,
+    )
+
+
+def parse_etag(value: str) -> str:
+    """Extract the MD5 hash from an ETag, ignoring the ``W/`` prefix that compressing proxies add."""
+    return value.strip().removeprefix("W/").strip('"').lower()
+
+
+def make_write_condition(request: web.Request, author: Author) -> Callable[[StoredConfig | None], None]:
+    """Return a function that enforces the preconditions in the request's headers."""
+    version = request.headers.get(IF_VERSION_HEADER)
+    match, none_match = request.headers.get("If-Match"), request.headers.get("If-None-Match")
+    if none_match is not None and none_match.strip() != "*":
+        raise bad_value(
+            "If-None-Match", none_match, "*, which creates the configuration only if it does not exist"
+        )
+    expected = None if match is None else {parse_etag(etag) for etag in match.split(",")}
+
+    def check(current: StoredConfig | None) -> None:
+        found = current.record.md5 if current is not None else ""
+        if version is not None and (current is None or version != str(current.record.version)):
+            raise Problem(
+                "precondition_failed",
+                "the configuration has changed since it was read",
+                field=IF_VERSION_HEADER,
+                accepted="the number of the current version",
+            )
+        if none_match is not None and found:
+            raise Problem("precondition_failed", "the configuration already exists", field="If-None-Match")
+        if expected is None or (found and not expected.isdisjoint({found, "*"})):
+            return
+        if found and author.is_write_only:
+            raise make_blind_conflict("If-Match")
+        raise Problem(
+            "precondition_failed",
+            f"the configuration has changed since it was read: its MD5 hash is now {found}"
+            if found
+            else "the configuration does not exist",
+            field="If-Match",
+            accepted=f'"{found}"' if found else "omitted, to create the configuration",
+        )
+
+    return check
+
+
+def make_config_reply(config: StoredConfig, known_md5: str) -> HttpReply:
+    record = config.record
+    headers = [(TYPE_HEADER, record.type), (VERSION_HEADER, str(record.version))]
+    if config.key.gray != FORMAL:
+        headers.append((GRAY_HEADER, config.key.gray))
+    if record.encrypted_data_key:
+        headers.append((ENCRYPTED_DATA_KEY_HEADER, record.encrypted_data_key))
+    etag = f'"{record.md5}"'
+    if known_md5 == record.md5:
+        return HttpReply(304, etag=etag, headers=tuple(headers))
+    return HttpReply(200, config.content, etag, get_content_type(record.type), tuple(headers))
+
+
+async def authorize_config_request(
+    center: ConfigCenter, request: web.Request, key: ConfigKey, access: str
+) -> ClientIdentity:
+    center.check_enabled()
+    identity = await authenticate_request(request)
+    await center.authorize(identity, key, access)
+    return identity
+
+
+async def authorize_author(
+    center: ConfigCenter, request: web.Request, key: ConfigKey, note: str = ""
+) -> Author:
+    """Check that the client can write the configuration, and return the author to record."""
+    identity = await authorize_config_request(center, request, key, WRITE)
+    kubernetes_namespace = request.headers.get(KUBERNETES_NAMESPACE_HEADER)
+    if kubernetes_namespace is not None:
+        # A ConfigMap is subject to the same namespace rules as other resources in its Kubernetes namespace.
+        request.app[CONTEXT_KEY].settings.namespace_rules.check_publication(kubernetes_namespace, key)
+    source = request.headers.get(SOURCE_HEADER, "")
+    if source.startswith(BRIDGE_SOURCE_PREFIX):
+        permissions.check_can_bridge(identity, "import configurations as read-only copies")
+    elif source:
+        permissions.check_is_operator(identity, f"send {SOURCE_HEADER}")
+    author = Author.from_identity(identity, request.remote or "", source)
+    return author._replace(is_write_only=not center.access.can_read(identity, key), note=note)
+
+
+async def read_config_text(request: web.Request) -> bytes:
+    if request.content_type.startswith("multipart/"):
+        raise bad_value(
+            "Content-Type",
+            request.content_type,
+            "a non-multipart type; send the content as the raw request body, for example with curl -T",
+        )
+    return await read_limited_body(request, MAX_CONFIG_BYTES)
+
+
+async def read_limited_body(request: web.Request, limit: int) -> bytes:
+    """Read a body of up to ``limit`` bytes. If ``Content-Length`` is larger, reject it without reading."""
+    length = request.content_length
+    if length is None or length <= limit:
+        with contextlib.suppress(web.HTTPRequestEntityTooLarge):
+            return await read_request_body(request.clone(client_max_size=limit))
+    raise Problem(
+        "too_large",
+        f"the request body is larger than {limit} bytes",
+        field="body",
+        accepted=f"at most {limit} bytes",
+    )

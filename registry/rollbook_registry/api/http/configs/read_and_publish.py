@@ -1,0 +1,549 @@
+"""Routes for listing, reading, publishing, and deleting configurations.
+
+A configuration's content is sent as the raw HTTP body, and its MD5 hash serves as the ETag. Clients can
+therefore use standard conditional requests for caching and for safe updates. The sidecar serves reads at the
+same URLs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Annotated, Final
+
+import msgspec
+from aiohttp import web
+
+from rollbook.errors import Problem, bad_size, bad_value
+from rollbook.model.config_responses import ConfigInfo, ConfigPage
+from rollbook.model.configs import (
+    CONFIG_TYPES,
+    ENCRYPTED_DATA_KEY_HEADER,
+    MAX_DATA_ID_LENGTH,
+    make_config_key,
+)
+from rollbook.model.identifiers import (
+    DEFAULT_GROUP,
+    DEFAULT_NAMESPACE,
+    MAX_NAMESPACE_LENGTH,
+    unmap_ipv4,
+)
+from rollbook.model.limits import MAX_CONFIG_BYTES
+from rollbook.patterns import WILDCARD, check_name_pattern
+from rollbook_registry.api.http import parameters, schemas
+from rollbook_registry.api.http.configs.parameters_and_etags import (
+    DATA_ID,
+    DETAIL_PARAMETERS,
+    KEY_PARAMETERS,
+    MD5,
+    NOTE,
+    READ_ERRORS,
+    TAG,
+    TEXT_BODY,
+    TEXT_HEADERS,
+    TEXT_RESPONSE,
+    WAIT,
+    WRITE_ERRORS,
+    authorize_author,
+    build_config_key,
+    build_details,
+    make_config_info,
+    make_config_reply,
+    make_write_condition,
+    parse_etag,
+    read_config_text,
+    read_limited_body,
+    split_names,
+)
+from rollbook_registry.api.http.dry_run import allow_dry_run
+from rollbook_registry.api.http.json_stream import encode_in_parts, make_large_response
+from rollbook_registry.api.http.middleware import (
+    authenticate_request,
+    decode_json_body,
+    dump_json,
+    make_json_response,
+)
+from rollbook_registry.api.http.route_types import HttpReply, RequestBody, ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.json_size import MAX_UNCHECKED_BYTES, check_json_size
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.configs.core.gray_releases import ConfigClient
+from rollbook_registry.configs.core.listener import ConfigListener
+from rollbook_registry.configs.core.records import MAX_ENCRYPTED_DATA_KEY
+from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
+from rollbook_registry.configs.core.write_request import (
+    FORCED,
+    MAX_SEARCH_TAG_LENGTH,
+    MAX_TAGS,
+    MAX_WRITES,
+    Author,
+    ConfigDetails,
+    ConfigWrite,
+    require_md5,
+)
+from rollbook_registry.configs.gray_and_corrupted_search import check_not_corrupted, search_gray_releases
+from rollbook_registry.runtime.pacing import run_paced
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from rollbook.model.configs import ConfigKey
+    from rollbook_common.net.http_fast_path import FastPathRequest
+    from rollbook_registry.api.http.long_polls import LongPolls
+    from rollbook_registry.api.http.route_types import ImmediateHandler, ParameterValues
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+
+
+MAX_WRITES_BYTES: Final = 4 * MAX_CONFIG_BYTES
+"""The body size limit for a batch. It allows for JSON escaping, which can expand a character to six bytes."""
+
+
+_TAG_SCHEMA: Final = {"minLength": 1, "maxLength": MAX_SEARCH_TAG_LENGTH, "pattern": "^[^,]*$"}
+_KEY_SCHEMA: Final = {"maxLength": MAX_ENCRYPTED_DATA_KEY, "pattern": "^[!-~]*$"}
+
+
+class ConfigWriteBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """A configuration to publish, or to delete if `text` is omitted.
+
+    `md5` is an optional precondition: either the hash of the current content, or an empty string if the
+    configuration must not exist. Other omitted fields keep their current values.
+    """
+
+    data_id: Annotated[str, msgspec.Meta(extra_json_schema=DATA_ID.schema)]
+    namespace: Annotated[str, msgspec.Meta(extra_json_schema=schemas.NAMESPACE)] = DEFAULT_NAMESPACE
+    group: Annotated[str, msgspec.Meta(extra_json_schema=schemas.CONFIG_GROUP)] = DEFAULT_GROUP
+    text: Annotated[str, msgspec.Meta(extra_json_schema={"pattern": r"\S"})] | None = None
+    md5: str | None = None
+    type: Annotated[str, msgspec.Meta(extra_json_schema={"enum": CONFIG_TYPES})] | None = None
+    description: Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": 1024})] | None = None
+    tags: (
+        Annotated[
+            tuple[Annotated[str, msgspec.Meta(extra_json_schema=_TAG_SCHEMA)], ...],
+            msgspec.Meta(extra_json_schema={"maxItems": MAX_TAGS}),
+        ]
+        | None
+    ) = None
+    app: Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": 128})] | None = None
+    use: Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": 32})] | None = None
+    effect: Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": 32})] | None = None
+    schema: Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": 32_768})] | None = None
+    encrypted_data_key: Annotated[str, msgspec.Meta(extra_json_schema=_KEY_SCHEMA)] | None = None
+
+    def __repr__(self) -> str:
+        return f"ConfigWriteBody({self.data_id})"  # the content may contain secrets
+
+    def make_write(self, key: ConfigKey, author: Author) -> ConfigWrite:
+        return ConfigWrite(
+            key,
+            None if self.text is None else self.text.encode(),
+            ConfigDetails(**{name: getattr(self, name) for name in ConfigDetails.__struct_fields__}),
+            None if self.md5 is None else require_md5(self.md5, is_write_only=author.is_write_only),
+        )
+
+
+class ConfigWritesBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """A batch of changes. Each configuration can appear only once."""
+
+    configs: Annotated[
+        list[ConfigWriteBody], msgspec.Meta(extra_json_schema={"minItems": 1, "maxItems": MAX_WRITES})
+    ]
+
+
+class WrittenConfigs(msgspec.Struct, kw_only=True):
+    """The configurations that a batch published. Deleted configurations are not included."""
+
+    configs: list[ConfigInfo]
+
+
+def _make_filter_parameter(name: str, description: str) -> RouteParameter[str]:
+    return RouteParameter(
+        name=name, description=description, schema={"type": "string"}, parse_value=str, default=""
+    )
+
+
+def _make_pattern_parameter(name: str, description: str, max_name_length: int) -> RouteParameter[str]:
+    return RouteParameter(
+        name=name,
+        description=f"{description} Accepts up to {max_name_length} characters, not counting `*`.",
+        schema={"type": "string", "pattern": rf"^\**(?:[^*]\**){{0,{max_name_length}}}$"},
+        parse_value=lambda text: check_name_pattern(text, name, max_name_length),
+        default="",
+    )
+
+
+SEARCH: Final = _make_pattern_parameter(
+    "search",
+    "Filters by a substring of the data ID. A value that contains the wildcard `*` must match the entire "
+    "data ID instead.",
+    MAX_DATA_ID_LENGTH,
+)
+GROUP_PATTERN: Final = _make_pattern_parameter(
+    "group", "Filters by group. `*` matches any sequence of characters.", MAX_NAMESPACE_LENGTH
+)
+TYPES: Final = _make_filter_parameter(
+    "type", f"Filters by a comma-separated list of types. Valid types are {', '.join(CONFIG_TYPES)}."
+)
+TAG_FILTER: Final = _make_filter_parameter(
+    "tags", "Returns only configurations that have all of these comma-separated tags."
+)
+APP_FILTER: Final = _make_filter_parameter("app", "Filters by application.")
+SOURCE_FILTER: Final = _make_filter_parameter(
+    "source", "Filters by a prefix of the source, such as `configmap shop/`."
+)
+CONTAINED_TEXT: Final = _make_filter_parameter(
+    "text", "Filters by a case-sensitive substring of the content."
+)
+GRAY_FILTER: Final = parameters.make_boolean_parameter(
+    "gray",
+    "Lists the configurations that have a gray release, including those without a regular version. Each "
+    "item describes the matching gray release with the highest precedence. Fails with 503 if a "
+    "configuration with a matching name is corrupted, because the list could be incomplete.",
+)
+AFTER: Final = _make_filter_parameter("after", "The `next` value from the previous page.")
+FORCE: Final = parameters.make_boolean_parameter(
+    "force",
+    "Deletes the configuration even if it is managed by a ConfigMap or a bridge. If its source still exists, "
+    "the configuration is published again. Requires an administrator.",
+)
+DETACH: Final = parameters.make_boolean_parameter(
+    "detach",
+    "Replaces a read-only copy that a bridge has imported with an ordinary, writable configuration. Requires "
+    "an administrator.",
+)
+CONFIGS_PER_PAGE: Final = parameters.make_integer_parameter(
+    "size", 100, minimum=1, maximum=1000, description="The number of configurations per page."
+)
+
+
+class LongPollListener(ConfigListener):
+    """Wakes a long poll when the content changes or the client loses its permission to read it."""
+
+    is_poll = True
+
+    __slots__ = ("changed",)
+
+    def __init__(self, client: ConfigClient, identity: ClientIdentity) -> None:
+        super().__init__(client, identity=identity, name=identity.name, protocol="http")
+        self.changed = asyncio.Event()
+
+    def notify_config(self, key: ConfigKey, config: StoredConfig | None) -> None:
+        del key, config
+        self.changed.set()
+
+    def notify_forbidden(self, key: ConfigKey) -> None:
+        del key
+        self.changed.set()
+
+
+class ConfigsApi:
+    """Serves the main configuration routes. Handler docstrings are published in ``/openapi.json``."""
+
+    def __init__(self, center: ConfigCenter, long_polls: LongPolls) -> None:
+        self._center = center
+        self._long_polls = long_polls
+
+    def routes(self) -> list[Route]:
+        path = "/configs/{dataId}"
+        return [
+            Route(
+                "GET",
+                "/configs",
+                operation_id="configs",
+                handler=self.list_configs,
+                parameters=(
+                    parameters.NAMESPACE_FILTER,
+                    GROUP_PATTERN,
+                    SEARCH,
+                    CONTAINED_TEXT,
+                    TYPES,
+                    TAG_FILTER,
+                    APP_FILTER,
+                    SOURCE_FILTER,
+                    GRAY_FILTER,
+                    AFTER,
+                    CONFIGS_PER_PAGE,
+                ),
+                responses=(
+                    ResponseSpec(
+                        200,
+                        "One page of the matching configurations that the caller can read.",
+                        type=ConfigPage,
+                    ),
+                ),
+                extra_error_codes=("store_unavailable", "not_supported"),
+                requires_read_access=True,
+            ),
+            allow_dry_run(
+                Route(
+                    "POST",
+                    "/configs",
+                    operation_id="write_configs",
+                    handler=self.write_configs,
+                    parameters=(NOTE,),
+                    body=RequestBody(
+                        type=ConfigWritesBody,
+                        description=f"Up to {MAX_WRITES} configurations to publish or delete.",
+                        example={"configs": [{"data_id": "a.yaml", "text": "a: 1"}, {"data_id": "b.yaml"}]},
+                    ),
+                    responses=(ResponseSpec(200, "All changes were applied.", type=WrittenConfigs),),
+                    extra_error_codes=WRITE_ERRORS[1:],
+                    requires_write_access=True,
+                )
+            ),
+            Route(
+                "GET",
+                path,
+                operation_id="config",
+                handler=self.get_config,
+                make_fast_path_handler=self.make_get_handler,
+                parameters=(*KEY_PARAMETERS, TAG, WAIT, MD5),
+                responses=(
+                    TEXT_RESPONSE,
+                    ResponseSpec(304, "The client's copy is up to date.", headers=TEXT_HEADERS),
+                ),
+                extra_error_codes=(*READ_ERRORS, "limit_reached"),
+                requires_read_access=True,
+            ),
+            allow_dry_run(
+                Route(
+                    "PUT",
+                    path,
+                    operation_id="publish_config",
+                    handler=self.put_config,
+                    make_fast_path_handler=self.make_put_handler,
+                    parameters=(*KEY_PARAMETERS, *DETAIL_PARAMETERS, NOTE, DETACH),
+                    body=TEXT_BODY,
+                    responses=(
+                        ResponseSpec(
+                            200, "The configuration was updated or was already identical.", type=ConfigInfo
+                        ),
+                        ResponseSpec(201, "The configuration was created.", type=ConfigInfo),
+                    ),
+                    extra_error_codes=WRITE_ERRORS[1:],
+                    requires_write_access=True,
+                )
+            ),
+            allow_dry_run(
+                Route(
+                    "DELETE",
+                    path,
+                    operation_id="delete_config",
+                    handler=self.delete_config,
+                    parameters=(*KEY_PARAMETERS, FORCE),
+                    responses=(ResponseSpec(204, "The configuration was deleted."),),
+                    extra_error_codes=WRITE_ERRORS,
+                    requires_write_access=True,
+                )
+            ),
+        ]
+
+    # --- reading ---------------------------------------------------------------------------------------
+
+    async def list_configs(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """List configurations without their content."""
+        self._center.check_enabled()
+        identity = await authenticate_request(request)
+        wanted = ConfigFilter(
+            namespace=values[parameters.NAMESPACE_FILTER],
+            group=values[GROUP_PATTERN] or WILDCARD,
+            data_id=make_name_pattern(values[SEARCH]),
+            types=frozenset(split_names(values[TYPES])),
+            tags=frozenset(split_names(values[TAG_FILTER])),
+            app=values[APP_FILTER],
+            source=values[SOURCE_FILTER],
+            text=values[CONTAINED_TEXT].encode(),
+        )
+        if values[GRAY_FILTER]:
+            found = await search_gray_releases(self._center, wanted, identity)
+            await check_not_corrupted(self._center, wanted, identity)
+        else:
+            found = await self._center.search_configs(wanted, identity)
+        if not found:
+            self._center.access.check_reads_any(identity)
+        after, size = tuple(values[AFTER].split("/")), values[CONFIGS_PER_PAGE]
+        left = [config for config in found if config.key.config > after] if values[AFTER] else found
+        page = left[:size]
+        # A page can be large, because each configuration can have a schema of 32,768 characters.
+        fields = msgspec.to_builtins(
+            ConfigPage(
+                total=len(found), next=str(page[-1].key.config) if len(left) > size else "", configs=[]
+            )
+        )
+        configs = (make_config_info(config.key.config, config.record) for config in page)
+        return await make_large_response(encode_in_parts(fields | {"configs": configs}))
+
+    async def get_config(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """Get a configuration's content.
+
+        The content is returned exactly as it was published. A 404 is authoritative: the configuration does
+        not exist.
+        """
+        key = build_config_key(values)
+        self._center.check_enabled()
+        identity = await authenticate_request(request)
+        client = ConfigClient(unmap_ipv4(request.remote or ""), values[TAG])
+        known = values[MD5]
+        if known is None:
+            known = parse_etag(request.headers.get("If-None-Match", ""))
+        if values[WAIT]:
+            await self._center.authorize(identity, key, READ)
+            await self._wait_for_content_change(request, key, client, known, values[WAIT], identity)
+        config = await self._center.read_config(key, client, identity=identity, known_md5=known)
+        if config is None:
+            raise Problem("not_found", f"configuration {key} does not exist", field="dataId")
+        return make_config_reply(config, known).make_aiohttp_response()
+
+    def make_get_handler(self, values: ParameterValues) -> ImmediateHandler:
+        center, key, tag = self._center, build_config_key(values), values[TAG]
+        find_config, can_access = center.catalog.find_config, center.access.can_access
+        waits, known = values[WAIT], values[MD5]
+
+        def handle(request: FastPathRequest, identity: ClientIdentity) -> HttpReply | None:
+            if waits or center.needs_confirmation or not center.enabled:
+                return None
+            if not can_access(identity, key, READ):
+                return None
+            config = find_config(key, ConfigClient(unmap_ipv4(request.peer), tag))
+            if config is None:
+                return None
+            return make_config_reply(
+                config, known if known is not None else parse_etag(request.head.if_none_match)
+            )
+
+        return handle
+
+    async def _wait_for_content_change(
+        self,
+        request: web.Request,
+        key: ConfigKey,
+        client: ConfigClient,
+        known: str,
+        timeout: float,
+        identity: ClientIdentity,
+    ) -> None:
+        """Wait until the content for this client differs from its copy, or until the timeout expires."""
+        is_current = await self._center.confirm_current()
+        config = self._center.catalog.find_config(key, client)
+        # Return early only if this replica is known to be up to date. While the store is unavailable, its
+        # content may be older than the client's copy.
+        if is_current and (config.record.md5 if config is not None else "") != known:
+            return
+        listener = LongPollListener(client, identity)
+        subscriptions = self._center.subscriptions
+        subscriptions.subscribe(listener, key, known)
+        try:
+            await self._long_polls.wait_for_event(request, listener.changed, timeout)
+        finally:
+            subscriptions.remove_listener(listener)
+
+    # --- writing ---------------------------------------------------------------------------------------
+
+    def make_put_handler(self, values: ParameterValues) -> ImmediateHandler:
+        """Build the fast path handler for plain, unconditional uploads such as those from ``curl -T``."""
+        center, key, can_access = self._center, build_config_key(values), self._center.access.can_access
+        details, detaches, note = build_details(values), values[DETACH], values[NOTE]
+
+        def handle(request: FastPathRequest, identity: ClientIdentity) -> Awaitable[HttpReply] | None:
+            head = request.head
+            if head.if_none_match or head.content_type.startswith("multipart/") or not request.body:
+                return None
+            if center.needs_confirmation or not center.enabled or not can_access(identity, key, WRITE):
+                return None
+            if detaches:
+                return None
+            author = Author.from_identity(identity, request.peer)
+            if note:
+                author = author._replace(note=note)
+            return self._publish(key, request.body, author, details, None)
+
+        return handle
+
+    async def _publish(
+        self,
+        key: ConfigKey,
+        content: bytes,
+        author: Author,
+        details: ConfigDetails,
+        condition: Callable[[StoredConfig | None], None] | None,
+    ) -> HttpReply:
+        existed = False
+
+        def check(current: StoredConfig | None) -> None:
+            nonlocal existed
+            existed = current is not None
+            if condition is not None:
+                condition(current)
+
+        config = await self._center.writer.publish(
+            key, content, author=author, details=details, condition=check
+        )
+        record = config.record
+        return HttpReply(200 if existed else 201, dump_json(make_config_info(key, record)), f'"{record.md5}"')
+
+    async def put_config(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """Publish a configuration.
+
+        Clients that are watching it are notified immediately. To avoid overwriting a concurrent change, send
+        the MD5 hash of the content that you edited in `If-Match`.
+        """
+        key = build_config_key(values)
+        author = await authorize_author(self._center, request, key, values[NOTE])
+        if values[DETACH]:
+            identity = await authenticate_request(request)
+            permissions.check_can_bridge(identity, "make an imported copy writable")
+            author = author._replace(source="", detaches_copy=True)
+        condition = make_write_condition(request, author)
+        details = build_details(values, request.headers.get(ENCRYPTED_DATA_KEY_HEADER))
+        content = await read_config_text(request)
+        reply = await self._publish(key, content, author, details, condition)
+        return reply.make_aiohttp_response()
+
+    async def write_configs(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """Publish or delete several configurations atomically."""
+        self._center.check_enabled()
+        identity = await authenticate_request(request)
+        data = await read_limited_body(request, MAX_WRITES_BYTES)
+        if len(data) > MAX_UNCHECKED_BYTES:
+            # A small batch is parsed in any case, so that the error can name the forbidden configuration.
+            await self._center.confirm_current()
+            self._center.access.check_writes_any(identity)
+        try:
+            await run_paced(check_json_size(data))
+        except Problem:
+            # Name the limits that a batch of this size must be exceeding.
+            accepted = f"a list of at most {MAX_WRITES} configurations with at most {MAX_TAGS} tags each"
+            raise bad_size("configs", "too many values", accepted) from None
+        body = decode_json_body(data, ConfigWritesBody)
+        if not body.configs:
+            raise bad_value("configs", 0, "a list of at least one configuration")
+        if len(body.configs) > MAX_WRITES:
+            raise bad_value(
+                "configs", len(body.configs), f"a list of at most {MAX_WRITES} distinct configurations"
+            )
+        writes = []
+        for config in body.configs:
+            key = make_config_key(config.data_id, namespace=config.namespace, group=config.group)
+            author = await authorize_author(self._center, request, key, values[NOTE])
+            writes.append(config.make_write(key, author))
+        written = await self._center.writer.write_all(writes, author=author)
+        published = [make_config_info(c.key.config, c.record) for c in written if c is not None]
+        return make_json_response(WrittenConfigs(configs=published))
+
+    async def delete_config(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """Delete a configuration and its gray releases.
+
+        Its history is retained for 30 days.
+        """
+        key = build_config_key(values)
+        author = await authorize_author(self._center, request, key)
+        if values[FORCE] and not author.source:
+            identity = await authenticate_request(request)
+            permissions.check_is_administrator(identity, "force-delete a configuration")
+            author = author._replace(source=FORCED)
+        existed = await self._center.writer.delete(
+            key, author=author, condition=make_write_condition(request, author)
+        )
+        if not existed:
+            raise Problem("not_found", f"configuration {key} does not exist", field="dataId")
+        return web.Response(status=204)

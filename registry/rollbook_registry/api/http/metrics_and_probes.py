@@ -1,0 +1,79 @@
+"""Routes for Prometheus metrics and for the liveness and readiness probes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from aiohttp import web
+
+from rollbook_common.program.metrics_format import encode_metrics
+from rollbook_registry.api.http.route_types import TEXT, ResponseSpec, Route
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rollbook_registry.api.http.middleware import Availability
+    from rollbook_registry.api.http.route_types import ParameterValues
+    from rollbook_registry.replication.replicator import Replication
+    from rollbook_registry.runtime.metrics import MetricsRegistry
+
+_METRICS: Final = ResponseSpec(
+    status=200, description="Metrics in the Prometheus text format.", type=str, content_type=TEXT
+)
+_HEALTHY: Final = ResponseSpec(status=200, description="The check passed.", type=str, content_type=TEXT)
+_UNHEALTHY: Final = ResponseSpec(
+    status=503, description="The check failed. The body contains the reason.", type=str, content_type=TEXT
+)
+
+
+class MonitoringApi:
+    def __init__(
+        self,
+        metrics: MetricsRegistry,
+        availability: Availability,
+        replication: Replication | None,
+        *,
+        is_healthy: Callable[[], bool],
+    ) -> None:
+        self._metrics = metrics
+        self._availability = availability
+        self._replication = replication
+        self._is_healthy = is_healthy
+
+    def routes(self) -> list[Route]:
+        return [
+            Route(
+                method="GET", path=path, handler=handler, responses=responses, ignores_unknown_parameters=True
+            )
+            for path, handler, responses in (
+                ("/metrics", self.metrics, (_METRICS,)),
+                ("/healthz", self.healthz, (_HEALTHY, _UNHEALTHY)),
+                ("/readyz", self.readyz, (_HEALTHY, _UNHEALTHY)),
+            )
+        ]
+
+    async def metrics(self, request: web.Request, _: ParameterValues) -> web.Response:
+        """Get the registry's Prometheus metrics.
+
+        The response uses the OpenMetrics format if the `Accept` header requests it.
+        """
+        accept = ",".join(request.headers.getall("Accept", ()))
+        body, content_type = encode_metrics(self._metrics, accept)
+        return web.Response(body=body, headers={"Content-Type": content_type})
+
+    async def readyz(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """Check whether the registry has loaded its data and is serving clients (readiness probe)."""
+        if self._replication is not None:
+            readiness = self._replication.readiness()
+            if not readiness.ready:
+                return web.Response(status=503, text=f"not ready: {readiness.reason.value}\n")
+        if self._availability.unavailable_reason:
+            return web.Response(status=503, text=f"the registry {self._availability.unavailable_reason}\n")
+        return await self.healthz(request, values)
+
+    async def healthz(self, _: web.Request, __: ParameterValues) -> web.Response:
+        """Check whether the registry's background tasks are running (liveness probe)."""
+        # A stopped task, such as lease expiry, can be recovered only by restarting the registry.
+        if not self._is_healthy():
+            return web.Response(status=503, text="a background task has stopped; see the registry's log\n")
+        return web.Response(text="ok\n")

@@ -1,0 +1,172 @@
+"""State and types shared by the Nacos HTTP, gRPC, and UDP APIs.
+
+Each protocol keeps track of its own clients and registers an iterator over them with :class:`NacosContext`.
+This lets the HTTP admin endpoints list all clients without depending on the other protocols.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple, Self
+
+import msgspec
+
+from rollbook.model import Entry, check_entry
+from rollbook.model.identifiers import DEFAULT_CLUSTER, NO_PORT, format_url_host
+from rollbook.model.limits import MAX_WEIGHT
+from rollbook_registry.api.context import ApiContext
+from rollbook_registry.api.nacos import service_names
+from rollbook_registry.api.nacos.ephemeral_or_persistent import ServicePersistence
+from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
+from rollbook_registry.api.nacos.service_info import ServiceInfoCache
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from rollbook.model.identifiers import LeaseId, ServiceKey
+    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+    from rollbook_registry.discovery.record_writer import RecordWriter
+
+
+class NacosSubscription(NamedTuple):
+    """A client's subscription to a service.
+
+    Attributes:
+        clusters: The cluster filter, exactly as the client sent it.
+        client_id: The connection ID of a gRPC client, or ``ip:port#true`` for a UDP subscriber.
+        port: The port that receives UDP pushes, or 0 for a gRPC client.
+        user_agent: The client library and its version, such as ``Nacos-Java-Client:v2.5.1``.
+        app: The application name reported by the client.
+    """
+
+    service: ServiceKey
+    clusters: str
+    client_id: str
+    ip: str
+    port: int
+    user_agent: str = ""
+    app: str = ""
+
+    @property
+    def client_address(self) -> str:
+        return f"{format_url_host(self.ip)}:{self.port}" if self.port else self.ip
+
+
+class ConnectedClient(NamedTuple):
+    """A client that is connected over gRPC.
+
+    Attributes:
+        lease_id: The client's lease, or ``None`` until it registers an instance.
+        last_active_at: The Unix time of the client's last message, in seconds.
+    """
+
+    id: str
+    lease_id: LeaseId | None
+    ip: str
+    port: int
+    app: str
+    version: str
+    last_active_at: float
+
+
+@dataclass(kw_only=True, eq=False)
+class NacosContext(ApiContext):
+    """The state shared by all Nacos APIs.
+
+    Attributes:
+        subscription_sources: One function per protocol that yields the protocol's subscriptions.
+        client_sources: Functions that yield the currently connected clients.
+    """
+
+    record_writer: RecordWriter
+    configs: ConfigCenter
+    ref_times: LastRefTimes
+    service_info_cache: ServiceInfoCache
+    service_persistence: ServicePersistence
+    subscription_sources: list[Callable[[], Iterable[NacosSubscription]]] = field(default_factory=list)
+    client_sources: list[Callable[[], Iterable[ConnectedClient]]] = field(default_factory=list)
+
+    @classmethod
+    def create_nacos_context(
+        cls,
+        api: ApiContext,
+        record_writer: RecordWriter,
+        configs: ConfigCenter,
+        *,
+        clock: Callable[[], int],
+        floor: int,
+    ) -> Self:
+        """Create the context. ``clock`` and ``floor`` are passed to :class:`LastRefTimes`."""
+        times = LastRefTimes(clock, floor=floor)
+        return cls(
+            registry=api.registry,
+            settings=api.settings,
+            metrics=api.metrics,
+            record_writer=record_writer,
+            configs=configs,
+            ref_times=times,
+            service_info_cache=ServiceInfoCache(api, times),
+            service_persistence=ServicePersistence(api.registry),
+        )
+
+    def iter_subscriptions(self) -> Iterator[NacosSubscription]:
+        for source in self.subscription_sources:
+            yield from source()
+
+    def iter_clients(self) -> Iterator[ConnectedClient]:
+        for source in self.client_sources:
+            yield from source()
+
+
+def page_slice(page: int, size: int) -> slice:
+    """Return the slice that selects a page. Pages start at 1, and out-of-range values are not an error."""
+    start = max(0, (page - 1) * size)
+    return slice(start, start + max(0, size))
+
+
+def clamp_weight(weight: float) -> float:
+    """Clamp a weight to the valid range, because Nacos does not validate weights that are sent as JSON."""
+    return min(max(weight, 0.0), MAX_WEIGHT)
+
+
+class InstanceInput(msgspec.Struct, frozen=True, gc=False, kw_only=True):
+    """An instance as sent by a Nacos client, before validation."""
+
+    ip: str
+    port: int
+    cluster: str = ""
+    weight: float = 1.0
+    enabled: bool = True
+    healthy: bool = True
+    ephemeral: bool = True
+    metadata: dict[str, str] = {}
+    instance_id: str = ""
+
+    def to_checked_entry(self, key: ServiceKey) -> Entry:
+        ip = service_names.normalize_ip(self.ip)
+        id_ = self.instance_id
+        is_snowflake = self.metadata.get(service_names.ID_GENERATOR_KEY) == service_names.SNOWFLAKE_GENERATOR
+        if not id_ and (is_snowflake or ip != self.ip):
+            # Preserve the client's spelling of the address in the ID, where service_names.client_spelled_ip
+            # looks for it.
+            make_id = (
+                service_names.snowflake_instance_id if is_snowflake else service_names.simple_instance_id
+            )
+            id_ = make_id(ip=self.ip, port=self.port, cluster=self.cluster or DEFAULT_CLUSTER, key=key)
+        return check_entry(
+            Entry(
+                service=key.name,
+                ip=ip,
+                port=self.port,
+                namespace=key.namespace,
+                group=key.group,
+                cluster=service_names.parse_cluster_name(self.cluster),
+                weight=self.weight,
+                enabled=self.enabled,
+                metadata=service_names.normalize_timings(self.metadata),
+                instance_id=id_,
+                alive=self.healthy,
+                ephemeral=self.ephemeral,
+            ),
+            least_port=NO_PORT,
+        )

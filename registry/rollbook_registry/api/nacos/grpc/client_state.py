@@ -1,0 +1,496 @@
+"""The state of one Nacos gRPC client: its instances, its subscriptions, and its last activity.
+
+This module performs no I/O. The server delivers the client's messages and provides a stream for pushes.
+
+A client receives a lease when it first registers an instance. If the client closes the connection, its
+instances are removed immediately. If the connection ends in any other way, they remain until they expire or
+the client registers them again over a new connection.
+
+Every push contains the full instance list. The client echoes the push's ``requestId``, which identifies the
+version of the list that it acknowledges.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+import msgspec
+import structlog
+
+from rollbook import protocol
+from rollbook.errors import Problem
+from rollbook.model.identifiers import LeaseId, ServiceKey
+from rollbook_common.nacos.messages import NotifySubscriber, encode_message
+from rollbook_common.program.wording import format_count
+from rollbook_registry.api.nacos.context import NacosSubscription
+from rollbook_registry.api.nacos.grpc.config_pushes import GrpcConfigListener
+from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
+from rollbook_registry.api.nacos.service_names import check_cluster_filter
+from rollbook_registry.configs.core.gray_releases import ANY_CLIENT
+from rollbook_registry.discovery.bulk_writes import (
+    MAX_ENTRIES_AT_ONCE,
+    deregister_in_steps,
+    register_in_steps,
+    release_soon,
+)
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
+from rollbook_registry.naming.events import EventReason
+from rollbook_registry.naming.leases import CONNECTION_LEASE_PREFIX, LeaseKind
+from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.runtime.pacing import run_paced
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+
+    from rollbook.model import Entry
+    from rollbook.patterns import Pattern
+    from rollbook_registry.api.nacos.context import NacosContext
+    from rollbook_registry.api.nacos.grpc.fuzzy_config_watches import ConfigWatcher
+    from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher
+    from rollbook_registry.api.nacos.service_info import ServiceInfoCache
+    from rollbook_registry.configs.core.gray_releases import ConfigClient
+    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.runtime.pausable_computations import Steps
+
+log = structlog.get_logger("rollbook.nacos")
+
+MIN_RENEWAL_INTERVAL = 1.0
+"""Minimum number of seconds between lease renewals, regardless of how many messages the client sends."""
+
+MAX_CLUSTER_FILTERS = 32
+"""Maximum number of distinct cluster filters per connection. Each filter needs its own encoded lists."""
+
+_PUSH_ID_PARTS = 5
+
+
+class ClientStream(Protocol):
+    @property
+    def is_writing(self) -> bool: ...
+
+    def send_payload(self, data: bytes) -> None: ...
+
+    def send_unacknowledged(self, data: bytes) -> None: ...
+
+    def terminate_stream(self, reason: str) -> None: ...
+
+    async def wait_until_writable(self) -> None: ...
+
+
+class GrpcPeer(NamedTuple):
+    """A client's address and the details that it reported during connection setup.
+
+    Attributes:
+        config_client: The address and tag that determine which gray releases the client receives.
+        reported_ip: The address that the client reported for itself, which can be empty.
+    """
+
+    ip: str
+    port: int
+    user_agent: str = ""
+    app: str = ""
+    config_client: ConfigClient = ANY_CLIENT
+    reported_ip: str = ""
+
+
+class PushId(NamedTuple):
+    """The ``requestId`` of a push. The client echoes it, so it identifies the list being acknowledged."""
+
+    revision: str
+    key: ServiceKey
+    clusters: str  # must come last because it can contain slashes
+
+    def __str__(self) -> str:
+        return "/".join((self.revision, *self.key, self.clusters))
+
+    @classmethod
+    def parse_push_id(cls, text: str) -> PushId | None:
+        parts = text.split("/", _PUSH_ID_PARTS - 1)
+        if len(parts) != _PUSH_ID_PARTS:
+            return None
+        revision, namespace, group, name, clusters = parts
+        return cls(revision, ServiceKey(namespace, group, name), clusters)
+
+
+class GrpcPushEncoder:
+    """Encodes pushes for subscribers that share a cluster filter. Every push contains the full list."""
+
+    def __init__(self, service_info_cache: ServiceInfoCache, clusters: str) -> None:
+        self.subprotocol = f"nacos.grpc/{clusters}"
+        self._service_info_cache = service_info_cache
+        self._query = ServiceInfoQuery(NacosTransport.GRPC, clusters)
+
+    @property
+    def encode_frame(self) -> Callable[[protocol.RegistryFrame], bytes]:
+        return self._encode_push
+
+    def _encode_push(self, frame: protocol.RegistryFrame) -> bytes:
+        if not isinstance(frame, (protocol.Snapshot, protocol.Delta)):
+            # Other frame types belong to pattern subscriptions, which Nacos clients cannot create.
+            raise TypeError(f"{type(frame).__name__} does not contain an instance list")
+        key = ServiceKey(frame.namespace, frame.group, frame.service)
+        return encode_message(
+            NotifySubscriber(
+                request_id=str(PushId(frame.revision, key, self._query.clusters)),
+                service_info=msgspec.Raw(self._service_info_cache.get_encoded_list(key, self._query)),
+            )
+        )
+
+
+class GrpcSubscriber(Subscriber):
+    """The subscriptions of one connection that share a cluster filter."""
+
+    transport = "grpc"
+
+    __slots__ = ("_connection", "clusters")
+
+    def __init__(
+        self, connection: NacosConnection, encoding: GrpcPushEncoder, clusters: str, *, max_subscriptions: int
+    ) -> None:
+        super().__init__(encoding, max_subscriptions=max_subscriptions)
+        self.clusters = clusters
+        self.blocked = connection.stream.is_writing
+        self._connection = connection
+
+    def send_frame(self, data: bytes) -> None:
+        self._connection.stream.send_payload(data)
+
+    def describe_client(self) -> tuple[str, str]:
+        peer = self._connection.peer
+        return peer.app or peer.user_agent, peer.ip
+
+    def list_registered_services(self) -> Iterable[ServiceKey]:
+        return self._connection.published_entries
+
+    def handle_ack_timeout(self, key: ServiceKey, seconds: float) -> None:
+        self._connection.stream.terminate_stream(
+            f"update to {key.name} not acknowledged within {seconds:g} s (--ack-timeout)"
+        )
+
+
+class NacosConnection:
+    """The registrations, subscriptions, and lease that belong to one client connection.
+
+    Attributes:
+        last_active_at: The monotonic time of the client's last message, in seconds.
+        lease_id: The client's lease, or ``None`` until it registers an instance.
+        published_entries: The client's instances, grouped by service.
+        config_listener: The client's configuration subscriptions.
+        config_watcher: The client's fuzzy watches, or ``None`` if it has never started one.
+        service_watcher: The equivalent of ``config_watcher`` for services.
+    """
+
+    __slots__ = (
+        "_context",
+        "_entry_count",
+        "_large_list_turn",
+        "_last_renewed_at",
+        "_latest_write",
+        "_lease_holder",
+        "_subscribers",
+        "_unpublished_services",
+        "config_listener",
+        "config_watcher",
+        "id",
+        "last_active_at",
+        "lease_id",
+        "peer",
+        "published_entries",
+        "service_watcher",
+        "stream",
+    )
+
+    def __init__(
+        self,
+        context: NacosContext,
+        *,
+        id_: str,
+        peer: GrpcPeer,
+        stream: ClientStream,
+        clock: Callable[[], float],
+    ) -> None:
+        now = clock()
+        self._context = context
+        self.id = id_
+        self.peer = peer
+        self.stream = stream
+        self.last_active_at = now
+        self.published_entries: dict[ServiceKey, list[Entry]] = {}
+        self._entry_count = 0
+        self._large_list_turn: asyncio.Lock | None = None
+        self._latest_write: asyncio.Task[None] | None = None
+        self._subscribers: dict[str, GrpcSubscriber] = {}
+        # Leases are excluded from garbage collection, so a reference from the lease back to this object could
+        # create a cycle that is never freed. Use a plain token as the holder instead.
+        self._lease_holder = object()
+        self.lease_id: LeaseId | None = None
+        self._last_renewed_at = now
+        self._unpublished_services: dict[ServiceKey, None] = {}
+        self.config_watcher: ConfigWatcher | None = None
+        self.service_watcher: FuzzyWatcher[ServiceKey, Pattern] | None = None
+        self.config_listener = GrpcConfigListener(
+            context.configs,
+            peer.config_client,
+            send=stream.send_payload,
+            clock=clock,
+        )
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the client has left. A request that has paused must not add any state after that."""
+        return self.config_listener.is_closed
+
+    @property
+    def large_list_turn(self) -> asyncio.Lock:
+        """A lock for queries of large lists, which is created lazily because few clients need it."""
+        self._large_list_turn = self._large_list_turn or asyncio.Lock()
+        return self._large_list_turn
+
+    def iter_subscriptions(self) -> Iterator[NacosSubscription]:
+        peer = self.peer
+        for subscriber in self._subscribers.values():
+            for key in subscriber.subscriptions:
+                yield NacosSubscription(
+                    key, subscriber.clusters, self.id, peer.ip, 0, peer.user_agent, peer.app
+                )
+
+    # --- the lease -------------------------------------------------------------------------------------
+
+    def record_activity(self, now: float) -> None:
+        """Renew the lease. Any message from the client serves as a heartbeat for all its instances."""
+        self.last_active_at = now
+        if self.lease_id is None and not self._unpublished_services:
+            return
+        if now - self._last_renewed_at < MIN_RENEWAL_INTERVAL:
+            return
+        self._last_renewed_at = now
+        try:
+            if self.lease_id is not None:
+                self._renew_client_lease(self.lease_id)
+        except Problem:
+            # The lease expired while the connection stayed open. The client is unaware of this and will not
+            # register again, so restore its instances on its behalf.
+            log.info("instances_registered_again", connection=self.id, services=len(self.published_entries))
+            self.lease_id = None
+            self._unpublished_services = dict.fromkeys(self.published_entries)
+        if self._unpublished_services:
+            self._republish_services()
+
+    def _republish_services(self) -> None:
+        for key in list(self._unpublished_services):
+            try:
+                self._write_entries(key, self.published_entries.get(key, ()))
+            except Problem as problem:
+                # The registration is retried when the client's next message arrives.
+                log.info(
+                    "instances_not_registered_again",
+                    connection=self.id,
+                    service=str(key),
+                    detail=problem.detail,
+                )
+            else:
+                self._unpublished_services.pop(key, None)
+
+    def _renew_client_lease(self, id_: LeaseId) -> None:
+        lease = self._context.registry.catalog.get_lease(id_)
+        term = lease.term if lease is not None and lease.holder is self._lease_holder else 0
+        down = frozenset(e.ref for entries in self.published_entries.values() for e in entries if not e.alive)
+        self._context.registry.apply(
+            lambda c, now: c.registrations.renew_lease(id_, term=term, down=down, now=now)
+        )
+
+    def handle_client_close(self, *, dropped: bool = False) -> None:
+        """Remove the client's instances after it has closed the connection or, if ``dropped``, crashed."""
+        lease_id = self._clear_client_state()
+        if lease_id is not None:
+            reason = EventReason.DETACHED if dropped else EventReason.RELEASED
+            release_soon(self._context.registry, lease_id, reason)
+
+    def handle_connection_loss(self, *, closed_by_server: bool) -> None:
+        """Keep the client's instances until they expire, so that it has time to reconnect.
+
+        If the server closed the connection, allow extra time, because some clients are slow to register
+        again.
+        """
+        lease_id = self._clear_client_state()
+        if lease_id is not None:
+            self._context.registry.apply(
+                lambda c, now: c.registrations.detach_lease(
+                    lease_id, self._lease_holder, now, redirected=closed_by_server
+                )
+            )
+
+    def _clear_client_state(self) -> LeaseId | None:
+        # Clear everything, so that a late message cannot restore the client's registrations.
+        self.config_listener.close()
+        for watcher in (self.config_watcher, self.service_watcher):
+            if watcher is not None:
+                watcher.close()
+        self.published_entries.clear()
+        self._entry_count = 0
+        self._unpublished_services.clear()
+        for subscriber in self._subscribers.values():
+            self._context.registry.subscriptions.remove_subscriber(subscriber)
+        self._subscribers.clear()
+        lease_id, self.lease_id = self.lease_id, None
+        return lease_id
+
+    # --- instances -------------------------------------------------------------------------------------
+
+    async def publish_service_entries(self, key: ServiceKey, entries: Sequence[Entry]) -> None:
+        """Replace all instances that this client has registered for a service.
+
+        A large write takes several event loop iterations, and the client's later writes wait for it. It runs
+        in its own task, so that canceling the request cannot leave it half done.
+        """
+        former = self.published_entries.get(key, ())
+        if self._latest_write is not None or max(len(entries), len(former)) > MAX_ENTRIES_AT_ONCE:
+            write = self._latest_write = asyncio.create_task(
+                self._publish_after(self._latest_write, key, entries)
+            )
+            write.add_done_callback(self._forget_write)
+            await asyncio.shield(write)
+        elif entries or former:
+            self.check_entry_limit(key, len(entries))
+            self._write_entries(key, entries)
+            self._remember_entries(key, entries)
+
+    def _forget_write(self, write: asyncio.Task[None]) -> None:
+        if self._latest_write is write:
+            self._latest_write = None
+        if not write.cancelled() and isinstance(error := write.exception(), Problem):
+            # Retrieving the error keeps asyncio from reporting it if the request was canceled.
+            log.debug("nacos_batch_refused", connection=self.id, detail=error.detail)
+
+    async def _publish_after(
+        self, earlier: asyncio.Task[None] | None, key: ServiceKey, entries: Sequence[Entry]
+    ) -> None:
+        if earlier is not None:
+            await asyncio.wait((earlier,))
+        if not self.is_closed and (entries or key in self.published_entries):
+            await run_paced(self._publish_in_steps(key, entries))
+
+    def _publish_in_steps(self, key: ServiceKey, entries: Sequence[Entry]) -> Steps[None]:
+        """Add the new instances first, and then remove the ones that are no longer wanted."""
+        self.check_entry_limit(key, len(entries))
+        registry, lease_id = self._context.registry, self._ensure_lease()
+
+        def check_holder() -> None:
+            if not self._owns_lease(lease_id) or self.is_closed:
+                raise Problem("lease_ended", f"lease {lease_id} has ended; register the instances again")
+
+        yield from register_in_steps(
+            registry,
+            lease_id,
+            entries,
+            check_holder=check_holder,
+            on_accepted=lambda: self._remember_entries(key, entries),
+        )
+        lease = registry.catalog.get_lease(lease_id)
+        unwanted = dict.fromkeys(ref for ref in (lease.entries if lease else ()) if ref.service_key == key)
+        for entry in entries:
+            unwanted.pop(entry.ref, None)
+            yield
+        yield from deregister_in_steps(registry, lease_id, list(unwanted), check_holder=check_holder)
+
+    def _remember_entries(self, key: ServiceKey, entries: Sequence[Entry]) -> None:
+        self._unpublished_services.pop(key, None)
+        self._entry_count += len(entries) - len(self.published_entries.get(key, ()))
+        if entries:
+            self.published_entries[key] = list(entries)
+        else:
+            del self.published_entries[key]
+
+    def check_entry_limit(self, key: ServiceKey, count: int) -> None:
+        limit = self._context.settings.max_entries
+        if self._entry_count - len(self.published_entries.get(key, ())) + count > limit:
+            raise Problem(
+                "limit_reached",
+                f"cannot register {format_count(count, 'instance')} of {key}: "
+                f"a connection can register at most {limit} "
+                "instances (--max-entries)",
+            )
+
+    def _write_entries(self, key: ServiceKey, entries: Sequence[Entry]) -> None:
+        lease_id = self._ensure_lease()
+        former = self.published_entries.get(key, ())
+        self._context.registry.apply(
+            lambda c, now: c.registrations.register_entries(lease_id, entries, now, replaced=former)
+        )
+
+    def _ensure_lease(self) -> LeaseId:
+        lease_id = self.lease_id
+        if lease_id is None or not self._owns_lease(lease_id):
+            if lease_id is not None:
+                # The lease has expired, so the client's other instances must be registered again too.
+                self._unpublished_services = dict.fromkeys(self.published_entries)
+            new_id = lease_id = self.lease_id = LeaseId(f"{CONNECTION_LEASE_PREFIX}{secrets.token_hex(8)}")
+            self._context.registry.apply(
+                lambda c, now: c.registrations.attach_lease(
+                    new_id, kind=LeaseKind.CONNECTION, term=0, holder=self._lease_holder, now=now
+                )
+            )
+        return lease_id
+
+    def _owns_lease(self, id_: LeaseId) -> bool:
+        lease = self._context.registry.catalog.get_lease(id_)
+        return lease is not None and lease.holder is self._lease_holder
+
+    # --- subscriptions ---------------------------------------------------------------------------------
+
+    def subscribe_to_service(
+        self, key: ServiceKey, clusters: str, can_read: ServiceFilter = any_service
+    ) -> None:
+        check_cluster_filter(clusters)
+        registry = self._context.registry
+        limit = self._context.settings.max_subscriptions
+        subscriber = self._subscribers.get(clusters)
+        is_subscribed = subscriber is not None and key in subscriber.subscriptions
+        if not is_subscribed and sum(len(s.subscriptions) for s in self._subscribers.values()) >= limit:
+            raise Problem(
+                "limit_reached",
+                f"cannot subscribe to {key}: a connection can have at most {limit} subscriptions "
+                "(--max-subscriptions)",
+            )
+        if subscriber is None:
+            if len(self._subscribers) >= MAX_CLUSTER_FILTERS:
+                raise Problem(
+                    "limit_reached",
+                    f"cannot subscribe to {key}: a connection can have at most {MAX_CLUSTER_FILTERS} "
+                    "cluster filters",
+                )
+            encoding = GrpcPushEncoder(self._context.service_info_cache, clusters)
+            subscriber = GrpcSubscriber(self, encoding, clusters, max_subscriptions=limit)
+            self._subscribers[clusters] = subscriber
+        subscriber.can_read = can_read
+        # As in Nacos, push the list even though the response also contains it. After reconnecting, the Java
+        # client ignores the response and waits for a push.
+        registry.subscriptions.subscribe_service(subscriber, key, revision="", digest="")
+
+    def unsubscribe_from_service(self, key: ServiceKey, clusters: str) -> None:
+        """Unsubscribe from a service. As in Nacos, an unknown cluster filter matches all filters."""
+        named = self._subscribers.get(clusters)
+        subscriptions = self._context.registry.subscriptions
+        for subscriber in [named] if named is not None else list(self._subscribers.values()):
+            subscriptions.unsubscribe_service(subscriber, key)
+            if not subscriber.subscriptions and not subscriber.denied_names:
+                subscriptions.remove_subscriber(subscriber)
+                del self._subscribers[subscriber.clusters]
+
+    def handle_push_response(self, request_id: str) -> None:
+        if self.config_listener.acknowledge_push(request_id):
+            return
+        push = PushId.parse_push_id(request_id)
+        subscriber = self._subscribers.get(push.clusters) if push is not None else None
+        if push is not None and subscriber is not None:
+            self._context.registry.subscriptions.acknowledge_revision(subscriber, push.key, push.revision)
+
+    def mark_writable(self) -> None:
+        for subscriber in self._subscribers.values():
+            subscriber.blocked = False
+            self._context.registry.subscriptions.resume_subscriber(subscriber)
+
+    def mark_blocked(self) -> None:
+        for subscriber in self._subscribers.values():
+            subscriber.blocked = True

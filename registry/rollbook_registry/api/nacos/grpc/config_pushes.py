@@ -1,0 +1,218 @@
+"""Configuration change notifications for a Nacos gRPC client.
+
+A push identifies the configuration but does not include its content. The client acknowledges the push and
+sends a new listen request with its current MD5 hash. If the response reports a difference, the client fetches
+the content.
+
+An acknowledgment does not prove that the client will act. The Python and Go clients mark a configuration as
+synchronized when a request completes, which discards any push that arrived in the meantime. Pushes are
+therefore repeated until the client has the current content. They must stop at that point, because a push to
+an up-to-date Python client makes it poll every 5 seconds until the next change.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
+from rollbook_common.nacos.messages import ConfigChangeNotify, encode_message
+from rollbook_registry.configs.core.listener import ConfigListener
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.core.gray_releases import ConfigClient
+    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+
+PUSH_TIMEOUT: Final = 10.0
+"""Seconds to wait for an acknowledgment before dropping the subscription.
+
+The Go client never unsubscribes, and simply stops acknowledging pushes instead. The connection is left open
+because the client may have other listeners.
+"""
+
+MAX_PUSHES: Final = 64
+"""Maximum number of unacknowledged pushes per client.
+
+Further pushes are queued, since an import can change thousands of configurations at a time.
+"""
+
+MIN_REPEAT_DELAY: Final = 0.5
+MAX_REPEAT_DELAY: Final = 30.0
+"""Seconds between pushes to a client that stays out of date. The delay doubles after each push."""
+
+_PUSH_ID_PREFIX: Final = "config/"
+
+
+class _Push(NamedTuple):
+    md5: str
+    sent_at: float
+
+
+class _Repeat(NamedTuple):
+    due_at: float
+    delay: float
+
+
+class GrpcConfigListener(ConfigListener):
+    """Notifies a client of changes, with at most one push in flight per configuration."""
+
+    __slots__ = (
+        "_center",
+        "_clock",
+        "_default_names",
+        "_fetching",
+        "_pushes",
+        "_repeats",
+        "_send",
+        "_waiting",
+        "is_closed",
+    )
+
+    def __init__(
+        self,
+        center: ConfigCenter,
+        client: ConfigClient,
+        *,
+        send: Callable[[bytes], None],
+        clock: Callable[[], float],
+    ) -> None:
+        super().__init__(client, protocol="grpc")
+        self._center = center
+        self._send = send
+        self._clock = clock
+        self._pushes: dict[ConfigKey, _Push] = {}
+        self._waiting: dict[ConfigKey, None] = {}
+        self._repeats: dict[ConfigKey, _Repeat] = {}
+        self._fetching: set[ConfigKey] = set()
+        """The configurations that a listen response reported as changed, which the client fetches next."""
+        # Clients look up a pushed configuration under the namespace name that they subscribed with, which is
+        # either "" or "public" for the default namespace. Python clients share connections, so a single
+        # connection can use both names.
+        self._default_names: dict[str, None] = {}
+        self.is_closed = False
+
+    def listen(self, key: ConfigKey, md5: str, tenant: str, *, compare: bool = True) -> bool:
+        """Subscribe the client to a configuration, and return whether its copy is already out of date."""
+        if self.is_closed:
+            return False
+        current = self._find_current_md5(key, md5) if compare else md5
+        known = self.configs.get(key)
+        if known is None or (known.confirmed, known.notified) != (md5, current):
+            self._center.subscriptions.subscribe(self, key, md5)
+            self._center.subscriptions.set_notified(self, key, current)
+        if key.namespace == DEFAULT_NAMESPACE:
+            self._default_names[tenant.strip()] = None
+        self._end_push(key)
+        if md5 == current:
+            self._fetching.discard(key)
+            self._repeats.pop(key, None)
+            return False
+        self._fetching.add(key)
+        self._schedule_repeat(key, MIN_REPEAT_DELAY)
+        return True
+
+    def note_fetch(self, key: ConfigKey, md5: str) -> None:
+        """Record that the client has fetched the content with this hash.
+
+        The Python client sends no listen request after a fetch, so the fetch is its only confirmation. Other
+        reads are ignored, because a read by the application does not update the client's listeners.
+        """
+        if key in self._fetching:
+            self._fetching.remove(key)
+            self._repeats.pop(key, None)
+            self._center.subscriptions.subscribe(self, key, md5)
+            self._end_push(key)
+
+    def _find_current_md5(self, key: ConfigKey, known: str) -> str:
+        try:
+            config = self._center.catalog.find_config(key, self.client)
+        except Problem:
+            return known  # the client will be notified once the content is available
+        return config.record.md5 if config is not None else ""
+
+    def stop_listening(self, key: ConfigKey) -> None:
+        self._center.subscriptions.unsubscribe(self, key)
+        self._fetching.discard(key)
+        self._repeats.pop(key, None)
+        self._end_push(key)
+
+    def close(self) -> None:
+        """Remove all subscriptions, and ignore any listen requests that are still waiting for the store."""
+        self.is_closed = True
+        self._center.subscriptions.remove_listener(self)
+        self._pushes.clear()
+        self._waiting.clear()
+        self._fetching.clear()
+        self._repeats.clear()
+
+    # --- pushes ----------------------------------------------------------------------------------------
+
+    def notify_config(self, key: ConfigKey, config: StoredConfig | None) -> None:
+        self._schedule_repeat(key, MIN_REPEAT_DELAY)
+        self._queue_push(key, config.record.md5 if config is not None else "")
+
+    def _schedule_repeat(self, key: ConfigKey, delay: float) -> None:
+        self._repeats[key] = _Repeat(self._clock() + delay, delay)
+
+    def _queue_push(self, key: ConfigKey, md5: str) -> None:
+        if key in self._pushes:
+            return  # the next push is sent when the pending one is acknowledged
+        if len(self._pushes) < MAX_PUSHES:
+            self._push_change(key, md5)
+        else:
+            self._waiting[key] = None
+
+    def _push_change(self, key: ConfigKey, md5: str) -> None:
+        self._pushes[key] = _Push(md5, self._clock())
+        for tenant in self._default_names if key.namespace == DEFAULT_NAMESPACE else (key.namespace,):
+            message = ConfigChangeNotify(
+                request_id=f"{_PUSH_ID_PREFIX}{md5}/{key}",
+                data_id=key.data_id,
+                group=key.group,
+                tenant=tenant or msgspec.UNSET,
+            )
+            self._send(encode_message(message))
+
+    def _end_push(self, key: ConfigKey) -> None:
+        self._waiting.pop(key, None)
+        if self._pushes.pop(key, None) is not None and self._waiting:
+            next_key = next(iter(self._waiting))
+            del self._waiting[next_key]
+            self._push_change(next_key, self.configs[next_key].notified)
+
+    def acknowledge_push(self, request_id: str) -> bool:
+        """Process an acknowledgment. Return ``False`` if the ID does not belong to a configuration push."""
+        if not request_id.startswith(_PUSH_ID_PREFIX):
+            return False
+        md5, *names = request_id.removeprefix(_PUSH_ID_PREFIX).split("/")
+        key = ConfigKey(*names) if len(names) == len(ConfigKey._fields) else None
+        push = self._pushes.get(key) if key is not None else None
+        if key is not None and push is not None and push.md5 == md5:
+            self._end_push(key)
+            if self.configs[key].notified != md5:
+                self._push_change(key, self.configs[key].notified)
+        return True
+
+    def expire_pushes(self, now: float) -> None:
+        """Drop subscriptions whose pushes have timed out. The client's next listen request restores them."""
+        if self._pushes:
+            for key in [key for key, push in self._pushes.items() if now - push.sent_at >= PUSH_TIMEOUT]:
+                self.stop_listening(key)
+
+    def repeat_pushes(self, now: float) -> None:
+        """Notify the client again of each change that it has not picked up in time."""
+        if not self._repeats:
+            return
+        for key, repeat in [item for item in self._repeats.items() if item[1].due_at <= now]:
+            state = self.configs[key]
+            if state.confirmed == state.notified:
+                del self._repeats[key]
+            else:
+                self._schedule_repeat(key, min(2 * repeat.delay, MAX_REPEAT_DELAY))
+                self._queue_push(key, state.notified)

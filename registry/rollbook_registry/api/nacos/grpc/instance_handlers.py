@@ -1,0 +1,218 @@
+"""Handlers for the Nacos gRPC requests that register, query, and subscribe to instances.
+
+They correspond to the handlers in ``com.alibaba.nacos.naming.remote.rpc.handler``.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from rollbook.errors import Problem, bad_value
+from rollbook.model.records import PersistentInstance
+from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
+from rollbook_common.nacos import messages
+from rollbook_registry.api.nacos import service_names
+from rollbook_registry.api.nacos.context import InstanceInput, clamp_weight, page_slice
+from rollbook_registry.api.nacos.grpc.fuzzy_service_watches import ServiceWatches
+from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.runtime.pacing import paced, run_paced, select_paced
+from rollbook_registry.runtime.pausable_computations import sort_in_steps
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from rollbook.model import EntryRef
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.api.nacos.context import NacosContext
+    from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
+    from rollbook_registry.auth.core.identity import ClientIdentity
+
+    RequestHandler = Callable[..., Awaitable[messages.NacosResponse]]
+
+REGISTER: Final = "registerInstance"
+DEREGISTER: Final = "deregisterInstance"
+
+
+class NamingRequestHandlers:
+    """Handles service discovery requests.
+
+    As in Nacos, a connection has one registration per service, which is either a single instance or a batch.
+    A new registration replaces the previous one completely.
+
+    Attributes:
+        handlers: Maps the Java class name of each request to its message type and handler.
+    """
+
+    def __init__(self, context: NacosContext) -> None:
+        self._context = context
+        self._access = context.configs.access.services
+        settings = context.settings
+        self._namespace_rules = settings.namespace_rules if settings.needs_identity else NO_NAMESPACE_RULES
+        self.handlers: dict[str, tuple[type[messages.NacosRequest], RequestHandler]] = {
+            "InstanceRequest": (messages.InstanceRequest, self.handle_instance_request),
+            "PersistentInstanceRequest": (messages.InstanceRequest, self.handle_persistent_instance_request),
+            "BatchInstanceRequest": (messages.BatchInstanceRequest, self.handle_batch_request),
+            "ServiceQueryRequest": (messages.ServiceQueryRequest, self.handle_service_query),
+            "ServiceListRequest": (messages.ServiceListRequest, self.handle_service_list),
+            "SubscribeServiceRequest": (messages.SubscribeRequest, self.handle_subscribe_request),
+            "NamingFuzzyWatchRequest": (
+                messages.NamingFuzzyWatchRequest,
+                ServiceWatches(context).handle_watch,
+            ),
+        }
+
+    async def handle_instance_request(
+        self, connection: NacosConnection, identity: ClientIdentity, request: messages.InstanceRequest
+    ) -> messages.NacosResponse:
+        permissions.check_can_act_for_owner(identity, "")
+        # A deregistration affects only the connection's own instances, so it needs no role.
+        key = self._read_allowed_service(identity, request, needs_role=request.type != DEREGISTER)
+        _check_instance_type(request)
+        entries = []
+        if request.type == REGISTER:
+            entries.append(_to_instance_input(_read_instance(request), ephemeral=True).to_checked_entry(key))
+            self._context.service_persistence.claim_service(key, ephemeral=True)
+        await connection.publish_service_entries(key, entries)
+        return messages.InstanceResponse(type=request.type or "")
+
+    async def handle_persistent_instance_request(
+        self, _: NacosConnection, identity: ClientIdentity, request: messages.InstanceRequest
+    ) -> messages.NacosResponse:
+        permissions.check_can_write_record(identity, "write a persistent instance")
+        key = self._read_allowed_service(identity, request)
+        entry = _to_instance_input(_read_instance(request), ephemeral=False).to_checked_entry(key)
+        _check_instance_type(request)
+        if request.type == REGISTER:
+            with self._context.service_persistence.persistent_registration(key):
+                await self._context.record_writer.write_persistent_instance(PersistentInstance(entry=entry))
+        else:
+            ref = self._find_persistent_ref(entry.ref)
+            if ref is not None:
+                await self._context.record_writer.delete_persistent_instance(ref)
+        return messages.InstanceResponse(type=request.type or "")
+
+    def _find_persistent_ref(self, ref: EntryRef) -> EntryRef | None:
+        """Find the persistent instance at an endpoint, even if it belongs to a different cluster."""
+        if self._context.record_writer.find_persistent_instance(ref) is not None:
+            return ref
+        service = self._context.registry.catalog.get_service(ref.service_key)
+        for instance in service.instances.values() if service is not None else ():
+            if not instance.ephemeral and (instance.ip, instance.port) == (ref.ip, ref.port):
+                return msgspec.structs.replace(ref, cluster=instance.cluster)
+        return None
+
+    async def handle_batch_request(
+        self, connection: NacosConnection, identity: ClientIdentity, request: messages.BatchInstanceRequest
+    ) -> messages.NacosResponse:
+        permissions.check_can_act_for_owner(identity, "")
+        key = self._read_allowed_service(identity, request)
+        if request.type != messages.BATCH_REGISTER:
+            raise bad_value("type", request.type, messages.BATCH_REGISTER)
+        instances = request.instances or ()
+        # Check the limit first to avoid validating every instance of an oversized batch.
+        connection.check_entry_limit(key, len(instances))
+        # If the batch contains the same instance twice, the last occurrence wins.
+        by_ref = {}
+        async for instance in paced(instances):
+            entry = _to_instance_input(instance, ephemeral=True).to_checked_entry(key)
+            by_ref[entry.ref] = entry
+        entries = [] if connection.is_closed else list(by_ref.values())
+        if entries:
+            self._context.service_persistence.claim_service(key, ephemeral=True)
+        await connection.publish_service_entries(key, entries)
+        return messages.BatchInstanceResponse(type=request.type)
+
+    async def handle_service_query(
+        self, connection: NacosConnection, identity: ClientIdentity, request: messages.ServiceQueryRequest
+    ) -> messages.NacosResponse:
+        healthy_only = bool(request.healthy_only or request.health_only)
+        query = ServiceInfoQuery(NacosTransport.GRPC, request.cluster or "", healthy_only)
+        key, lists = _read_service(request), self._context.service_info_cache
+        self._access.check_access(identity, key, READ)
+        data = lists.find_encoded_list(key, query)
+        if data is None:
+            # Encode one large list at a time, so that a client's concurrent queries do not each hold a copy.
+            async with connection.large_list_turn:
+                await connection.stream.wait_until_writable()
+                data = await lists.load_large_list(key, query) or b"".join(
+                    [part async for part in paced(lists.encode_large_list(key, query))]
+                )
+        return messages.QueryServiceResponse(service_info=msgspec.Raw(data))
+
+    async def handle_service_list(
+        self, _: NacosConnection, identity: ClientIdentity, request: messages.ServiceListRequest
+    ) -> messages.NacosResponse:
+        """Return one page of the service names in a group."""
+        can_read = self._access.authorize_listing(identity)
+        wanted = service_names.parse_service_key("-", request.group_name or "", request.namespace or "")
+        services = self._context.registry.catalog.services.services_in(wanted.namespace)
+        found = await select_paced(services, lambda s: s.key.group == wanted.group and can_read(s.key))
+        names = await run_paced(sort_in_steps([s.key.name for s in found]))
+        page = page_slice(request.page_no or 1, request.page_size or 0)
+        return messages.ServiceListResponse(count=len(names), service_names=names[page])
+
+    async def handle_subscribe_request(
+        self, connection: NacosConnection, identity: ClientIdentity, request: messages.SubscribeRequest
+    ) -> messages.NacosResponse:
+        key, clusters = _read_service(request), request.clusters or ""
+        if request.subscribe:
+            self._access.check_access(identity, key, READ)
+            connection.subscribe_to_service(key, clusters, self._access.make_live_filter(identity))
+        else:
+            connection.unsubscribe_from_service(key, clusters)
+            self._access.check_access(identity, key, READ)  # the response contains the list
+        query = ServiceInfoQuery(NacosTransport.GRPC, clusters)
+        return messages.SubscribeServiceResponse(
+            message="success", service_info=self._encode_list(key, query)
+        )
+
+    def _encode_list(self, key: ServiceKey, query: ServiceInfoQuery) -> msgspec.Raw:
+        return msgspec.Raw(self._context.service_info_cache.get_encoded_list(key, query))
+
+    def _read_allowed_service(
+        self, identity: ClientIdentity, request: messages.NamingRequest, *, needs_role: bool = True
+    ) -> ServiceKey:
+        key = _read_service(request)
+        if needs_role:
+            self._access.check_access(identity, key, WRITE)
+        permissions.check_can_register_in_service(identity, key, self._namespace_rules)
+        return key
+
+
+def _read_service(request: messages.NamingRequest) -> ServiceKey:
+    if not request.service_name:
+        raise Problem("bad_value", "serviceName is required", accepted="a service name")
+    return service_names.parse_service_key(
+        request.service_name, request.group_name or "", request.namespace or ""
+    )
+
+
+def _read_instance(request: messages.InstanceRequest) -> messages.GrpcInstance:
+    if request.instance is None:
+        raise Problem("bad_value", "instance is required", field="instance", accepted="an instance")
+    return request.instance
+
+
+def _to_instance_input(instance: messages.GrpcInstance, *, ephemeral: bool) -> InstanceInput:
+    if not instance.ip:
+        raise Problem("bad_value", "instance.ip is required", field="instance.ip", accepted="an address")
+    return InstanceInput(
+        ip=instance.ip,
+        port=instance.port or 0,
+        cluster=instance.cluster_name or "",
+        weight=1.0 if instance.weight is None else clamp_weight(instance.weight),
+        enabled=instance.enabled is not False,
+        healthy=instance.healthy is not False,
+        ephemeral=ephemeral,
+        metadata={k: v for k, v in (instance.metadata or {}).items() if v is not None},
+        instance_id=instance.instance_id or "",
+    )
+
+
+def _check_instance_type(request: messages.InstanceRequest) -> None:
+    if request.type not in {REGISTER, DEREGISTER}:
+        raise bad_value("type", request.type, f"{REGISTER} or {DEREGISTER}")

@@ -1,0 +1,370 @@
+"""Streams zip files of configurations, for the Nacos API and the console.
+
+The registry has no scratch disk, so an export is encoded twice from the same selection. The first pass only
+measures it. That provides a ``Content-Length``, which lets every client and proxy detect an interrupted
+download, and it shows in time for the response headers whether the file is too large to import.
+
+A selection refers to the catalog's own content, so a download needs little memory until the selected
+configurations are changed. Downloads never wait for each other's clients. Instead, they share two memory
+limits, and a download is canceled when one of them is exceeded.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from typing import TYPE_CHECKING, Final, NamedTuple
+from urllib.parse import quote
+
+import msgspec
+import structlog
+from aiohttp import web
+
+from rollbook.errors import Problem, bad_value
+from rollbook.model.configs import guess_config_type
+from rollbook_common.program.wording import format_count
+from rollbook_registry.api.nacos.http.configs.zip_uploads import find_import_obstacle
+from rollbook_registry.configs.core.write_request import get_details
+from rollbook_registry.configs.gray_and_corrupted_search import check_not_corrupted, search_gray_releases
+from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_worker
+from rollbook_registry.runtime.pacing import SLICE_SECONDS, paced
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+
+    from rollbook.model.configs import ConfigKey
+    from rollbook_common.configs.archive import ArchivedConfig
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.core.search import ConfigFilter
+    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+
+log = structlog.get_logger("rollbook.configs")
+
+MAX_OUTDATED_BYTES: Final = 32 * 1024 * 1024
+"""Limit on the content that downloads keep in memory after it has been replaced or deleted."""
+MAX_WORKING_BYTES: Final = 32 * 1024 * 1024
+"""Limit on the buffers and indexes of all downloads. A single download can exceed it."""
+
+_BUFFER_BYTES: Final = 768 * 1024
+_INDEX_BYTES_PER_CONFIG: Final = 200
+_RECORD_BYTES: Final = 1024
+"""Approximate sizes, excluding names, descriptions and schemas."""
+
+_CHUNK_BYTES: Final = 128 * 1024
+
+WARNING_HEADER: Final = "Rollbook-Warning"
+"""Response header that repeats the comment of the zip file. Non-ASCII characters are percent-encoded."""
+_MAX_WARNING_LENGTH: Final = 2000
+_MAX_NAMES: Final = 5
+"""Maximum number of configurations to name in a warning, which has to fit in a response header."""
+
+_DOWNLOADS: Final[set[_Download]] = set()
+"""The downloads in progress. The Nacos API and the console share the memory limits."""
+
+
+class Export(NamedTuple):
+    """The configurations to export.
+
+    Attributes:
+        warnings: Descriptions of what the export leaves out. They become the comment of the zip file.
+    """
+
+    configs: Sequence[StoredConfig]
+    warnings: Sequence[str]
+    headers: Mapping[str, str]
+    old_format: bool = False
+
+
+class ConfigExporter:
+    def __init__(self, center: ConfigCenter) -> None:
+        self._center = center
+        self._queue = RequestQueue("exports")
+
+    async def send_export(
+        self, request: web.Request, select: Callable[[], Awaitable[Export]]
+    ) -> web.StreamResponse:
+        """Send a zip file. ``select`` is called only when it is this request's turn.
+
+        Raises:
+            Problem: 400 ``bad_value`` if the configurations cannot be stored in one archive, or 409
+                ``conflict`` if the export is canceled before the response starts.
+        """
+        download = _Download(self._center, request)
+        with download.register():
+            async with self._queue.take_turn():
+                response = await download.prepare(await select())
+            await download.send(response)
+        return response
+
+
+class _Download:
+    """One export, from its selection until the client has received it."""
+
+    def __init__(self, center: ConfigCenter, request: web.Request) -> None:
+        self._center = center
+        self._request = request
+        self._configs: dict[ConfigKey, StoredConfig] = {}
+        self._outdated: set[ConfigKey] = set()
+        self._old_format = False
+        self._comment = ""
+        self._is_sending = False
+        self._cancel_reason = ""
+        self.outdated_bytes = 0
+        self.working_bytes = 0
+        self._client_wait = 0.0
+        """Seconds spent waiting for the client, excluding the current wait."""
+        self._waiting_since: float | None = None
+
+    @contextlib.contextmanager
+    def register(self) -> Iterator[None]:
+        self._center.change_listeners.append(self._count_outdated)
+        try:
+            yield
+        finally:
+            self._center.change_listeners.remove(self._count_outdated)
+            _DOWNLOADS.discard(self)
+            self._configs = {}
+
+    async def prepare(self, export: Export) -> web.StreamResponse:
+        """Measure the export, and return a response that has its headers."""
+        warnings = [*export.warnings, *await run_in_worker(_check_export, export)]
+        self._old_format = export.old_format
+        self.working_bytes = _BUFFER_BYTES
+        _DOWNLOADS.add(self)
+        async for config in paced(export.configs):
+            key = config.key.config
+            self._configs[key] = config
+            self.working_bytes += _INDEX_BYTES_PER_CONFIG + len(str(key).encode())
+            self._count_outdated([key])  # It may have changed since it was selected.
+        _limit_working_memory(newest=self)
+        size = 0
+        async for chunk in self._iter_chunks():
+            size += len(chunk)
+        zip_bytes = size + len("\n".join(warnings).encode())
+        if obstacle := await run_in_worker(_find_import_obstacle, export, zip_bytes):
+            # This warning comes first, because a long header is cut off.
+            warnings.insert(
+                0,
+                f"This file is too large to import through the Nacos API or the console: {obstacle}.",
+            )
+        self._check_active()
+        self._comment = "\n".join(warnings)
+        response = web.StreamResponse(headers=export.headers)
+        response.content_length = size + len(self._comment.encode())
+        if warnings:
+            response.headers[WARNING_HEADER] = quote(" ".join(warnings), safe=" ,/:;=")[:_MAX_WARNING_LENGTH]
+        return response
+
+    async def send(self, response: web.StreamResponse) -> None:
+        self._is_sending = True
+        try:
+            await response.prepare(self._request)
+            if self._request.method != "HEAD":
+                async for chunk in self._iter_chunks():
+                    self._waiting_since = time.monotonic()
+                    await response.write(chunk)
+                    self._client_wait, self._waiting_since = self.measure_client_wait(), None
+        except (ConnectionError, Problem):
+            self._abort_connection()
+        except BaseException:
+            # An error page would be appended to the zip file.
+            self._abort_connection()
+            raise
+
+    def measure_client_wait(self) -> float:
+        since = self._waiting_since
+        return self._client_wait + (time.monotonic() - since if since is not None else 0.0)
+
+    def cancel(self, reason: str) -> None:
+        log.warning("config_export_canceled", client=self._request.remote, reason=reason)
+        self._cancel_reason = reason
+        _DOWNLOADS.discard(self)
+        if self._is_sending:
+            self._abort_connection()
+
+    def _abort_connection(self) -> None:
+        if (transport := self._request.transport) is not None:
+            transport.abort()
+
+    def _check_active(self) -> None:
+        if self._cancel_reason or self._request.transport is None:
+            reason = self._cancel_reason or "the client disconnected"
+            raise Problem("conflict", f"the export was canceled because {reason}; try again")
+
+    def _count_outdated(self, keys: Iterable[ConfigKey]) -> None:
+        before = self.outdated_bytes
+        for key in keys:
+            config = self._configs.get(key)
+            if config is not None and key not in self._outdated and not self._is_current(config):
+                self._outdated.add(key)
+                record = config.record
+                self.outdated_bytes += len(config.content) + _RECORD_BYTES
+                self.outdated_bytes += len(record.description.encode()) + len(record.schema.encode())
+        if self.outdated_bytes > before:
+            _limit_outdated_memory()
+
+    def _is_current(self, config: StoredConfig) -> bool:
+        try:
+            return self._center.catalog.find_record(config.key) is config.record
+        except Problem:
+            return False
+
+    async def _iter_chunks(self) -> AsyncIterator[bytes]:
+        pieces = _encode(
+            self._iter_contents(), self._configs.values(), old_format=self._old_format, comment=self._comment
+        )
+        while (chunk := await run_in_worker(_take_chunk, pieces)) is not None:
+            self._check_active()
+            yield chunk
+
+    def _iter_contents(self) -> Iterator[StoredConfig]:
+        for key, config in self._configs.items():
+            yield config
+            if self._is_sending:
+                # Only the metadata is still needed, so a later change does not keep this content in memory.
+                self._configs[key] = config._replace(content=b"")
+
+
+def _limit_outdated_memory() -> None:
+    while sum(download.outdated_bytes for download in _DOWNLOADS) > MAX_OUTDATED_BYTES:
+        max(_DOWNLOADS, key=lambda download: download.outdated_bytes).cancel(
+            f"more than {MAX_OUTDATED_BYTES} bytes of configurations changed during the exports in progress"
+        )
+
+
+def _limit_working_memory(*, newest: _Download) -> None:
+    """Make room for a new download at the expense of those with the slowest clients."""
+    while sum(download.working_bytes for download in _DOWNLOADS) > MAX_WORKING_BYTES:
+        slowest = max(_DOWNLOADS - {newest}, key=_Download.measure_client_wait, default=None)
+        if slowest is None or not slowest.measure_client_wait():
+            return  # The others are still being measured, and the queue limits their number.
+        slowest.cancel("too many exports are in progress, and this one has the slowest client")
+
+
+# --- encoding --------------------------------------------------------------------------------------------
+
+
+def _encode(
+    contents: Iterable[StoredConfig], configs: Iterable[StoredConfig], *, old_format: bool, comment: str
+) -> Iterator[bytes]:
+    from rollbook_common.configs.archive import encode_archive_end  # noqa: PLC0415  # rarely needed
+    from rollbook_common.configs.zip_writer import ZipWriter  # noqa: PLC0415
+
+    writer = ZipWriter()
+    for config in contents:
+        yield from writer.encode_file(_get_name(config.key.config), [config.content])
+    yield from encode_archive_end(
+        writer, map(_describe_config, configs), old_format=old_format, comment=comment
+    )
+
+
+def _take_chunk(pieces: Iterator[bytes]) -> bytes | None:
+    """Encode for a moment, so that other jobs get their turn in the worker. Return ``None`` at the end."""
+    taken, size = [], 0
+    deadline = time.perf_counter() + SLICE_SECONDS
+    for piece in pieces:
+        taken.append(piece)
+        size += len(piece)
+        if size >= _CHUNK_BYTES or time.perf_counter() >= deadline:
+            break
+    return b"".join(taken) if taken else None
+
+
+async def pack_configs(configs: Sequence[StoredConfig], max_bytes: int) -> bytes | None:
+    """Return a zip file of the configurations, or ``None`` if it would be larger than ``max_bytes``."""
+    data = bytearray()
+    pieces = _encode(configs, configs, old_format=False, comment="")
+    while (chunk := await run_in_worker(_take_chunk, pieces)) is not None:
+        data += chunk
+        if len(data) > max_bytes:
+            return None
+    return bytes(data)
+
+
+def _describe_config(config: StoredConfig) -> ArchivedConfig:
+    from rollbook_common.configs.archive import ArchivedConfig  # noqa: PLC0415
+
+    key = config.key.config
+    return ArchivedConfig(key.group, key.data_id, **msgspec.structs.asdict(get_details(config.record)))
+
+
+def _get_name(key: ConfigKey) -> str:
+    return f"{key.group}/{key.data_id}"
+
+
+# --- warnings --------------------------------------------------------------------------------------------
+
+
+def _check_export(export: Export) -> list[str]:
+    """Reject a selection that no archive can represent, and return warnings about what the format loses."""
+    configs = export.configs
+    if any(config.record.is_deleted for config in configs):
+        raise bad_value(
+            "state", "deleted", "omitted, because deleted configurations have no content to export"
+        )
+    if len({config.key.config[1:] for config in configs}) < len(configs):
+        raise Problem(
+            "bad_value",
+            "an export does not record namespaces, so it cannot contain two configurations with the same "
+            "group and data ID; export each namespace separately",
+            field="ids",
+        )
+    return list(_describe_old_format_losses(configs)) if export.old_format else []
+
+
+def _find_import_obstacle(export: Export, zip_bytes: int) -> str:
+    from rollbook_common.configs.archive import PlannedArchive  # noqa: PLC0415
+
+    def iter_configs() -> Iterator[tuple[ArchivedConfig, int]]:
+        return ((_describe_config(config), len(config.content)) for config in export.configs)
+
+    return find_import_obstacle(PlannedArchive(iter_configs, old_format=export.old_format), zip_bytes)
+
+
+async def describe_omissions(
+    center: ConfigCenter, wanted: ConfigFilter, identity: ClientIdentity
+) -> list[str]:
+    """Return warnings about the gray releases and corrupted configurations that match an export's filters."""
+    gray = await search_gray_releases(center, wanted, identity)
+    warnings = describe_gray_releases([config.key.config for config in gray])
+    try:
+        await check_not_corrupted(center, wanted, identity)
+    except Problem as problem:
+        warnings.append(f"Some configurations may be missing: {problem.detail}.")
+    return warnings
+
+
+def describe_gray_releases(keys: Sequence[ConfigKey]) -> list[str]:
+    """Return a warning about the gray releases of the given configurations, if there are any."""
+    names = [_get_name(key) for key in keys]
+    return [f"The gray releases of {_list_names(names)} are not included."] if keys else []
+
+
+def _describe_old_format_losses(configs: Sequence[StoredConfig]) -> Iterator[str]:
+    from rollbook_common.configs.archive import METADATA_FILES, find_clutter  # noqa: PLC0415
+
+    if names := [_get_name(config.key.config) for config in configs if any(_iter_new_details(config))]:
+        yield (
+            "The legacy format omits the type, description, tags, encrypted data key or other metadata of "
+            f"{_list_names(names)}. Use exportV2=true to include them."
+        )
+    # Without a list of configurations, an import takes a data ID such as Thumbs.db for clutter.
+    every = {_get_name(config.key.config) for config in configs}
+    if mistaken := find_clutter(every) | {name for name in every if name.partition("/")[2] in METADATA_FILES}:
+        yield (
+            f"An import of the legacy format does not recognize {_list_names(sorted(mistaken))} as "
+            "configurations. Use exportV2=true instead."
+        )
+
+
+def _iter_new_details(config: StoredConfig) -> Iterator[object]:
+    record = config.record
+    yield from (record.description, record.tags, record.encrypted_data_key)
+    yield from (record.use, record.effect, record.schema)
+    yield record.type != guess_config_type(config.key.config.data_id)
+
+
+def _list_names(names: Sequence[str]) -> str:
+    shown, others = ", ".join(names[:_MAX_NAMES]), len(names) - _MAX_NAMES
+    return f"{shown} and {format_count(others, 'other configuration')}" if others > 0 else shown

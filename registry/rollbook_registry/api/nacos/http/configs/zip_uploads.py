@@ -1,0 +1,121 @@
+"""Receives and opens the zip files that the Nacos API and the console import.
+
+The registry has no scratch space on disk, so it holds an uploaded file in memory, and these limits keep one
+request below 64 MiB. The CLI has none of them, because it transfers one configuration at a time.
+
+The archive module is imported on first use, because most registries never need it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from rollbook.errors import Problem, bad_size
+from rollbook.model.configs import make_config_key
+from rollbook_registry.api.http.multipart_forms import read_multipart_form
+from rollbook_registry.auth.core.config_access import WRITE
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from aiohttp import web
+
+    from rollbook_common.configs.archive import ConfigArchive, FileSource
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+
+MAX_ARCHIVE_BYTES: Final = 32 * 1024 * 1024
+MAX_ARCHIVE_FILES: Final = 20_000
+MAX_UNPACKED_BYTES: Final = 512 * 1024 * 1024
+MAX_INDEX_BYTES: Final = 20 * 1024 * 1024
+"""Maximum memory for the file names and metadata of an open archive.
+
+A zip file below `MAX_ARCHIVE_BYTES` leaves the difference for them as well.
+"""
+
+MAX_UPLOAD_FIELDS: Final = 1100
+"""Maximum number of form fields. The console submits one field for each configuration in its preview."""
+_MAX_TEXT_FIELD_BYTES: Final = 8192
+_MAX_TEXT_FIELDS_BYTES: Final = 65_536
+
+UPLOAD_TIMEOUT: Final = 60.0
+"""Seconds allowed for uploading an entire zip file."""
+UPLOAD_IDLE_TIMEOUT: Final = 10.0
+"""Seconds that an upload can stall. This is short because other imports may be waiting for their turn."""
+
+_IMPORT_ADVICE: Final = "use rollbook config import, which does not have this limit"
+
+
+class Upload(NamedTuple):
+    """The fields of an upload form."""
+
+    files: dict[str, bytes]
+    texts: dict[str, str]
+
+
+async def check_may_import(center: ConfigCenter, identity: ClientIdentity) -> None:
+    """Reject a client that has no write permissions at all, before reading its request body."""
+    await center.confirm_current()
+    if not any(grant.allows(WRITE) for grant, _ in center.access.list_grants(identity)):
+        center.access.check_access(identity, make_config_key("imported"), WRITE)
+
+
+async def read_upload(request: web.Request, file_fields: Sequence[str] = ("file",)) -> Upload:
+    """Read a multipart upload. Only ``file_fields`` can be large."""
+    if not request.content_type.startswith("multipart/"):
+        raise Problem(
+            "bad_value",
+            "the request is not a file upload",
+            field="file",
+            accepted="a multipart form with a 'file' field, as sent by curl -F file=@configs.zip",
+        )
+    too_large = _make_size_problem()
+    fields = await read_multipart_form(
+        request,
+        max_bytes=MAX_ARCHIVE_BYTES + _MAX_TEXT_FIELDS_BYTES,
+        timeout=UPLOAD_TIMEOUT,
+        idle_timeout=UPLOAD_IDLE_TIMEOUT,
+        max_fields=MAX_UPLOAD_FIELDS,
+        unique_fields=file_fields,
+        too_large=too_large,
+    )
+    files = {name: fields.pop(name) for name in file_fields if name in fields}
+    if any(len(file) > MAX_ARCHIVE_BYTES for file in files.values()):
+        raise too_large
+    for name, value in fields.items():
+        if len(value) > _MAX_TEXT_FIELD_BYTES:
+            accepted = f"at most {_MAX_TEXT_FIELD_BYTES} bytes; send the zip file in the field 'file'"
+            raise bad_size(name, f"{len(value)} bytes", accepted)
+    return Upload(files, {name: value.decode(errors="replace") for name, value in fields.items()})
+
+
+async def open_archive(data: bytes, *, group: str = "") -> ConfigArchive:
+    """Open a zip file in a worker thread. ``group`` receives the files of an archive without folders."""
+    return await asyncio.to_thread(_open_archive, data, len(data), group)
+
+
+def find_import_obstacle(source: FileSource, zip_bytes: int) -> str:
+    """Return the limit that an upload of these files would exceed, or an empty string if there is none."""
+    if zip_bytes > MAX_ARCHIVE_BYTES:
+        return _make_size_problem().detail
+    try:
+        _open_archive(source, zip_bytes)
+    except Problem as problem:
+        return problem.detail if problem.code == "too_large" else ""
+    return ""
+
+
+def _open_archive(source: bytes | FileSource, zip_bytes: int, group: str = "") -> ConfigArchive:
+    from rollbook_common.configs.archive import ArchiveLimits, ConfigArchive  # noqa: PLC0415
+
+    spare_bytes = MAX_ARCHIVE_BYTES - zip_bytes
+    limits = ArchiveLimits(
+        MAX_ARCHIVE_FILES, MAX_UNPACKED_BYTES, MAX_INDEX_BYTES, _IMPORT_ADVICE, spare_bytes
+    )
+    return ConfigArchive(source, limits=limits, group=group)
+
+
+def _make_size_problem() -> Problem:
+    detail = f"the zip file exceeds the limit of {MAX_ARCHIVE_BYTES} bytes; {_IMPORT_ADVICE}"
+    return Problem("too_large", detail, field="file")

@@ -1,0 +1,64 @@
+"""Creates the authenticator for the native API and sessions, according to ``--auth``."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from rollbook_common.files.durable_files import ReplaceableFile
+from rollbook_registry.auth.api_server_client import ApiServerClient
+from rollbook_registry.auth.authenticator import LoginAuthenticator
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+    from rollbook_registry.auth.authenticator import Authenticator
+    from rollbook_registry.auth.core.settings import AuthSettings
+    from rollbook_registry.auth.users_and_logins import LoginService
+
+log = structlog.get_logger("rollbook.registry")
+
+ISSUER_KEYS_FILE: Final = "issuer-keys.json"
+
+
+@contextlib.asynccontextmanager
+async def open_authenticator(
+    settings: AuthSettings, data_dir: Path, logins: LoginService, kube_api: ApiServerClient | None = None
+) -> AsyncIterator[Authenticator | None]:
+    """Yield the configured authenticator, or ``None`` if authentication is off."""
+    if settings.auth == "users":
+        yield LoginAuthenticator(logins, wall=time.time)
+        return
+    if not settings.needs_identity:
+        if settings.nacos_auth:
+            log.warning(
+                "native_api_open",
+                setting="--nacos-auth",
+                effect=(
+                    "Nacos clients must log in, but anyone can read and change all instances through the "
+                    "native API and sessions (--auth none)"
+                ),
+                remedy="set --auth users to require a login for the native API and sessions too",
+            )
+        yield None
+        return
+    # Import lazily, because this loads cryptography, which uses 12 MiB of memory.
+    from rollbook_registry.auth.service_account_tokens import ServiceAccountAuthenticator  # noqa: PLC0415
+
+    async with kube_api or ApiServerClient.in_cluster() as api:
+        authenticator = ServiceAccountAuthenticator(
+            api,
+            audience=settings.audience,
+            accounts=settings.privileged_accounts,
+            wall=time.time,
+            clock=time.monotonic,
+            storage=ReplaceableFile(data_dir / ISSUER_KEYS_FILE),
+        )
+        try:
+            yield authenticator
+        finally:
+            await authenticator.close()

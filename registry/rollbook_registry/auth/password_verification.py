@@ -1,0 +1,186 @@
+"""Password verification, with caching and rate limiting.
+
+Hashing a password deliberately takes about 0.3 seconds, so it runs in threads with limited concurrency. After
+a password has been verified, an HMAC of it is cached, which lets a thousand pods with the same password log
+in for the cost of one hash. The HMAC key is random and never leaves the process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from rollbook.errors import Problem
+from rollbook_registry.auth.core import password_rules
+from rollbook_registry.auth.core.login_throttle import LoginThrottle
+from rollbook_registry.auth.core.user_records import check_username
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+
+    from rollbook_registry.auth.core.auth_records import AuthRecords
+    from rollbook_registry.auth.core.password_rules import ScryptCost
+    from rollbook_registry.auth.core.user_records import ScryptHash, User
+
+log = structlog.get_logger("rollbook.logins")
+
+MAX_CONCURRENT_HASHES: Final = 2
+"""Each hash occupies a CPU core and 16 MiB of memory."""
+
+MAX_WAITING_LOGINS: Final = 1024
+
+_DIGEST_KEY_BYTES: Final = 32
+
+
+class PasswordChecker:
+    """Verifies passwords against user records."""
+
+    def __init__(
+        self,
+        records: AuthRecords,
+        hasher: PasswordHasher,
+        *,
+        clock: Callable[[], float],
+        random: Callable[[int], bytes],
+        max_failures: int,
+    ) -> None:
+        self._records = records
+        self.hasher = hasher
+        self._clock = clock
+        self._throttle = LoginThrottle(max_failures)
+        self._digest_key = random(_DIGEST_KEY_BYTES)
+        self._verified: dict[str, tuple[User, bytes]] = {}
+        """The HMAC of each user's verified password, and the user record that it was verified against."""
+
+    async def check_password(
+        self, username: str, password: bytes, peer: str, *, allow_known_login: bool = False
+    ) -> tuple[str, User]:
+        """Verify a password and return the username and user record.
+
+        To prevent user enumeration, an unknown user gets the same error as a wrong password, after the same
+        delay.
+
+        Args:
+            allow_known_login: Accept credentials that previously succeeded from this address, even while the
+                address is throttled. Otherwise, one client with an outdated password would lock out all other
+                clients at that address.
+
+        Raises:
+            Problem: 401 for wrong credentials, 429 after too many failures, or 503 if too many logins are
+                queued.
+        """
+        try:
+            name = check_username(username)
+        except Problem:
+            name = ""  # treat an invalid name like an unknown user
+        user = self._records.users.get(name)
+        digest = hmac.digest(self._digest_key, password, "sha256")
+        known = self._compare_with_verified(name, user, digest)
+        try:
+            self._throttle.check_login_allowed(peer, name, self._clock())
+        except Problem:
+            # Call is_known_login() even if the password is known to be wrong, because it counts the guess.
+            if (
+                user is None
+                or known is None
+                or not allow_known_login
+                or not self._throttle.is_known_login(peer, name, digest, self._clock())
+                or not known
+            ):
+                raise
+            return name, user
+        if user is not None and known:
+            # Skip the hashing queue, so that heartbeats that carry a password never wait behind guesses.
+            self._throttle.record_successful_login(peer, name, digest)
+            return name, user
+        if known is False:
+            # The password is known to be wrong. Count the failure before other attempts can start, but still
+            # compute the hash so that the timing reveals nothing.
+            self._throttle.record_failed_login(peer, name, self._clock())
+            async with self.hasher.acquire_hashing_slot():
+                await self.hasher.verify_password(password, None if user is None else user.password)
+            raise _make_failed_login_error(name, peer)
+        with self._throttle.track_login_attempt(peer, name, digest, self._clock()):
+            async with self.hasher.acquire_hashing_slot():
+                # Check again, because other attempts may have failed while this one was queued.
+                self._throttle.check_login_allowed(peer, name, self._clock())
+                user = self._records.users.get(name)
+                correct = self._compare_with_verified(
+                    name, user, digest
+                ) or await self.hasher.verify_password(password, None if user is None else user.password)
+                if user is None or not correct:
+                    self._throttle.record_failed_login(peer, name, self._clock())
+                    raise _make_failed_login_error(name, peer)
+        self._verified[name] = user, digest
+        self._throttle.record_successful_login(peer, name, digest)
+        return name, user
+
+    def forget_user(self, username: str) -> None:
+        self._verified.pop(username, None)
+
+    def _compare_with_verified(self, name: str, user: User | None, digest: bytes) -> bool | None:
+        """Compare a digest with the cached one. Return ``None`` if nothing is cached for this record."""
+        record, verified = self._verified.get(name, (None, b""))
+        if user is None or record is not user:
+            return None
+        return hmac.compare_digest(verified, digest)
+
+
+def _make_failed_login_error(username: str, peer: str) -> Problem:
+    log.info("login_failed", username=username, peer=peer)
+    return Problem(
+        "unauthenticated",
+        "invalid username or password",
+        field="username, password",
+        accepted="a valid username and password",
+    )
+
+
+class PasswordHasher:
+    """Hashes passwords in worker threads, with limited concurrency."""
+
+    def __init__(
+        self,
+        random: Callable[[int], bytes],
+        *,
+        cost: ScryptCost = password_rules.SCRYPT_COST,
+        concurrency: int = MAX_CONCURRENT_HASHES,
+        max_waiting: int = MAX_WAITING_LOGINS,
+    ) -> None:
+        self._random = random
+        self._cost = cost
+        self._dummy_hash = password_rules.make_dummy_hash(cost)
+        self._slots = asyncio.Semaphore(concurrency)
+        self._max_waiting = max_waiting
+        self._waiting = 0
+
+    @asynccontextmanager
+    async def acquire_hashing_slot(self) -> AsyncIterator[None]:
+        """Wait for a hashing slot. Callers must hold one to use `hash_password` or `verify_password`."""
+        if self._waiting >= self._max_waiting:
+            raise Problem("registry_full", f"too many pending logins (limit: {self._max_waiting}); try again")
+        self._waiting += 1
+        try:
+            await self._slots.acquire()
+        finally:
+            self._waiting -= 1
+        try:
+            yield
+        finally:
+            self._slots.release()
+
+    async def hash_password(self, password: bytes) -> ScryptHash:
+        salt = self._random(password_rules.SALT_BYTES)
+        return await asyncio.to_thread(
+            password_rules.compute_password_hash, password, salt=salt, cost=self._cost
+        )
+
+    async def verify_password(self, password: bytes, expected: ScryptHash | None) -> bool:
+        """Verify a password. For an unknown user (``None``), use a dummy hash so that the timing matches."""
+        return await asyncio.to_thread(
+            password_rules.compare_password_hash, password, expected or self._dummy_hash
+        )

@@ -1,0 +1,564 @@
+"""User management, logins, and login tokens.
+
+Users and the token signing key are durable records, so every replica can verify every token. A token embeds
+its user's ``series``, which changes with the password. Changing a password or deleting a user therefore
+revokes that user's tokens without the need for a revocation list. Only a logout from the console, which ends
+a single session, is recorded (see `core.logout_records`).
+
+Password verification and rate limiting are in `password_verification`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+import msgspec
+import structlog
+
+from rollbook.errors import Problem
+from rollbook_common.files.text_files import BYTE_ORDER_MARK, decode_text
+from rollbook_registry.auth.core import password_rules, permissions
+from rollbook_registry.auth.core.identity import ANONYMOUS_NACOS_CLIENT, ClientIdentity, make_user_identity
+from rollbook_registry.auth.core.logout_records import (
+    Logouts,
+    LogoutsChange,
+    make_session_id,
+    make_subject_key,
+)
+from rollbook_registry.auth.core.nacos_token_extraction import (
+    ACCEPTED_LOGIN_TOKEN,
+    TOKEN_FIELD,
+    make_invalid_token_error,
+    make_missing_token_error,
+)
+from rollbook_registry.auth.core.user_records import (
+    SigningKey,
+    SigningKeyChange,
+    User,
+    UserChange,
+    check_username,
+)
+from rollbook_registry.auth.password_verification import PasswordChecker
+from rollbook_registry.auth.role_management import remove_user_from_roles
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+    from pathlib import Path
+
+    from rollbook_registry.auth.core.auth_records import AuthRecords
+    from rollbook_registry.auth.password_verification import PasswordHasher
+    from rollbook_registry.storage.record_service import RecordService
+
+log = structlog.get_logger("rollbook.logins")
+
+T = TypeVar("T")
+
+FIRST_ADMINISTRATOR: Final = "nacos"
+
+SIGNING_KEY_NAME: Final = "nacos-token"
+
+SIGNING_KEY_BYTES: Final = 32
+
+GENERATED_PASSWORD_BYTES: Final = 18
+"""The number of random bytes in a generated password."""
+
+MAX_USERS: Final = 1000
+
+TOKEN_CACHE_SIZE: Final = 20_000
+
+PLACEHOLDER_TOKEN: Final = "AUTH_DISABLED"  # noqa: S105  # a placeholder, not a secret
+"""Returned by every login while authentication is off, so that clients with a password keep working."""
+
+
+class LoginResult(NamedTuple):
+    access_token: str
+    token_ttl: int
+    global_admin: bool
+    username: str
+
+
+class NacosUser(NamedTuple):
+    username: str
+    global_admin: bool
+    identity: ClientIdentity
+    session: str = ""
+
+
+ANONYMOUS_NACOS_USER: Final = NacosUser("", global_admin=False, identity=ANONYMOUS_NACOS_CLIENT)
+
+
+class ListedUser(NamedTuple):
+    username: str
+    global_admin: bool
+
+
+class _VerifiedToken(NamedTuple):
+    record: User
+    user: NacosUser
+
+
+class LoginService:
+    """Logs users in, verifies their tokens, and manages their records."""
+
+    def __init__(
+        self,
+        records: AuthRecords,
+        record_service: RecordService,
+        hasher: PasswordHasher,
+        *,
+        wall: Callable[[], float],
+        clock: Callable[[], float],
+        random: Callable[[int], bytes],
+        login_required: bool,
+        ttl: float,
+        max_failures: int,
+        has_configs: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self.login_required = login_required
+        self._has_configs = has_configs
+        self._records = records
+        self._record_service = record_service
+        self.password_checker = PasswordChecker(
+            records, hasher, clock=clock, random=random, max_failures=max_failures
+        )
+        self._wall = wall
+        self._random = random
+        self._ttl = int(ttl)
+        self._signing_key: SigningKey | None = None
+        self._token_cache: OrderedDict[bytes, _VerifiedToken] = OrderedDict()
+        self._user_lock = asyncio.Lock()
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    async def prepare_first_administrator(self, password_file: Path | None = None) -> None:
+        """Create the first administrator from a password file, if there are no users.
+
+        If the store is unavailable, this is deferred until it becomes available.
+        """
+        await self._record_service.run_when_store_current(
+            lambda: self._prepare_first_administrator(password_file), "first administrator"
+        )
+
+    async def _prepare_first_administrator(self, password_file: Path | None) -> None:
+        if password_file is not None and self.has_no_users():
+            try:
+                password = await asyncio.to_thread(_read_password_file, password_file)
+                await self._run_user_change(lambda: self._create_first_administrator(password))
+            except (OSError, ValueError, Problem) as error:
+                if isinstance(error, Problem) and error.code == "conflict" and not self.has_no_users():
+                    return  # another replica created the user first, from the same file
+                # Prefer strerror, because str(error) would repeat the path.
+                text = getattr(error, "strerror", None) or str(error)
+                raise OSError(f"{password_file} (--nacos-admin-password-file): {text}") from None
+            log.info("first_administrator", username=FIRST_ADMINISTRATOR, by="--nacos-admin-password-file")
+            if password != password.strip():
+                log.warning(
+                    "password_with_spaces",
+                    username=FIRST_ADMINISTRATOR,
+                    effect=f"leading and trailing whitespace in {password_file} is part of the password",
+                )
+        elif password_file is not None and not await self._uses_password_of_file(password_file):
+            log.warning(
+                "password_file_unused",
+                setting="--nacos-admin-password-file",
+                effect=(
+                    "the file is ignored because users already exist, and its password does not match an "
+                    f"administrator named {FIRST_ADMINISTRATOR!r}"
+                ),
+                remedy="if you do not recognize the existing users, delete them from rulings.db",
+            )
+        if self.login_required and self.has_no_users():
+            log.warning(
+                "no_users",
+                effect="no client can log in",
+                remedy=(
+                    "create the first administrator with --nacos-admin-password-file, or with a one-time "
+                    "call to POST /nacos/v1/auth/users/admin?password=..."
+                ),
+            )
+
+    async def _uses_password_of_file(self, password_file: Path) -> bool:
+        first = self._records.users.get(FIRST_ADMINISTRATOR)
+        if first is None or not first.admin:
+            return False
+        try:
+            password = password_rules.normalize_password(
+                await asyncio.to_thread(_read_password_file, password_file)
+            )
+        except (OSError, ValueError, Problem):
+            # The file is only needed for the first start, so it may have been deleted since.
+            return False
+        async with self.password_checker.hasher.acquire_hashing_slot():
+            if await self.password_checker.hasher.verify_password(password, first.password):
+                return True
+            # A hash stored by version 0.1.0 may include the file's byte order mark in the password.
+            marked = await self.password_checker.hasher.verify_password(
+                BYTE_ORDER_MARK.encode() + password, first.password
+            )
+        if marked:
+            try:
+                await self._run_user_change(
+                    lambda: self._update_user_record(FIRST_ADMINISTRATOR, password, admin=None)
+                )
+            except Problem:
+                return False  # retried at the next start
+            log.warning(
+                "password_corrected",
+                username=FIRST_ADMINISTRATOR,
+                reason="the stored password included the byte order mark of the password file",
+            )
+        return marked
+
+    # --- authentication ----------------------------------------------------------------------------------
+
+    async def log_in(self, username: str, password: str, *, peer: str, session: str = "") -> LoginResult:
+        if not self.login_required:
+            return LoginResult(PLACEHOLDER_TOKEN, self._ttl, global_admin=False, username=username)
+        # Shield the attempt from cancellation, so that a failure counts even if the client disconnects.
+        return await self._run_to_completion(
+            self._log_in(username, password_rules.normalize_password(password), peer, session)
+        )
+
+    async def authenticate_password(self, username: str, password: str, *, peer: str) -> NacosUser:
+        if not self.login_required:
+            return ANONYMOUS_NACOS_USER
+        name, user = await self._run_to_completion(
+            self._check_password(
+                username, password_rules.normalize_password(password), peer, allow_known_login=True
+            )
+        )
+        return NacosUser(
+            name, user.admin, make_user_identity(name, admin=user.admin, expires=self._wall() + self._ttl)
+        )
+
+    def authenticate_token(self, token: str) -> NacosUser:
+        if not self.login_required:
+            return ANONYMOUS_NACOS_USER
+        if not token:
+            raise make_missing_token_error()
+        self._record_service.check_records_known()
+        key = self._records.signing_keys.get(SIGNING_KEY_NAME)
+        if key is not self._signing_key:
+            self._signing_key = key
+            self._token_cache.clear()
+        # Key the cache by hash, so that a memory dump does not reveal valid tokens.
+        hashed = hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()
+        known = self._token_cache.get(hashed)
+        if known is None or self._records.users.get(known.user.username) is not known.record:
+            known = self._verify_token(token)
+            self._token_cache[hashed] = known
+            if len(self._token_cache) > TOKEN_CACHE_SIZE:
+                self._token_cache.popitem(last=False)
+        if self._wall() >= known.user.identity.expires:
+            raise Problem(
+                "token_expired",
+                "the token has expired; log in again",
+                field=TOKEN_FIELD,
+                accepted=ACCEPTED_LOGIN_TOKEN,
+            )
+        if known.user.session:
+            self.check_session(known.user.username, known.user.session)
+        return known.user
+
+    # --- console sessions --------------------------------------------------------------------------------
+
+    def make_session_id(self) -> str:
+        return make_session_id(self._wall(), self._random(8))
+
+    def check_session(self, subject: str, session: str) -> None:
+        """Raise a 401 `Problem` if the user or service account has logged out of this session."""
+        logouts = self._records.logouts.get(make_subject_key(subject))
+        if logouts is not None and logouts.has_ended(session):
+            raise make_invalid_token_error("you have logged out of this session; log in again")
+
+    async def end_session(self, subject: str, session: str) -> None:
+        """Revoke a session on every replica. Raises `Problem` if the store is unavailable."""
+        key = make_subject_key(subject)
+        await self._record_service.update_record(
+            LogoutsChange(key, None),
+            lambda current: LogoutsChange(key, (current.logouts or Logouts()).with_session(session)),
+        )
+
+    # --- users -------------------------------------------------------------------------------------------
+
+    async def create_first_administrator(self, password: str = "", *, peer: str) -> str:
+        if not self.login_required:
+            raise Problem(
+                "conflict",
+                "cannot create an administrator while authentication is off, because any client could do "
+                "so; start the registry with --nacos-auth true",
+                field="--nacos-auth",
+                accepted="true",
+            )
+        if self._has_configs() and self.has_no_users():
+            raise Problem(
+                "forbidden",
+                "cannot create the first administrator through the API, because that would expose the "
+                "existing configurations to any client; use --nacos-admin-password-file instead",
+                field="--nacos-admin-password-file",
+                accepted="a file that contains the administrator's password (requires a restart)",
+            )
+        password = password or self._random(GENERATED_PASSWORD_BYTES).hex()
+        password_rules.check_new_password(password)
+        await self._run_user_change(lambda: self._create_first_administrator(password))
+        log.warning(
+            "first_administrator", username=FIRST_ADMINISTRATOR, by="POST /v1/auth/users/admin", peer=peer
+        )
+        return password
+
+    async def create_user(
+        self, username: str, password: str, *, by: ClientIdentity, admin: bool = False
+    ) -> None:
+        permissions.check_can_manage_users(by)
+        check_username(username)
+        data = password_rules.check_new_password(password)
+        await self._run_user_change(lambda: self._create_user_record(username, data, admin=admin))
+        log.info("user_created", username=username, admin=admin, by=by.name)
+
+    async def update_user(
+        self, username: str, *, by: ClientIdentity, password: str | None = None, admin: bool | None = None
+    ) -> None:
+        if admin is None:
+            permissions.check_can_set_password(by, username)
+        else:
+            permissions.check_can_manage_users(by)
+        check_username(username)
+        data = None if password is None else password_rules.check_new_password(password, "newPassword")
+        await self._run_user_change(lambda: self._update_user_record(username, data, admin=admin))
+        log.info("user_updated", username=username, password=data is not None, admin=admin, by=by.name)
+
+    async def delete_user(self, username: str, *, by: ClientIdentity) -> bool:
+        permissions.check_can_manage_users(by)
+        check_username(username)
+        existed = await self._run_user_change(lambda: self._delete_user_record(username))
+        if existed:
+            log.info("user_deleted", username=username, by=by.name)
+        return existed
+
+    def list_users(self, *, by: ClientIdentity, like: str = "") -> list[ListedUser]:
+        permissions.check_can_manage_users(by)
+        self._record_service.check_records_known()
+        parts = (like or "*").split("*")
+        return [
+            ListedUser(name, user.admin)
+            for name, user in sorted(self._records.users.items())
+            if _matches_wildcard(name, parts)
+        ]
+
+    def check_can_manage_users(self, identity: ClientIdentity) -> None:
+        """Raise a 401 or 403 `Problem` if access is denied, or 409 if authentication is off."""
+        self.check_has_effect(identity)
+        permissions.check_can_manage_users(identity)
+
+    def check_has_effect(self, identity: ClientIdentity) -> None:
+        if not self.login_required:
+            raise Problem(
+                "conflict",
+                "cannot manage users while password authentication is off",
+                field="--auth",
+                accepted="users, unless --nacos-auth is true",
+            )
+        permissions.check_has_administrators(identity, "users")
+
+    def has_no_users(self) -> bool:
+        # Count unreadable user records too, so that they cannot be overwritten by a new first administrator.
+        return not self._records.users and not any(
+            key.startswith("user/") for key in self._record_service.unreadable_keys
+        )
+
+    def has_user(self, username: str) -> bool:
+        self._record_service.check_records_known()
+        return username in self._records.users
+
+    def is_administrator(self, username: str) -> bool:
+        user = self._records.users.get(username)
+        return user is not None and user.admin
+
+    # --- logging in --------------------------------------------------------------------------------------
+
+    async def _log_in(self, username: str, password: bytes, peer: str, session: str) -> LoginResult:
+        # If the password changes during the check, the token carries the old series and is therefore invalid.
+        return await self._issue_token(*await self._check_password(username, password, peer), session)
+
+    async def _check_password(
+        self, username: str, password: bytes, peer: str, *, allow_known_login: bool = False
+    ) -> tuple[str, User]:
+        self._record_service.check_records_known()
+        return await self.password_checker.check_password(
+            username, password, peer, allow_known_login=allow_known_login
+        )
+
+    async def _issue_token(self, name: str, user: User, session: str) -> LoginResult:
+        from rollbook_registry.auth.core import login_tokens  # noqa: PLC0415  # loads cryptography
+
+        key = await self._get_or_create_signing_key()
+        claims = login_tokens.LoginClaims(name, user.series, int(self._wall()) + self._ttl, session)
+        return LoginResult(login_tokens.sign_login_token(claims, key.secret), self._ttl, user.admin, name)
+
+    def _verify_token(self, token: str) -> _VerifiedToken:
+        from rollbook_registry.auth.core import login_tokens  # noqa: PLC0415  # loads cryptography
+
+        if self._signing_key is None:
+            raise make_invalid_token_error("this registry has not issued any tokens yet")
+        claims = login_tokens.decode_login_token(token, self._signing_key.secret)
+        record = self._records.users.get(claims.username)
+        if record is None or record.series != claims.series:
+            raise make_invalid_token_error("the user was deleted or the password has changed; log in again")
+        identity = make_user_identity(claims.username, admin=record.admin, expires=claims.expires)
+        return _VerifiedToken(record, NacosUser(claims.username, record.admin, identity, claims.session))
+
+    async def _get_or_create_signing_key(self) -> SigningKey:
+        known = self._records.signing_keys.get(SIGNING_KEY_NAME)
+        if known is not None:
+            return known
+        key = SigningKey(secret=self._random(SIGNING_KEY_BYTES))
+
+        def create(current: SigningKeyChange) -> SigningKeyChange | None:
+            nonlocal key
+            if current.key is None:
+                return SigningKeyChange(SIGNING_KEY_NAME, key)
+            key = current.key  # another request or replica created the key first
+            return None
+
+        await self._record_service.update_record(SigningKeyChange(SIGNING_KEY_NAME, None), create)
+        return key
+
+    # --- user changes, serialized by a lock ----------------------------------------------------------------
+
+    async def _create_first_administrator(self, password: str) -> None:
+        if not self.has_no_users():
+            raise Problem(
+                "conflict", "users already exist; ask an administrator to create an account", field="username"
+            )
+        await self._create_user_record(
+            FIRST_ADMINISTRATOR, password_rules.check_new_password(password), admin=True
+        )
+
+    async def _create_user_record(self, username: str, password: bytes, *, admin: bool) -> None:
+        if username in self._records.users:  # fail early, before the expensive hash
+            raise _make_user_exists_error(username)
+        if len(self._records.users) >= MAX_USERS:
+            raise Problem("limit_reached", f"cannot create more than {MAX_USERS} users", field="username")
+        created = UserChange(username, await self._make_user_record(password, admin=admin))
+
+        def create(current: UserChange) -> UserChange:
+            if current.user is not None:
+                raise _make_user_exists_error(username)
+            return created
+
+        await self._record_service.update_record(UserChange(username, None), create)
+
+    async def _update_user_record(self, username: str, password: bytes | None, *, admin: bool | None) -> None:
+        if username not in self._records.users:
+            raise _make_unknown_user_error(username)
+        renewed = None if password is None else await self._make_user_record(password, admin=False)
+
+        def update(current: UserChange) -> UserChange:
+            user = current.user
+            if user is None:
+                raise _make_unknown_user_error(username)
+            if admin is False:
+                self._check_not_last_administrator(username, user)
+            is_admin = user.admin if admin is None else admin
+            return UserChange(username, msgspec.structs.replace(renewed or user, admin=is_admin))
+
+        await self._record_service.update_record(UserChange(username, None), update)
+
+    async def _delete_user_record(self, username: str) -> bool:
+        user = self._records.users.get(username)
+        if user is None and f"user/{username}" not in self._record_service.unreadable_keys:
+            return False
+        if user is not None:
+            self._check_not_last_administrator(username, user)
+        await remove_user_from_roles(username, self._records, self._record_service)
+        await self._record_service.write_records(UserChange(username, None))
+        self.password_checker.forget_user(username)
+        return True
+
+    async def _make_user_record(self, password: bytes, *, admin: bool) -> User:
+        async with self.password_checker.hasher.acquire_hashing_slot():
+            hashed = await self.password_checker.hasher.hash_password(password)
+        return User(password=hashed, series=self._random(password_rules.SERIES_BYTES).hex(), admin=admin)
+
+    def _check_not_last_administrator(self, username: str, user: User) -> None:
+        if user.admin and not any(
+            other.admin for name, other in self._records.users.items() if name != username
+        ):
+            raise Problem(
+                "conflict",
+                f"cannot delete or demote {username}, the last administrator; make another user an "
+                "administrator first",
+                field="username",
+                accepted="a user other than the last administrator",
+            )
+
+    async def _run_user_change(self, change: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        async def change_alone() -> T:
+            async with self._user_lock:
+                return await change()
+
+        return await self._run_to_completion(change_alone())
+
+    async def _run_to_completion(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        task = asyncio.create_task(coroutine, name="login")
+        self._tasks.add(task)
+        task.add_done_callback(self._forget_task)
+        try:
+            return await asyncio.shield(task)
+        finally:
+            # Break the reference cycle from the task to its exception, to this frame, and back to the task.
+            del task
+
+    def _forget_task(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled():
+            task.exception()  # mark the exception as retrieved, in case the client has disconnected
+
+
+def _make_user_exists_error(username: str) -> Problem:
+    return Problem(
+        "conflict",
+        f"user {username} already exists",
+        field="username",
+        accepted="a username that is not taken",
+    )
+
+
+def _make_unknown_user_error(username: str) -> Problem:
+    return Problem(
+        "not_found",
+        f"user {username} does not exist",
+        field="username",
+        accepted="the name of an existing user",
+    )
+
+
+def _matches_wildcard(name: str, parts: list[str]) -> bool:
+    """Match a name against a pattern that has been split at its ``*`` wildcards.
+
+    Taking the first occurrence of each part is always correct and needs only linear time. A regular
+    expression would be vulnerable to catastrophic backtracking.
+    """
+    if len(parts) == 1:
+        return name == parts[0]
+    first, *between, last = parts
+    if len(name) < len(first) + len(last) or not (name.startswith(first) and name.endswith(last)):
+        return False
+    at, end = len(first), len(name) - len(last)
+    for part in between:
+        at = name.find(part, at, end)
+        if at < 0:
+            return False
+        at += len(part)
+    return True
+
+
+def _read_password_file(path: Path) -> str:
+    """Read a password file, dropping the final line ending and any blank lines after it."""
+    with path.open("rb") as file:
+        # Read enough for the longest password in UTF-32, which uses four bytes per character.
+        text = decode_text(file.read(4 * (password_rules.MAX_PASSWORD_BYTES + 3)))
+    first, _, rest = text.partition("\n")
+    return text if rest.strip() else first.removesuffix("\r")

@@ -1,0 +1,242 @@
+"""The entry point through which all APIs read, write, and watch configurations.
+
+`ConfigCenter` applies committed records to the catalog and to the permissions, and triggers notifications. It
+also makes reads linearizable: with etcd, it confirms that this replica has every commit before it responds,
+because stale content could revert an application's settings.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from rollbook.errors import Problem
+from rollbook_common.program.heap import trim_heap
+from rollbook_registry.auth.core.config_access import READ, ConfigAccess
+from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
+from rollbook_registry.configs.core.delivery_status import Deliveries
+from rollbook_registry.configs.core.gray_releases import ANY_CLIENT
+from rollbook_registry.configs.core.listener_reports import describe_listeners, list_client_configs
+from rollbook_registry.configs.core.records import FORMAL, ConfigTextChange, find_unreadable_configs
+from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
+from rollbook_registry.configs.counts_per_namespace import ReadableCounts
+from rollbook_registry.configs.metrics import ConfigCollector, make_rollout_histogram
+from rollbook_registry.configs.writer import ConfigWriter
+from rollbook_registry.runtime.pacing import select_paced
+
+if TYPE_CHECKING:
+    from collections import Counter
+    from collections.abc import Callable, Sequence
+
+    from prometheus_client import CollectorRegistry
+
+    from rollbook.model.configs import ConfigKey
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.core.gray_releases import ConfigClient
+    from rollbook_registry.configs.core.listener_reports import ListenedConfig, ListeningReport
+    from rollbook_registry.configs.core.search import ConfigFilter
+    from rollbook_registry.configs.settings import ConfigSettings
+    from rollbook_registry.storage.core.record_kind import RecordChange
+    from rollbook_registry.storage.record_service import RecordService
+
+
+WIDE_BYTES_PER_TRIM: Final = 4 * 1024 * 1024
+"""Bytes of non-ASCII content after which free heap pages are returned to the operating system.
+
+Decoding such content creates temporary strings of a different size. They leave gaps between the stored
+contents that the allocator cannot reuse, which would add more than half to the memory used by Chinese text.
+"""
+
+
+def make_configs_disabled_error() -> Problem:
+    return Problem("not_supported", "configurations are disabled on this registry (--configs false)")
+
+
+class ConfigCenter:
+    """Reads, writes, and watches configurations on behalf of all APIs.
+
+    Attributes:
+        enabled: Whether configurations are enabled. With ``--configs false``, all calls are rejected.
+        change_listeners: Called with the configurations in which a served version has changed.
+    """
+
+    def __init__(
+        self,
+        settings: ConfigSettings,
+        record_service: RecordService,
+        *,
+        clock: Callable[[], float],
+        wall: Callable[[], float],
+        metrics: CollectorRegistry | None = None,
+    ) -> None:
+        self.enabled = settings.configs
+        self.access = ConfigAccess(settings, check_records_known=record_service.check_records_known)
+        self.catalog = ConfigCatalog()
+        self.subscriptions = ConfigSubscriptions(
+            self.catalog,
+            can_read=self.access.can_read,
+            call_soon=lambda function: asyncio.get_running_loop().call_soon(function),
+            clock=clock,
+            wall=wall,
+            observe_rollout=make_rollout_histogram(metrics).observe if metrics is not None else _ignore_time,
+        )
+        self.deliveries = Deliveries(clock)
+        self.writer = ConfigWriter(
+            self.catalog,
+            record_service,
+            wall=wall,
+            max_configs=settings.max_configs,
+            max_bytes=settings.max_config_bytes,
+        )
+        if metrics is not None:
+            metrics.register(
+                ConfigCollector(self.catalog, self.subscriptions, self.deliveries, self.writer.change_counts)
+            )
+        self.change_listeners: list[Callable[[Sequence[ConfigKey]], None]] = []
+        self._readable_counts = ReadableCounts(self.catalog, self.access)
+        self._record_service = record_service
+        self._wide_bytes = 0
+        record_service.listeners.append(self._apply_records)
+        record_service.outdated_listeners.append(self.catalog.discard_outdated)
+        record_service.reload_listeners.append(self._finish_reload)
+        # Recheck all listeners after an outage, because clients may have subscribed with content that differs
+        # from this replica's last known content.
+        record_service.confirmation_listeners.append(self.subscriptions.notify_all_changes)
+
+    def _apply_records(self, changes: Sequence[RecordChange]) -> None:
+        self.catalog.unreadable = find_unreadable_configs(self._record_service.unreadable_keys)
+        permissions_differ = self.access.apply_changes(changes)
+        self._notify_changes(self.catalog.apply_changes(changes))
+        self._trim_after_wide_text(changes)
+        if permissions_differ and self.needs_confirmation:
+            # Confirm that this replica is current before rechecking listeners. Otherwise, it could push
+            # content that is older than what clients received from other replicas.
+            self._record_service.request_confirmation()
+        elif permissions_differ:
+            self.subscriptions.notify_all_changes()
+
+    def _trim_after_wide_text(self, changes: Sequence[RecordChange]) -> None:
+        for change in changes:
+            if isinstance(change, ConfigTextChange) and change.text and not change.text.text.isascii():
+                self._wide_bytes += len(change.text.content)
+        if self._wide_bytes > WIDE_BYTES_PER_TRIM:
+            self._wide_bytes = 0
+            trim_heap()
+
+    def _finish_reload(self) -> None:
+        self._notify_changes(self.catalog.finish_reload())
+
+    def _notify_changes(self, changed: Sequence[ConfigKey]) -> None:
+        if changed:
+            self._readable_counts.invalidate()
+        self.subscriptions.notify_changes(changed, published=True)
+        for notify_changes in self.change_listeners:
+            notify_changes(changed)
+
+    def check_enabled(self) -> None:
+        if not self.enabled:
+            raise make_configs_disabled_error()
+
+    async def authorize(self, identity: ClientIdentity, key: ConfigKey, access: str) -> None:
+        """Check a permission, taking into account all role changes that any replica has committed.
+
+        Raises:
+            Problem: See `ConfigAccess.check_access`.
+        """
+        await self.confirm_current()
+        self.access.check_access(identity, key, access)
+
+    async def authorize_reader(self, identity: ClientIdentity, key: ConfigKey) -> None:
+        """Check that a client can read a configuration's history, gray releases, or listeners.
+
+        Raises:
+            Problem: The errors of `authorize`, or 503 ``store_unavailable`` if this replica does not know the
+                configuration and cannot confirm that it does not exist.
+        """
+        await self.authorize(identity, key, READ)
+        if not self.catalog.version_keys(key):
+            await self._record_service.require_current()
+
+    async def read_config(
+        self,
+        key: ConfigKey,
+        client: ConfigClient = ANY_CLIENT,
+        *,
+        identity: ClientIdentity | None = None,
+        known_md5: str = "",
+    ) -> StoredConfig | None:
+        """Return the version for a client. It is never older than one that any replica has already served.
+
+        While the store is unavailable, the last known version is returned instead.
+
+        Args:
+            identity: If given, the identity is checked for read permission, as in `authorize`.
+            known_md5: The MD5 hash of the content that the client already has.
+
+        Raises:
+            Problem: 401 or 403 if access is denied. During a store outage, 503 ``store_unavailable`` if this
+                replica has no content or the client has different content, which may be newer. Reporting "not
+                found" instead would make clients delete their cached copies.
+        """
+        is_current = not self.needs_confirmation or await self.confirm_current()
+        if identity is not None:
+            self.access.check_access(identity, key, READ)
+        config = self.catalog.find_config(key, client)
+        if not is_current and (config is None or known_md5 not in {"", config.record.md5}):
+            raise Problem(
+                "store_unavailable", f"cannot confirm the current version of {key}: the store is unavailable"
+            )
+        return config
+
+    @property
+    def needs_confirmation(self) -> bool:
+        """Whether reads must first await `confirm_current`. A single replica is always current."""
+        return self._record_service.needs_confirmation
+
+    async def search_configs(self, wanted: ConfigFilter, identity: ClientIdentity) -> list[StoredConfig]:
+        """Return the matching regular versions that the client can read, sorted by key."""
+        if self.needs_confirmation:
+            await self.confirm_current()
+        return await select_paced(
+            self.catalog.iter_configs(wanted.namespace),
+            lambda config: self.access.can_read(identity, config.key.config) and wanted.matches(config),
+            sort_key=lambda config: config.key,
+        )
+
+    async def search_deleted(self, wanted: ConfigFilter, identity: ClientIdentity) -> list[StoredConfig]:
+        """Return the matching deleted configurations that the client can read, most recently deleted first.
+
+        The results have no content and only minimal metadata.
+        """
+        deleted = (StoredConfig(key, record, b"") for key, record in self.catalog.iter_deleted())
+        return await select_paced(
+            (config for config in deleted if config.key.gray == FORMAL),
+            lambda config: self.access.can_read(identity, config.key.config) and wanted.matches(config),
+            sort_key=lambda config: -config.record.changed_at,
+        )
+
+    async def count_readable(self, identity: ClientIdentity) -> Counter[str]:
+        """Count the configurations that the client can read in each namespace. Do not modify the result."""
+        return await self._readable_counts.count(identity)
+
+    def describe_clients(self, key: ConfigKey, limit: int) -> ListeningReport:
+        """Report on this replica's listeners for a configuration, listing at most ``limit`` individually."""
+        clients = [*self.subscriptions.find_clients(key), *self.deliveries.find_rejected_clients(key)]
+        return describe_listeners(self.catalog, clients, key, limit=limit)
+
+    def list_client_configs(self, ip: str, limit: int) -> list[ListenedConfig]:
+        """Return up to ``limit`` configurations that clients at ``ip`` watch through this replica."""
+        return list_client_configs(self.catalog, self.subscriptions.all_listeners(), ip, limit=limit)
+
+    async def confirm_current(self) -> bool:
+        """Wait for all previously committed changes. Return ``False`` if the store is unavailable.
+
+        After ``False``, this replica's data may be stale. Callers must not tell a client that its content is
+        out of date, or that a configuration does not exist.
+        """
+        self._record_service.check_records_known()
+        return await self._record_service.confirm_current()
+
+
+def _ignore_time(_: float) -> None:
+    pass

@@ -1,0 +1,97 @@
+"""Determines which changes to services a viewer can make, so that pages offer only those.
+
+Forms call the ``check_`` methods, which raise an error that explains the denial. Templates call the boolean
+methods through the global ``can``. These checks only affect what is shown; the API authorizes every change.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook.errors import Problem
+from rollbook.model import EntryRef
+from rollbook.model.identifiers import parse_instance_key
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.auth.core.role_records import WRITE
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rollbook.model import Instance
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.core.service_access import ServiceAccess
+    from rollbook_registry.naming.durable_records import DurableRecords
+
+
+class Abilities:
+    def __init__(self, access: ServiceAccess, records: DurableRecords) -> None:
+        self._access = access
+        self._records = records
+
+    def administer(self, viewer: ClientIdentity) -> bool:
+        return not find_refusal(lambda: permissions.check_is_administrator(viewer, "make this change"))
+
+    def register(self, viewer: ClientIdentity, service: ServiceKey | None = None) -> bool:
+        return not find_refusal(lambda: self.check_register(viewer, service))
+
+    def change_settings(self, viewer: ClientIdentity, service: ServiceKey) -> bool:
+        return not find_refusal(lambda: self.check_change_settings(viewer, service))
+
+    def dismiss(self, viewer: ClientIdentity, service: ServiceKey) -> bool:
+        return not find_refusal(
+            lambda: self._access.check_can_write_record(viewer, service, "dismiss an outage")
+        )
+
+    def override(self, viewer: ClientIdentity, service: ServiceKey, instance_key: str) -> bool:
+        ref = make_ref(service, instance_key)
+        return not find_refusal(lambda: self.check_override(viewer, ref, "override an instance"))
+
+    def remove(self, viewer: ClientIdentity, service: ServiceKey, instance: Instance) -> bool:
+        return not find_refusal(lambda: self.check_remove(viewer, service, instance))
+
+    def check_register(self, viewer: ClientIdentity, service: ServiceKey | None = None) -> None:
+        """Check for permission to register in a service or, if none is given, in at least one service."""
+        action = "register a persistent instance"
+        if service is not None:
+            self._access.check_can_write_record(viewer, service, action)
+        elif not (
+            self._access.is_enforced
+            and viewer.role is Role.USER
+            and any(grant.allows(WRITE) for grant, _ in self._access.list_grants(viewer))
+        ):
+            permissions.check_is_administrator(viewer, action)
+
+    def check_change_settings(self, viewer: ClientIdentity, service: ServiceKey) -> None:
+        self._access.check_can_write_record(viewer, service, "change a service's settings")
+        permissions.check_can_change_record(viewer, self._records.service_settings.get(service))
+
+    def check_override(self, viewer: ClientIdentity, ref: EntryRef, action: str) -> None:
+        self._access.check_can_write_record(viewer, ref.service_key, action, ref.owner)
+        permissions.check_can_change_record(viewer, self._records.persistent_instances.get(ref))
+
+    def check_remove(self, viewer: ClientIdentity, service: ServiceKey, instance: Instance) -> None:
+        ref = make_ref(service, instance.key)
+        permissions.check_can_act_for_owner(viewer, ref.owner)
+        self._access.check_access(viewer, service, WRITE)
+        if not instance.ephemeral:
+            self.check_override(viewer, ref, "delete a persistent instance")
+
+
+def find_refusal(check: Callable[[], None]) -> Problem | None:
+    """Run a permission check, and return its error instead of raising it."""
+    try:
+        check()
+    except Problem as problem:
+        return problem
+    return None
+
+
+def make_ref(service: ServiceKey, instance_key: str) -> EntryRef:
+    return EntryRef(
+        service=service.name,
+        namespace=service.namespace,
+        group=service.group,
+        **parse_instance_key(instance_key)._asdict(),
+    )

@@ -1,0 +1,86 @@
+"""Bulk actions that delete or copy the configurations selected in the list.
+
+A copy packs the selection into an archive and passes it to the import page, which previews and publishes it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from rollbook.errors import bad_value
+from rollbook.model.identifiers import check_namespace
+from rollbook_common.program.wording import format_count
+from rollbook_registry.auth.core.config_access import WRITE
+from rollbook_registry.configs.core.write_request import MAX_WRITES
+from rollbook_registry.console.action_form import Action, compute_version
+from rollbook_registry.console.api_calls import ApiCall
+from rollbook_registry.console.configs.pages import find_selected
+from rollbook_registry.console.page_types import Page
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+    from rollbook_registry.console.action_form import ActionPages
+    from rollbook_registry.console.configs.imports import ConfigImport
+    from rollbook_registry.console.page_types import PageRequest
+
+MAX_NAMES: Final = 10
+"""Maximum number of data IDs to name in the confirmation message."""
+
+
+class ConfigSelection:
+    def __init__(self, center: ConfigCenter, config_import: ConfigImport) -> None:
+        self._center = center
+        self._import = config_import
+
+    def make_pages(self, actions: ActionPages) -> list[Page]:
+        return [
+            *actions.make_pages("/console/delete-configs", self.open_deletion),
+            Page("GET", "/console/copy-configs", self.show_copy),
+        ]
+
+    async def open_deletion(self, request: PageRequest) -> Action:
+        configs = await find_selected(self._center, request)
+        if len(configs) > MAX_WRITES:
+            raise bad_value("config", len(configs), f"at most {MAX_WRITES} configurations at a time")
+        names = [config.key.config.data_id for config in configs]
+        more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
+        items = [{**config.key.config._asdict(), "md5": config.record.md5} for config in configs]
+        call = ApiCall("write_configs", {}, body={"configs": items})
+
+        def check_permission(viewer: ClientIdentity) -> None:
+            for config in configs:
+                self._center.access.check_access(viewer, config.key.config, WRITE)
+
+        return Action(
+            title=f"Delete {len(names)} configurations" if len(names) > 1 else f"Delete {names[0]}",
+            effect=(
+                "The following will be deleted atomically, along with any gray releases: "
+                f"{', '.join(str(config.key.config) for config in configs[:MAX_NAMES])}{more}. "
+                "Clients will be notified. You can restore a deleted "
+                "configuration from its history for 30 days."
+            ),
+            button="Delete configurations" if len(names) > 1 else "Delete configuration",
+            make_call=lambda _: call,
+            check_permission=check_permission,
+            result=f"Deleted {format_count(len(names), 'configuration')}.",
+            back="/console/configs",
+            version=compute_version(items),
+            is_destructive=True,
+        )
+
+    async def show_copy(self, request: PageRequest) -> web.Response:
+        """Preview the result of copying the selected configurations to another namespace."""
+        configs = await find_selected(self._center, request)
+        namespace = check_namespace(request.get_text("to"), "to")
+        if len({(key.group, key.data_id) for key in (config.key.config for config in configs)}) < len(
+            configs
+        ):
+            raise bad_value(
+                "config",
+                "duplicate names",
+                ("a selection in which no two configurations have the same group and data ID"),
+            )
+        return await self._import.show_copy(request, namespace, configs)

@@ -1,0 +1,140 @@
+"""Reports on which clients subscribe to a service and whether they are up to date."""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+
+from rollbook.model.identifiers import ServiceKey  # msgspec needs this at runtime
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping
+
+    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscription, Topic
+    from rollbook_registry.naming.services import Service
+
+
+class SubscriberProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The delivery state of one subscriber to a service.
+
+    Attributes:
+        name: The name of the client's pod, service account, user, or program.
+        registers: The services in which the client has registered its own instances.
+        transport: One of ``session``, ``grpc``, or ``udp``.
+        waiting_for: Age of the oldest unacknowledged change in seconds, or 0 if the client is up to date.
+    """
+
+    name: str = ""
+    ip: str = ""
+    registers: list[ServiceKey] = []
+    transport: str = "session"
+    has_current_list: bool = True
+    waiting_for: float = 0.0
+
+
+class CallerCount(NamedTuple):
+    """The number of subscribers that are themselves instances of the given service."""
+
+    service: ServiceKey
+    subscribers: int
+
+
+class ClientSubscription(msgspec.Struct, frozen=True, kw_only=True):
+    """A service that a client subscribes to, together with the delivery state."""
+
+    service: ServiceKey
+    progress: SubscriberProgress
+
+
+class SubscriberReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A summary of the subscribers on one replica, of which ``current`` out of ``total`` are up to date.
+
+    ``subscribers`` is a truncated list that starts with the subscribers that are behind. ``callers`` lists
+    the services that account for the most subscribers.
+    """
+
+    total: int = 0
+    current: int = 0
+    subscribers: list[SubscriberProgress] = []
+    callers: list[CallerCount] = []
+
+
+class SubscriberReporter:
+    """Describes the subscriptions in ``topics`` together with the UDP subscriptions."""
+
+    def __init__(
+        self,
+        topics: Mapping[ServiceKey, Topic],
+        *,
+        describe_udp_subscriptions: Callable[[ServiceKey | None, str], Iterable[ClientSubscription]],
+        get_service: Callable[[ServiceKey], Service | None],
+        clock: Callable[[], float],
+    ) -> None:
+        self._topics = topics
+        self._describe_udp_subscriptions = describe_udp_subscriptions
+        self._get_service = get_service
+        self._clock = clock
+
+    def describe_subscribers(self, key: ServiceKey, limit: int) -> SubscriberReport:
+        """Summarize a service's subscribers, listing at most ``limit`` of them individually."""
+        others = (subscription.progress for subscription in self._describe_udp_subscriptions(key, ""))
+        return summarize_subscribers([*self._iterate_progress(key), *others], limit)
+
+    def count_callers(self, key: ServiceKey) -> int:
+        """Count the clients that depend on a service. Pattern subscribers and long polls only observe it."""
+        topic = self._topics.get(key)
+        named = sum(s.by_name and s.subscriber.is_caller for s in topic.subscriptions) if topic else 0
+        return named + sum(1 for _ in self._describe_udp_subscriptions(key, ""))
+
+    def list_client_subscriptions(self, ip: str, limit: int) -> list[ClientSubscription]:
+        """Return up to ``limit`` subscriptions held by clients at the given IP address."""
+        subscribers = dict.fromkeys(
+            s.subscriber for topic in self._topics.values() for s in topic.subscriptions
+        )
+        found = [
+            ClientSubscription(service=subscription.topic.key, progress=self._describe_progress(subscription))
+            for subscriber in subscribers
+            if subscriber.describe_client()[1] == ip
+            for subscription in subscriber.subscriptions.values()
+        ]
+        found += self._describe_udp_subscriptions(None, ip)
+        return sorted(found, key=lambda subscription: subscription.service)[:limit]
+
+    def _iterate_progress(self, key: ServiceKey) -> Iterator[SubscriberProgress]:
+        topic = self._topics.get(key)
+        for subscription in topic.subscriptions if topic else ():
+            yield self._describe_progress(subscription)
+
+    def _describe_progress(self, subscription: Subscription) -> SubscriberProgress:
+        subscriber, service = subscription.subscriber, self._get_service(subscription.topic.key)
+        name, ip = subscriber.describe_client()
+        is_current = subscription.acked_version == (service.version if service else 0)
+        changed_at = subscription.changed_at
+        return SubscriberProgress(
+            name=name,
+            ip=ip,
+            registers=sorted(set(subscriber.list_registered_services())),
+            transport=subscriber.transport,
+            has_current_list=is_current,
+            waiting_for=0.0 if is_current or changed_at is None else self._clock() - changed_at,
+        )
+
+
+def summarize_subscribers(subscribers: Iterable[SubscriberProgress], limit: int) -> SubscriberReport:
+    """Summarize the subscribers, listing at most ``limit`` of them individually."""
+    found = list(subscribers)
+    callers = Counter(service for progress in found for service in progress.registers)
+    return SubscriberReport(
+        total=len(found),
+        current=sum(s.has_current_list for s in found),
+        subscribers=heapq.nsmallest(limit, found, key=subscriber_order),
+        callers=[CallerCount(service, count) for service, count in callers.most_common(limit)],
+    )
+
+
+def subscriber_order(progress: SubscriberProgress) -> tuple[bool, float, str, str]:
+    """Return a sort key that puts the subscribers that are furthest behind first."""
+    return (progress.has_current_list, -progress.waiting_for, progress.name, progress.ip)

@@ -1,0 +1,341 @@
+"""The export file format, and the planning of imports.
+
+An export is an ASCII file with one JSON object per line. Each object holds a record's ``key`` and either its
+JSON ``value`` or, if the value cannot be embedded as JSON, its ``base64`` encoding.
+
+To make truncation detectable, the first line also contains ``"records":null``, and a closing line contains
+the number of records. Handwritten files can omit both.
+"""
+
+from __future__ import annotations
+
+import base64
+import io
+import json
+import re
+import sys
+from typing import IO, TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+from msgspec import UNSET, Raw, UnsetType
+
+from rollbook.errors import Problem, bad_value
+from rollbook_common.files.text_files import BYTE_ORDER_MARK, detect_encoding, explain_decoding_error
+from rollbook_common.program.wording import format_count
+from rollbook_registry.record_kinds import RECORD_CODEC
+from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES, KeyChange, measure_batch
+from rollbook_registry.tools.records.record_validation import check_imported_record
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+EXPORT_FORMAT: Final = 1
+"""Increment this only if older versions would misinterpret an export."""
+
+MAX_REPORTED_LINES: Final = 10
+
+MAX_LINE_LENGTH: Final = 4 * MAX_BATCH_BYTES
+"""Limit on the characters in a line. Escaping at most triples the size of a record."""
+_READ_BYTES: Final = 256 * 1024
+
+
+class _ExportLine(msgspec.Struct, omit_defaults=True):
+    key: str | None = None
+    value: Raw = Raw()
+    base64: str | None = None
+    records: int | UnsetType | None = UNSET
+
+
+class ParsedExport(NamedTuple):
+    """The parsed records by key, and warnings about likely mistakes such as misspelled fields."""
+
+    records: dict[str, bytes]
+    notes: list[str]
+
+
+class ImportPlan(NamedTuple):
+    changes: list[KeyChange]
+    unchanged: int
+
+
+class ExportEncoder:
+    """Encodes an export line by line. Without its closing line, an export cannot be imported."""
+
+    def __init__(self) -> None:
+        self.count = 0
+
+    def encode_record(self, key: str, value: bytes) -> bytes:
+        line = _make_export_line(key, value)
+        line.records = UNSET if self.count else None
+        self.count += 1
+        return _escape_non_ascii(msgspec.json.encode(line).decode()).encode() + b"\n"
+
+    def encode_closing_line(self) -> bytes:
+        # The format version goes in ``key`` and ``value``, which older parsers ignore in the closing line.
+        line = _ExportLine(key="format", value=Raw(b"%d" % EXPORT_FORMAT), records=self.count)
+        return msgspec.json.encode(line) + b"\n"
+
+
+def encode_export(records: Mapping[str, bytes]) -> Iterator[bytes]:
+    """Encode records that fit in memory."""
+    encoder = ExportEncoder()
+    for key in sorted(records):
+        yield encoder.encode_record(key, records[key])
+    yield encoder.encode_closing_line()
+
+
+def parse_export(data: bytes, *, keep_unreadable: bool = False) -> ParsedExport:
+    """Parse an export that fits in memory. See `ExportReader`."""
+    reader = ExportReader(io.BytesIO(data), keep_unreadable=keep_unreadable)
+    return ParsedExport({key: value for key, value, _ in reader.read_records()}, reader.notes)
+
+
+class ExportReader:
+    """Reads an export or a handwritten file line by line, in any encoding that `decode_text` recognizes.
+
+    Args:
+        stream: The input.
+        keep_unreadable: Accept records that this version cannot parse or would reject.
+    """
+
+    def __init__(self, stream: IO[bytes], *, keep_unreadable: bool) -> None:
+        self._stream = stream
+        self._keep_unreadable = keep_unreadable
+        self._encoding = ""
+        self._keys: set[str] = set()
+        self._is_export = False
+        self._count: int | None = None  # record count from the closing line
+        self.notes: list[str] = []
+
+    def read_records(self) -> Iterator[tuple[str, bytes, tuple[int, int]]]:
+        """Yield the key, value, and position of each record. Do not use them until the iteration has ended.
+
+        Raises:
+            Problem: 400 ``bad_value`` if the export is truncated or has invalid lines, which the message
+                lists.
+        """
+        faults: list[str] = []
+        fault_count = 0
+        for number, (offset, data) in enumerate(self._split_lines(), 1):
+            text = self._decode_line(number, data)
+            try:
+                record = self._parse_line(number, text) if text.strip() else None
+            except Problem as problem:
+                fault_count += 1
+                if fault_count <= MAX_REPORTED_LINES:
+                    faults.append(f"line {number}: {problem.detail}")
+                continue
+            if record is not None and not faults:
+                yield *record, (offset, len(data))
+        if faults:
+            if fault_count > len(faults):
+                faults.append(f"and {format_count(fault_count - len(faults), 'more invalid line')}")
+            if self._is_export and self._count is None:
+                faults.append("the export is also truncated: its closing line is missing")
+            raise Problem("bad_value", "\n".join(faults), field="file")
+        _check_export_complete(len(self._keys), self._count, is_export=self._is_export)
+        self._keys.clear()
+
+    def read_value_at(self, position: tuple[int, int]) -> bytes | None:
+        """Read a value again from a seekable stream. Return ``None`` if its line is no longer a record."""
+        offset, length = position
+        self._stream.seek(offset)
+        try:
+            text = self._stream.read(length).decode(self._encoding).removeprefix(BYTE_ORDER_MARK)
+            return _decode_line_value(_parse_export_line(text))
+        except (Problem, UnicodeDecodeError):
+            return None
+
+    def _split_lines(self) -> Iterator[tuple[int, bytes]]:
+        """Yield the offset and bytes of each line."""
+        offset = self._stream.tell() if self._stream.seekable() else 0
+        pending = bytearray(self._stream.read(_READ_BYTES))
+        self._encoding = detect_encoding(bytes(pending[:4]))
+        newline = "\n".encode(self._encoding)
+        searched, number = 0, 1
+        while True:
+            end = pending.find(newline, searched)
+            if (len(pending) if end < 0 else end) > MAX_LINE_LENGTH * len(newline):
+                raise Problem(
+                    "bad_value",
+                    f"line {number} is longer than {MAX_LINE_LENGTH} characters: must be a single record",
+                    field="file",
+                )
+            if end < 0:
+                searched = max(0, len(pending) - len(newline) + 1)
+                if not (more := self._stream.read(_READ_BYTES)):
+                    yield offset, bytes(pending)
+                    return
+                pending += more
+            elif end % len(newline):
+                searched = end + 1  # In UTF-16 and UTF-32, these bytes can belong to two other characters.
+            else:
+                yield offset, bytes(pending[:end])
+                del pending[: end + len(newline)]
+                offset, searched, number = offset + end + len(newline), 0, number + 1
+
+    def _decode_line(self, number: int, data: bytes) -> str:
+        try:
+            text = data.decode(self._encoding)
+        except UnicodeDecodeError:
+            text = explain_decoding_error(self._encoding, line=number)
+            raise Problem("bad_value", text, field="file", accepted="UTF-8") from None
+        return text.removeprefix(BYTE_ORDER_MARK) if number == 1 else text
+
+    def _parse_line(self, number: int, text: str) -> tuple[str, bytes] | None:
+        if self._count is not None:
+            raise Problem(
+                "bad_value", "unexpected data after the closing line: a file must contain only one export"
+            )
+        line = _parse_export_line(text)
+        if isinstance(line.records, int):
+            self._count = _parse_record_count(line)
+            return None
+        self._is_export |= line.records is None
+        if line.key is None:
+            raise Problem("bad_value", "missing key: must be a record key, such as namespace/test")
+        if line.key in self._keys:
+            raise Problem("bad_value", f"duplicate key {line.key}: each key must appear only once")
+        key, value = sys.intern(line.key), _decode_line_value(line)
+        self._keys.add(key)
+        if not self._keep_unreadable:
+            self.notes += [f"line {number}: {note}" for note in check_imported_record(key, value)]
+        if (size := measure_batch([KeyChange(key, value)], {key: None})) > MAX_BATCH_BYTES:
+            raise Problem(
+                "bad_value", f"{key}: the record is {size} bytes, but the limit is {MAX_BATCH_BYTES} bytes"
+            )
+        return key, value
+
+
+def _check_export_complete(found: int, count: int | None, *, is_export: bool) -> None:
+    if count == found or (count is None and found and not is_export):
+        return
+    if not found and count is None:
+        error = "the input contains no records and no closing line, so the export probably failed"
+    elif count is None:
+        error = (
+            f"the export is truncated: it ends after {format_count(found, 'record')} without a closing line"
+        )
+    else:
+        error = f"the file contains {format_count(found, 'record')}, but its closing line reports {count}"
+    accepted = (
+        f'a complete export (if no records are missing, end the file with the line {{"records":{found}}})'
+    )
+    raise Problem("bad_value", f"{error}; the input must be {accepted}", field="records", accepted=accepted)
+
+
+def plan_import(
+    wanted: Mapping[str, bytes],
+    existing: Mapping[str, bytes],
+    *,
+    overwrite: bool = False,
+    replace: bool = False,
+    is_same: Callable[[str, bytes, bytes], bool] = RECORD_CODEC.is_same_record,
+) -> ImportPlan:
+    """Compute the changes needed to import records into a store. The values can also be digests.
+
+    Args:
+        wanted: The records to import.
+        existing: The records currently in the store.
+        overwrite: Overwrite existing records that have the same key.
+        replace: Overwrite existing records, and delete all records that are not in ``wanted``.
+        is_same: Returns whether two different values of a key are equivalent.
+
+    Raises:
+        Problem: 409 ``conflict`` if a record exists with a different value and neither option is set.
+    """
+    other = {key for key, value in wanted.items() if existing.get(key) != value}
+    if not (overwrite or replace):
+        other -= {key for key in other & existing.keys() if is_same(key, existing[key], wanted[key])}
+    differing = sorted(other & existing.keys())
+    if differing and not (overwrite or replace):
+        more = f" and {len(differing) - 1} more already exist" if len(differing) > 1 else " already exists"
+        raise Problem(
+            "conflict",
+            f"{differing[0]}{more} with a different value; use --overwrite to overwrite existing records",
+        )
+    changes = [KeyChange(key, wanted[key]) for key in sorted(other)]
+    if replace:
+        changes += [KeyChange(key, None) for key in sorted(existing) if key not in wanted]
+    return ImportPlan(changes, len(wanted) - len(other))
+
+
+# --- writing a line --------------------------------------------------------------------------------------
+
+
+def _make_export_line(key: str, value: bytes) -> _ExportLine:
+    try:
+        msgspec.json.decode(value)
+        text = value.decode()
+    except (msgspec.MsgspecError, RecursionError, ValueError):
+        text = ""
+    # Embed the value as JSON only if importing it would restore exactly the same bytes.
+    if (
+        text
+        and "\n" not in text
+        and text == text.strip()
+        and _unescape_non_ascii(_escape_non_ascii(text)) == text
+    ):
+        return _ExportLine(key=key, value=Raw(value))
+    return _ExportLine(key=key, base64=base64.b64encode(value).decode())
+
+
+_NON_ASCII_REGEX: Final = re.compile(r"[^\x00-\x7f]+")
+# Match every escape, so that the second half of an escaped backslash is not mistaken for the start of one.
+_ESCAPE_REGEX: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4})+|\\.")
+
+
+def _escape_non_ascii(text: str) -> str:
+    if text.isascii():
+        return text
+    return _NON_ASCII_REGEX.sub(lambda found: json.dumps(found[0])[1:-1], text)
+
+
+def _unescape_non_ascii(text: str) -> str:
+    def plain(found: re.Match[str]) -> str:
+        if not found[0].startswith("\\u"):
+            return found[0]
+        return "".join(
+            # Lone surrogates stay escaped because UTF-8 cannot encode them.
+            one if one > "\x7f" and not "\ud800" <= one <= "\udfff" else f"\\u{ord(one):04x}"
+            for one in json.loads(f'"{found[0]}"')
+        )
+
+    return _ESCAPE_REGEX.sub(plain, text) if "\\u" in text else text
+
+
+# --- reading a line --------------------------------------------------------------------------------------
+
+
+def _parse_export_line(text: str) -> _ExportLine:
+    try:
+        return msgspec.json.decode(text, type=_ExportLine)
+    except (msgspec.MsgspecError, RecursionError) as error:
+        accepted = 'an object such as {"key":"namespace/test","value":{"title":"Test"}}'
+        raise Problem("bad_value", f"invalid record ({error}): must be {accepted}") from None
+
+
+def _parse_record_count(line: _ExportLine) -> int:
+    version = bytes(line.value) or b"1"
+    if not isinstance(line.records, int) or not version.isdigit():
+        raise bad_value("records", line.records, "the number of records")
+    if int(version) > EXPORT_FORMAT:
+        raise Problem(
+            "bad_value",
+            f"the export uses format {int(version)} from a newer version of Rollbook; this version only "
+            f"supports format {EXPORT_FORMAT}",
+        )
+    return line.records
+
+
+def _decode_line_value(line: _ExportLine) -> bytes:
+    if line.base64 is None:
+        if not bytes(line.value):
+            raise Problem(
+                "bad_value", f"{line.key}: missing value: must be a JSON object, unless base64 is set"
+            )
+        return _unescape_non_ascii(bytes(line.value).decode()).encode()
+    try:
+        return base64.b64decode(line.base64, validate=True)
+    except ValueError:
+        raise Problem("bad_value", f"{line.key}: the base64 field is not valid Base64") from None
