@@ -31,7 +31,11 @@ from rollbook_registry.api.http.openapi import add_openapi_route
 from rollbook_registry.api.http.outages import OutagesApi
 from rollbook_registry.api.http.prometheus_targets import PrometheusDiscoveryApi
 from rollbook_registry.api.http.quota_check import QuotaCheckApi
-from rollbook_registry.api.http.records import RecordsApi
+from rollbook_registry.api.http.records.authorization import RecordAuthorizer
+from rollbook_registry.api.http.records.namespaces import NamespacesApi
+from rollbook_registry.api.http.records.overrides import OverridesApi
+from rollbook_registry.api.http.records.persistent_instances import PersistentInstancesApi
+from rollbook_registry.api.http.records.service_settings import ServiceSettingsApi
 from rollbook_registry.api.http.roles import RolesApi
 from rollbook_registry.api.http.service_access import protect_routes
 from rollbook_registry.api.http.users import UsersApi
@@ -297,14 +301,19 @@ class RegistryServer:
         (stack or self._stack).push_async_callback(stop_task, start_essential_task(coroutine, name))
 
     def routes(self) -> list[Route]:
-        records = RecordsApi(self.api, self.record_service, self.record_writer, self.configs)
+        authorizer = RecordAuthorizer(self.api, self.configs.access.services)
+        records, writer = self.record_service, self.record_writer
+        persistent = PersistentInstancesApi(self.api, authorizer, records, writer)
         monitoring = MonitoringApi(
             self.metrics, self.availability, self.replication, is_healthy=self.is_healthy
         )
         routes = add_openapi_route(
             [
-                *InstancesApi(self.api, records, self.long_polls).routes(),
-                *records.routes(),
+                *InstancesApi(self.api, persistent, self.long_polls).routes(),
+                *persistent.routes(),
+                *OverridesApi(self.api, authorizer, records, writer).routes(),
+                *ServiceSettingsApi(self.api, authorizer, records, writer).routes(),
+                *NamespacesApi(self.api, authorizer, records, writer, self.configs).routes(),
                 *QuotaCheckApi(self.record_writer).routes(),
                 *RolesApi(
                     self.roles,

@@ -38,16 +38,13 @@ from rollbook_registry.configs.core.records import (
 )
 from rollbook_registry.configs.core.write_planner import ConfigPlanner, NoRoom, WritePlan
 from rollbook_registry.configs.core.write_request import (
-    MAX_WRITES,
     NO_DETAILS,
     Author,
-    Condition,
     ConfigDetails,
     ConfigWrite,
-    check_details,
-    check_write,
     get_details,
 )
+from rollbook_registry.configs.core.write_validation import MAX_WRITES, check_details, check_write
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.storage.core.interface import MAX_CHANGES, StoreExhaustedError
 
@@ -56,6 +53,7 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
+    from rollbook_registry.configs.core.write_preconditions import Condition
     from rollbook_registry.storage.core.record_kind import RecordChange
     from rollbook_registry.storage.record_service import RecordService
 

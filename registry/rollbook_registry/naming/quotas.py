@@ -16,10 +16,9 @@ from rollbook.errors import Problem
 from rollbook.model import Entry, limits
 from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID, LeaseEntry
 from rollbook_registry.naming.merge import group_key
-from rollbook_registry.naming.services import (
+from rollbook_registry.naming.metadata_size import (
     METADATA_PAIR_BYTES,
     WIDE_CHARACTER_BYTES,
-    ServiceIndex,
     metadata_size,
     settings_size,
 )
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
     from rollbook.model.records import ServiceSettings
     from rollbook_registry.naming.durable_records import DurableRecords
     from rollbook_registry.naming.record_kinds import Namespace
+    from rollbook_registry.naming.services import ServiceIndex
     from rollbook_registry.naming.state.entry_groups import EntryGroups
     from rollbook_registry.naming.state.lease_table import LeaseTable
 

@@ -16,41 +16,16 @@ import xxhash
 
 from rollbook.model.digest import compute_instance_digest, compute_list_digest
 from rollbook.model.identifiers import InstanceKey
+from rollbook_registry.naming.metadata_size import metadata_size
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
-    from rollbook.model.records import ServiceSettings
 
 MAX_LOGGED_CHANGES: Final = 128
 """Length of each service's change log. A subscriber that is further behind receives the full list."""
-
-METADATA_PAIR_BYTES: Final = 128
-"""Memory overhead of a metadata pair, in addition to its key and value."""
-
-WIDE_CHARACTER_BYTES: Final = 5
-"""Memory per character of a string that is not ASCII.
-
-A single emoji makes Python store every character in four bytes, and serializing the string adds a UTF-8 copy.
-"""
-
-
-def metadata_size(metadata: dict[str, str]) -> int:
-    """Estimate the memory used by the metadata, in bytes."""
-    size = METADATA_PAIR_BYTES * len(metadata)
-    for name, value in metadata.items():  # a loop is faster than sum() for a few pairs
-        size += len(name) if name.isascii() else WIDE_CHARACTER_BYTES * len(name)
-        size += len(value) if value.isascii() else WIDE_CHARACTER_BYTES * len(value)
-    return size
-
-
-def settings_size(settings: ServiceSettings | None) -> int:
-    if settings is None:
-        return 0
-    clusters = settings.clusters.values()
-    return metadata_size(settings.metadata) + sum(metadata_size(one.metadata) for one in clusters)
 
 
 class ServiceTotals:

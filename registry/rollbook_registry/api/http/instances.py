@@ -1,8 +1,8 @@
 """Routes for looking up services and for managing their instances.
 
 Ephemeral instances are registered directly in the catalog, each with its own lease. Persistent instances use
-the same URLs, but their writes are delegated to `RecordsApi`. The most frequent requests also have a
-``make_*_handler`` variant for the fast path.
+the same URLs, but their writes are delegated to `PersistentInstancesApi`. The most frequent requests also
+have a ``make_*_handler`` variant for the fast path.
 
 The sidecar serves lookups at the same URLs as the registry.
 """
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from rollbook_common.net.http_fast_path import FastPathRequest
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.long_polls import LongPolls
-    from rollbook_registry.api.http.records import RecordsApi
+    from rollbook_registry.api.http.records.persistent_instances import PersistentInstancesApi
     from rollbook_registry.api.http.route_types import FastPathReply, ImmediateHandler, ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.naming.catalog import Catalog
@@ -160,10 +160,12 @@ class InstanceChange(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class InstancesApi:
-    def __init__(self, context: ApiContext, records_api: RecordsApi, long_polls: LongPolls) -> None:
+    def __init__(
+        self, context: ApiContext, persistent_api: PersistentInstancesApi, long_polls: LongPolls
+    ) -> None:
         self._registry = context.registry
         self._settings = context.settings
-        self._records_api = records_api
+        self._persistent_api = persistent_api
         self._list_cache = ServiceListCache(context)
         self._long_polls = long_polls
         self._heartbeat_counts = context.metrics.heartbeats.counts
@@ -392,7 +394,7 @@ class InstancesApi:
                 self._registry.catalog.http_instances.check_http_instance(lease, entry, self._registry.now())
                 return web.Response(status=204)
             return self._register_ephemeral(identity, entry).make_aiohttp_response()
-        stored = await self._records_api.write_persistent_instance(
+        stored = await self._persistent_api.write_persistent_instance(
             request, PersistentInstance(entry=entry, check=body.check)
         )
         return make_json_response(RegistrationResult(instance=stored, term=0), status=201)
@@ -537,7 +539,7 @@ class InstancesApi:
                 ) from None
             return PersistentInstance(entry=entry, check=check or current.check)
 
-        stored = await self._records_api.update_persistent_instance(request, ref, change)
+        stored = await self._persistent_api.update_persistent_instance(request, ref, change)
         return make_json_response(RegistrationResult(instance=stored, term=0))
 
     async def deregister_instance(self, request: web.Request, values: ParameterValues) -> web.Response:
@@ -548,7 +550,7 @@ class InstancesApi:
         identity = await authenticate_request(request)
         ref = parameters.build_instance_ref(values)
         if values[FORCE]:
-            gone = await self._records_api.force_remove_instance(request, ref)
+            gone = await self._persistent_api.force_remove_instance(request, ref)
         else:
             permissions.check_can_act_for_owner(identity, ref.owner)
             operators = permissions.can_remove_operator_entries(identity)
@@ -556,7 +558,7 @@ class InstancesApi:
                 lambda c, now: c.registrations.deregister_from_all(ref, include_operators=operators, now=now)
             )
             if not gone and ref in self._registry.catalog.durable_records.persistent_instances:
-                await self._records_api.delete_persistent_instance(request, ref)
+                await self._persistent_api.delete_persistent_instance(request, ref)
                 gone = True
         if not gone:
             raise Problem("unknown_instance", f"instance not found in service {ref.service}")

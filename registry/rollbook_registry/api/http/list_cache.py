@@ -16,7 +16,7 @@ import msgspec
 
 from rollbook.filters import NO_FILTER, InstanceFilter
 from rollbook.model import ServiceList, is_protected
-from rollbook_registry.naming.services import metadata_size
+from rollbook_registry.naming.metadata_size import metadata_size
 from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:

@@ -9,13 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple, Self
 
-import msgspec
-
-from rollbook.model import Entry, check_entry
-from rollbook.model.identifiers import DEFAULT_CLUSTER, NO_PORT, format_url_host
-from rollbook.model.limits import MAX_WEIGHT
+from rollbook.model.identifiers import format_url_host
 from rollbook_registry.api.context import ApiContext
-from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.ephemeral_or_persistent import ServicePersistence
 from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
 from rollbook_registry.api.nacos.service_info import ServiceInfoCache
@@ -122,51 +117,3 @@ def page_slice(page: int, size: int) -> slice:
     """Return the slice that selects a page. Pages start at 1, and out-of-range values are not an error."""
     start = max(0, (page - 1) * size)
     return slice(start, start + max(0, size))
-
-
-def clamp_weight(weight: float) -> float:
-    """Clamp a weight to the valid range, because Nacos does not validate weights that are sent as JSON."""
-    return min(max(weight, 0.0), MAX_WEIGHT)
-
-
-class InstanceInput(msgspec.Struct, frozen=True, gc=False, kw_only=True):
-    """An instance as sent by a Nacos client, before validation."""
-
-    ip: str
-    port: int
-    cluster: str = ""
-    weight: float = 1.0
-    enabled: bool = True
-    healthy: bool = True
-    ephemeral: bool = True
-    metadata: dict[str, str] = {}
-    instance_id: str = ""
-
-    def to_checked_entry(self, key: ServiceKey) -> Entry:
-        ip = service_names.normalize_ip(self.ip)
-        id_ = self.instance_id
-        is_snowflake = self.metadata.get(service_names.ID_GENERATOR_KEY) == service_names.SNOWFLAKE_GENERATOR
-        if not id_ and (is_snowflake or ip != self.ip):
-            # Preserve the client's spelling of the address in the ID, where service_names.client_spelled_ip
-            # looks for it.
-            make_id = (
-                service_names.snowflake_instance_id if is_snowflake else service_names.simple_instance_id
-            )
-            id_ = make_id(ip=self.ip, port=self.port, cluster=self.cluster or DEFAULT_CLUSTER, key=key)
-        return check_entry(
-            Entry(
-                service=key.name,
-                ip=ip,
-                port=self.port,
-                namespace=key.namespace,
-                group=key.group,
-                cluster=service_names.parse_cluster_name(self.cluster),
-                weight=self.weight,
-                enabled=self.enabled,
-                metadata=service_names.normalize_timings(self.metadata),
-                instance_id=id_,
-                alive=self.healthy,
-                ephemeral=self.ephemeral,
-            ),
-            least_port=NO_PORT,
-        )

@@ -16,6 +16,11 @@ from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_A
 from rollbook.model.identifiers import DEFAULT_CLUSTER
 from rollbook_registry.api.http.list_cache import EncodedListCache, insert_instances, select_in_parts
 from rollbook_registry.api.nacos import service_names
+from rollbook_registry.api.nacos.instance_normalization import (
+    ID_GENERATOR_KEY,
+    client_spelled_ip,
+    simple_instance_id,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -167,7 +172,7 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         settings, metadata = self._registry.settings, instance.metadata
         return HostInfo(
             instance_id=shown_instance_id(key, instance),
-            ip=service_names.client_spelled_ip(instance),
+            ip=client_spelled_ip(instance),
             port=instance.port,
             weight=instance.weight,
             healthy=healthy,
@@ -183,7 +188,7 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
                 metadata, UNHEALTHY_AFTER_KEY, settings.unhealthy_after
             ),
             ip_delete_timeout=_timing_millis(metadata, REMOVE_AFTER_KEY, settings.remove_after),
-            instance_id_generator=metadata.get(service_names.ID_GENERATOR_KEY) if metadata else "simple",
+            instance_id_generator=metadata.get(ID_GENERATOR_KEY) if metadata else "simple",
         )
 
 
@@ -197,9 +202,7 @@ def shown_instance_id(key: ServiceKey, instance: Instance) -> str:
     """Return the instance ID for Nacos clients, replacing Rollbook's default ID with a Nacos-style one."""
     if instance.owner or instance.instance_id != f"{key.name}:{instance.port}:{instance.ip}":
         return instance.instance_id
-    return service_names.simple_instance_id(
-        ip=instance.ip, port=instance.port, cluster=instance.cluster, key=key
-    )
+    return simple_instance_id(ip=instance.ip, port=instance.port, cluster=instance.cluster, key=key)
 
 
 def _timing_millis(metadata: dict[str, str], name: str, default_seconds: float) -> int:

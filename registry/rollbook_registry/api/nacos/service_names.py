@@ -1,4 +1,4 @@
-"""Parsing and formatting of Nacos service names, cluster names, addresses, and instance IDs.
+"""Parsing and formatting of Nacos service names and cluster names.
 
 Nacos accepts a wider range of input than the registry does. These functions normalize that input, and
 reproduce the Nacos error messages that clients depend on.
@@ -10,20 +10,15 @@ import functools
 import re
 from typing import TYPE_CHECKING, Final
 
-import xxhash
-
 from rollbook.errors import Problem, bad_value
-from rollbook.model import MAX_TIMING_MS, REMOVE_AFTER_KEY, TIMING_KEYS, UNHEALTHY_AFTER_KEY, identifiers
+from rollbook.model import identifiers
 from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_GROUP, DEFAULT_NAMESPACE
 
 if TYPE_CHECKING:
-    from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
 
 GROUP_SEPARATOR: Final = "@@"
 
-_TIMING_KEYS: Final = frozenset(TIMING_KEYS)
-_TIMING_DIGITS: Final = len(str(MAX_TIMING_MS))
 
 FILTERED_PARAMETERS: Final = {
     "namespaceId": "namespaceId/tenant",
@@ -38,8 +33,6 @@ FILTERED_PARAMETERS: Final = {
 
 _WITH_UNDERSCORES: Final = re.compile(r"[0-9A-Za-z_-]+")
 
-ID_GENERATOR_KEY: Final = "preserved.instance.id.generator"
-SNOWFLAKE_GENERATOR: Final = "snowflake"
 
 ILLEGAL_CHARACTERS: Final = "illegal characters should not appear in the param."
 
@@ -119,60 +112,3 @@ def parse_cluster_name(text: str) -> str:
 def illegal_parameter_message(name: str, reason: str = ILLEGAL_CHARACTERS) -> str:
     """Format an error like the Nacos parameter filter does. Clients match on this message."""
     return f"Param '{name}' is illegal, {reason}"
-
-
-def normalize_ip(text: str) -> str:
-    """Normalize an IP address.
-
-    Spring Cloud Alibaba encloses IPv6 addresses in brackets, and Java does not compress runs of zeros.
-    """
-    return identifiers.check_ip(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
-
-
-def client_spelled_ip(instance: Instance) -> str:
-    """Return an instance's address as its client spelled it.
-
-    Clients search instance lists for that exact string and build URLs from it. If it differs from the
-    normalized address, it is stored in the instance ID.
-    """
-    text, separator, _ = instance.instance_id.partition("#")
-    if not separator or text == instance.ip:
-        return instance.ip
-    try:
-        return text if normalize_ip(text) == instance.ip else instance.ip
-    except Problem:
-        return instance.ip
-
-
-def normalize_timings(metadata: dict[str, str]) -> dict[str, str]:
-    """Sanitize the ``preserved.*`` timeouts in metadata, which Nacos accepts without validation.
-
-    Values that are not positive integers are dropped, and the rest are capped at :data:`MAX_TIMING_MS`. The
-    heartbeat timeout is also capped at the removal timeout.
-    """
-    if _TIMING_KEYS.isdisjoint(metadata):
-        return metadata
-    kept = {name: text for name, text in metadata.items() if name not in _TIMING_KEYS}
-    times = {name: _parse_milliseconds(metadata[name]) for name in TIMING_KEYS if name in metadata}
-    if times.get(UNHEALTHY_AFTER_KEY) and times.get(REMOVE_AFTER_KEY):
-        times[UNHEALTHY_AFTER_KEY] = min(times[UNHEALTHY_AFTER_KEY], times[REMOVE_AFTER_KEY])
-    return kept | {name: str(time) for name, time in times.items() if time}
-
-
-def _parse_milliseconds(text: str) -> int:
-    """Parse a timeout in milliseconds, returning 0 if it is invalid."""
-    if not (text.isascii() and text.isdigit()):
-        return 0
-    digits = text.lstrip("0") or "0"
-    return MAX_TIMING_MS if len(digits) > _TIMING_DIGITS else min(int(digits), MAX_TIMING_MS)
-
-
-def simple_instance_id(*, ip: str, port: int, cluster: str, key: ServiceKey) -> str:
-    return f"{ip}#{port}#{cluster}#{grouped_service_name(key)}"
-
-
-def snowflake_instance_id(*, ip: str, port: int, cluster: str, key: ServiceKey) -> str:
-    """Return an ID in the Nacos snowflake format. The number is a hash, so it survives re-registration."""
-    simple = simple_instance_id(ip=ip, port=port, cluster=cluster, key=key)
-    number = xxhash.xxh64_intdigest(simple.encode()) >> 1
-    return f"{number}#{cluster}#{grouped_service_name(key)}"

@@ -27,13 +27,7 @@ from rollbook_registry.configs.core.records import (
     make_history_record,
     pack_content,
 )
-from rollbook_registry.configs.core.write_request import (
-    NO_DETAILS,
-    Author,
-    Condition,
-    ConfigDetails,
-    ConfigWrite,
-)
+from rollbook_registry.configs.core.write_request import NO_DETAILS, Author, ConfigDetails, ConfigWrite
 from rollbook_registry.storage.core.interface import MAX_CHANGES
 
 if TYPE_CHECKING:
@@ -42,6 +36,7 @@ if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.configs.core.catalog import ConfigCatalog
     from rollbook_registry.configs.core.records import ConfigText
+    from rollbook_registry.configs.core.write_preconditions import Condition
     from rollbook_registry.storage.core.record_kind import RecordChange
 
 T = TypeVar("T")

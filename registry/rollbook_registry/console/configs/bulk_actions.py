@@ -11,7 +11,7 @@ from rollbook.errors import bad_value
 from rollbook.model.identifiers import check_namespace
 from rollbook_common.program.wording import format_count
 from rollbook_registry.auth.core.config_access import WRITE
-from rollbook_registry.configs.core.write_request import MAX_WRITES
+from rollbook_registry.configs.core.write_validation import MAX_WRITES
 from rollbook_registry.console.action_form import Action, compute_version
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.configs.pages import find_selected

@@ -25,7 +25,7 @@ from rollbook_common.configs.syntax import check_syntax
 from rollbook_registry.api.http.configs.parameters_and_etags import split_names
 from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey, check_gray_name
-from rollbook_registry.configs.core.write_request import MAX_NOTE_LENGTH, check_note
+from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, check_note
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_worker
 from rollbook_registry.console.api_calls import ApiCall, make_config_call

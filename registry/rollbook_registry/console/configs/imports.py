@@ -32,7 +32,8 @@ from rollbook_registry.api.nacos.http.configs.zip_exports import describe_gray_r
 from rollbook_registry.api.nacos.http.configs.zip_uploads import check_may_import, open_archive, read_upload
 from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.core.records import VersionKey
-from rollbook_registry.configs.core.write_request import MAX_WRITES, ConfigDetails, check_details
+from rollbook_registry.configs.core.write_request import ConfigDetails
+from rollbook_registry.configs.core.write_validation import MAX_WRITES, check_details
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_worker
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.configs.pages import CONFIGS_PATH, reveals_secrets

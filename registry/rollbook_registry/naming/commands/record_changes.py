@@ -8,6 +8,7 @@ import msgspec
 
 from rollbook_registry.naming.events import EntryEvent, Event, EventReason
 from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID, Lease, LeaseEntry, LeaseKind
+from rollbook_registry.naming.metadata_size import settings_size
 from rollbook_registry.naming.record_kinds import (
     NAMESPACES,
     OVERRIDES,
@@ -18,7 +19,6 @@ from rollbook_registry.naming.record_kinds import (
     PersistentInstanceChange,
     ServiceSettingsChange,
 )
-from rollbook_registry.naming.services import settings_size
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

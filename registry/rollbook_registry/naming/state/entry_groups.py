@@ -13,12 +13,13 @@ from rollbook_registry.naming.merge import (
     is_pod_group,
     merge_entries,
 )
-from rollbook_registry.naming.services import ServiceTotals, metadata_size
+from rollbook_registry.naming.metadata_size import metadata_size
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from rollbook.model import Entry, EntryRef, Instance
+    from rollbook_registry.naming.services import ServiceTotals
 
 
 class EntryGroup(NamedTuple):

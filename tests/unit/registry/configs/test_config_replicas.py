@@ -16,7 +16,7 @@ from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.auth.core.identity import make_user_identity
 from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey
-from rollbook_registry.configs.core.write_request import require_md5
+from rollbook_registry.configs.core.write_preconditions import require_md5
 
 TXN = "/v3/kv/txn"
 

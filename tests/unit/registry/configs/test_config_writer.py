@@ -28,13 +28,9 @@ from rollbook_registry.configs.core.records import (
     VersionKey,
     pack_content,
 )
-from rollbook_registry.configs.core.write_request import (
-    MAX_WRITES,
-    Author,
-    ConfigDetails,
-    ConfigWrite,
-    require_md5,
-)
+from rollbook_registry.configs.core.write_preconditions import require_md5
+from rollbook_registry.configs.core.write_request import Author, ConfigDetails, ConfigWrite
+from rollbook_registry.configs.core.write_validation import MAX_WRITES
 from rollbook_registry.storage.core.interface import KeyChange
 
 

@@ -15,7 +15,7 @@ from rollbook.model.configs import compute_md5
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
-from rollbook_registry.configs.core.write_request import MAX_WRITES
+from rollbook_registry.configs.core.write_validation import MAX_WRITES
 
 APP = "/configs/app.yaml"
 

@@ -45,7 +45,8 @@ from rollbook_registry.api.http.dry_run import allow_dry_run
 from rollbook_registry.api.http.middleware import authenticate_request, make_json_response
 from rollbook_registry.api.http.route_types import TEXT, ResponseSpec, Route, RouteParameter
 from rollbook_registry.configs.core.records import FORMAL, GrayRule, HistoryKey, VersionKey, check_gray_name
-from rollbook_registry.configs.core.write_request import ConfigDetails, require_md5
+from rollbook_registry.configs.core.write_preconditions import require_md5
+from rollbook_registry.configs.core.write_request import ConfigDetails
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_worker
 

@@ -38,13 +38,9 @@ from rollbook_registry.api.http.route_types import TEXT, HttpReply, RequestBody,
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.core.records import FORMAL
-from rollbook_registry.configs.core.write_request import (
-    MAX_NOTE_LENGTH,
-    Author,
-    ConfigDetails,
-    check_note,
-    make_blind_conflict,
-)
+from rollbook_registry.configs.core.write_preconditions import make_blind_conflict
+from rollbook_registry.configs.core.write_request import Author, ConfigDetails
+from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, check_note
 
 if TYPE_CHECKING:
     from collections.abc import Callable

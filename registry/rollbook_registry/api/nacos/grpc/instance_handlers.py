@@ -14,8 +14,9 @@ from rollbook.model.records import PersistentInstance
 from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
 from rollbook_common.nacos import messages
 from rollbook_registry.api.nacos import service_names
-from rollbook_registry.api.nacos.context import InstanceInput, clamp_weight, page_slice
+from rollbook_registry.api.nacos.context import page_slice
 from rollbook_registry.api.nacos.grpc.fuzzy_service_watches import ServiceWatches
+from rollbook_registry.api.nacos.instance_normalization import InstanceInput, clamp_weight
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE

@@ -16,6 +16,7 @@ from rollbook.errors import Problem
 from rollbook.model import check_metadata
 from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook_registry.api.nacos import service_names
+from rollbook_registry.api.nacos.instance_normalization import normalize_timings
 from rollbook_registry.naming.merge import group_key
 from rollbook_registry.naming.record_kinds import Override
 from rollbook_registry.runtime.pacing import paced
@@ -83,7 +84,7 @@ class InstanceOverrides:
             )
         wanted = change(known)
         override = msgspec.structs.replace(
-            wanted, metadata=service_names.normalize_timings(wanted.metadata), reason=NACOS_OVERRIDE_REASON
+            wanted, metadata=normalize_timings(wanted.metadata), reason=NACOS_OVERRIDE_REASON
         )
         check_metadata(override.metadata)
         return override

@@ -17,9 +17,9 @@ from rollbook.model.identifiers import (
     ServiceKey,
     match_ipv4_address,
 )
-from rollbook_registry.api.nacos.context import InstanceInput
 from rollbook_registry.api.nacos.http.errors import NacosError
 from rollbook_registry.api.nacos.http.parameters import MAX_CACHED_LENGTH, Parameters, parse_port_parameter
+from rollbook_registry.api.nacos.instance_normalization import InstanceInput
 from rollbook_registry.api.nacos.service_names import parse_service_key
 
 if TYPE_CHECKING:

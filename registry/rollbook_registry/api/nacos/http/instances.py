@@ -22,22 +22,21 @@ from rollbook.model.identifiers import (
 from rollbook.model.records import PersistentInstance
 from rollbook_registry.api.http.route_types import HttpReply
 from rollbook_registry.api.nacos import lenient_json
-from rollbook_registry.api.nacos.context import InstanceInput, clamp_weight
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.instance_parameters import read_instance_entry
 from rollbook_registry.api.nacos.http.parameters import parse_nacos_metadata
 from rollbook_registry.api.nacos.http.response_formats import V1
+from rollbook_registry.api.nacos.instance_normalization import InstanceInput, clamp_weight, normalize_ip
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.api.nacos.service_names import (
     GROUP_SEPARATOR,
     grouped_service_name,
-    normalize_ip,
     parse_cluster_name,
     parse_service_key,
 )
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.naming.services import metadata_size
+from rollbook_registry.naming.metadata_size import metadata_size
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

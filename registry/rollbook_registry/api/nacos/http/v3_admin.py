@@ -14,7 +14,7 @@ from rollbook_registry.api.nacos.http.call_types import NacosCall
 from rollbook_registry.api.nacos.http.configs.pagination import make_page, read_page
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.services import HEALTH_CHECK_TYPES, NO_SELECTOR, ServiceHandlers
-from rollbook_registry.api.nacos.service_names import normalize_ip
+from rollbook_registry.api.nacos.instance_normalization import normalize_ip
 from rollbook_registry.runtime.pacing import select_paced
 
 if TYPE_CHECKING:

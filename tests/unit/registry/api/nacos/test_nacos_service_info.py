@@ -17,6 +17,7 @@ from rollbook.model.records import PersistentInstance, ServiceSettings
 from rollbook_registry.api.http import list_cache
 from rollbook_registry.api.nacos import ephemeral_or_persistent, service_names
 from rollbook_registry.api.nacos.ephemeral_or_persistent import ServicePersistence
+from rollbook_registry.api.nacos.instance_normalization import simple_instance_id
 from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
 from rollbook_registry.api.nacos.service_info import (
     NacosTransport,
@@ -98,7 +99,7 @@ def test_cluster_filter_and_cluster_name():
     assert service_names.parse_cluster_name("") == "DEFAULT"
     with pytest.raises(Problem):
         service_names.parse_cluster_name("a.b")
-    made = service_names.simple_instance_id(ip="10.0.0.1", port=80, cluster="DEFAULT", key=ORDERS)
+    made = simple_instance_id(ip="10.0.0.1", port=80, cluster="DEFAULT", key=ORDERS)
     assert made == "10.0.0.1#80#DEFAULT#DEFAULT_GROUP@@orders"
 
 

@@ -1,0 +1,142 @@
+"""Routes for listing namespaces and for setting their descriptions and quotas."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+from aiohttp import web
+
+from rollbook.errors import Problem
+from rollbook_common.api.responses import Namespaces, NamespaceShown
+from rollbook_registry.api.http import parameters
+from rollbook_registry.api.http.json_stream import make_list_response
+from rollbook_registry.api.http.middleware import authenticate_request, make_json_response, read_json_body
+from rollbook_registry.api.http.records.route_builders import Description, read_route, write_route
+from rollbook_registry.api.http.route_types import RequestBody, Route
+from rollbook_registry.api.http.service_access import prepare_filter
+from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT
+from rollbook_registry.naming.namespaces import count_readable_usage, find_namespaces
+from rollbook_registry.naming.record_kinds import (
+    MAX_QUOTA,
+    Namespace,
+    NamespaceChange,
+    check_namespace_limits,
+)
+from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.runtime.pacing import run_paced
+from rollbook_registry.runtime.pausable_computations import sort_in_steps
+
+if TYPE_CHECKING:
+    from rollbook_registry.api.context import ApiContext
+    from rollbook_registry.api.http.records.authorization import RecordAuthorizer
+    from rollbook_registry.api.http.route_types import ParameterValues
+    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+    from rollbook_registry.discovery.record_writer import RecordWriter
+    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.storage.record_service import RecordService
+
+_Quota = Annotated[int, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": MAX_QUOTA})]
+
+
+class NamespaceBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """The description and quotas of a namespace.
+
+    Omitted fields are reset to their defaults, and `made_by` is ignored.
+    """
+
+    title: Description = ""
+    description: Description = ""
+    max_services: _Quota | None = None
+    max_instances: _Quota | None = None
+    made_by: str = ""
+
+
+class NamespacesApi:
+    """Handler docstrings are published in ``/openapi.json``."""
+
+    def __init__(
+        self,
+        context: ApiContext,
+        authorizer: RecordAuthorizer,
+        record_service: RecordService,
+        record_writer: RecordWriter,
+        configs: ConfigCenter,
+    ) -> None:
+        self._configs = configs
+        self._registry = context.registry
+        self._records = context.registry.catalog.durable_records
+        self._authorizer = authorizer
+        self._record_service = record_service
+        self._record_writer = record_writer
+
+    def routes(self) -> list[Route]:
+        namespace = "/namespaces/{namespace}"
+        namespace_body = RequestBody(
+            type=NamespaceBody, description="The new namespace record.", example={"title": "Test"}
+        )
+        # fmt: off
+        return [
+            read_route("/namespaces", "namespaces", self.list_namespaces,
+                       Namespaces, "All namespaces that have a record or are not empty."),
+            write_route("PUT", namespace, "set_namespace", self.set_namespace,
+                        NamespaceShown, "The namespace record was saved.", body=namespace_body),
+            write_route("DELETE", namespace, "delete_namespace", self.delete_namespace,
+                        None, "The namespace record was deleted.", "not_found"),
+        ]
+        # fmt: on
+
+    async def list_namespaces(self, request: web.Request, _: ParameterValues) -> web.Response:
+        """List namespaces.
+
+        A namespace that contains only configurations is listed if the caller can read at least one of them.
+        """
+        try:
+            identity = await authenticate_request(request)
+        except Problem:
+            # Where reads require credentials, the middleware has already checked them. Elsewhere, an expired
+            # token must not hide what anonymous clients can see.
+            identity = ANONYMOUS_CLIENT
+        self._record_service.check_records_known()
+        can_read = await prepare_filter(
+            self._configs.access.services.make_filter(identity), self._registry.catalog.services
+        )
+        found = find_namespaces(
+            self._registry.catalog, await self._configs.count_readable(identity), can_read
+        )
+        names = await run_paced(sort_in_steps(list(found)))
+        return await make_list_response("namespaces", (self._describe_namespace(n, can_read) for n in names))
+
+    async def set_namespace(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """Set a namespace's description and quotas."""
+        await self._authorizer.authorize_administrator(request, "change a namespace")
+        namespace = values[parameters.NAMESPACE_IN_PATH]
+        wanted = await read_json_body(request, NamespaceBody)
+        record = Namespace(**msgspec.structs.asdict(wanted) | {"made_by": ""})
+        check_namespace_limits(record)
+        await self._record_writer.write_namespace_record(namespace, record)
+        return make_json_response(self._describe_namespace(namespace))
+
+    async def delete_namespace(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """Delete a namespace's description and quotas.
+
+        The services and configurations in the namespace are not affected.
+        """
+        await self._authorizer.authorize_administrator(request, "change a namespace")
+        namespace = values[parameters.NAMESPACE_IN_PATH]
+        self._record_service.check_records_known()
+        if namespace not in self._records.namespaces:
+            raise Problem(
+                "not_found", f"namespace {namespace} has no title, description or quotas", field="namespace"
+            )
+        await self._record_service.write_records(NamespaceChange(namespace, None))
+        return web.Response(status=204)
+
+    def _describe_namespace(self, namespace: str, can_read: ServiceFilter = any_service) -> NamespaceShown:
+        usage = count_readable_usage(self._registry.catalog, namespace, can_read)
+        return NamespaceShown(
+            namespace=namespace,
+            services=usage.services,
+            instances=usage.instances,
+            record=self._records.namespaces.get(namespace),
+        )

@@ -1,0 +1,231 @@
+"""Routes for overriding instances, and for taking them offline and bringing them back online."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Final
+
+import msgspec
+from aiohttp import web
+
+from rollbook.errors import Problem
+from rollbook.model import Instance, check_metadata, check_weight
+from rollbook_common.api.responses import OverrideListed, Overrides, OverrideShown
+from rollbook_registry.api.http import parameters, schemas
+from rollbook_registry.api.http.json_stream import make_list_response
+from rollbook_registry.api.http.middleware import make_json_response, read_json_body
+from rollbook_registry.api.http.records.route_builders import Description, Metadata, read_route, write_route
+from rollbook_registry.api.http.route_types import RequestBody, Route
+from rollbook_registry.api.http.service_access import find_service_filter
+from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.naming.explanations import find_listed_instance
+from rollbook_registry.naming.record_kinds import Override, OverrideChange, check_description
+
+if TYPE_CHECKING:
+    from rollbook.model import EntryRef
+    from rollbook_registry.api.context import ApiContext
+    from rollbook_registry.api.http.records.authorization import RecordAuthorizer
+    from rollbook_registry.api.http.route_types import ParameterValues
+    from rollbook_registry.discovery.record_writer import RecordWriter
+    from rollbook_registry.storage.record_service import RecordService
+
+_Weight = Annotated[float, msgspec.Meta(extra_json_schema=schemas.WEIGHT)]
+
+
+class OverrideBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """Values that take precedence over an instance's registered values. Omitted fields are not overridden."""
+
+    enabled: bool | None = None
+    weight: _Weight | None = None
+    metadata: Metadata = {}
+    reason: Description = ""
+
+
+class ReasonBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """A human-readable reason for taking an instance offline."""
+
+    reason: Description = ""
+
+
+ALL_NAMESPACES: Final = parameters.make_boolean_parameter(
+    "all_namespaces", "Lists the overrides in all namespaces, ignoring `namespace`."
+)
+ONLY_PRESENT: Final = parameters.make_boolean_parameter(
+    "present", "Filters overrides by whether their instance is currently registered."
+)
+
+_OVERRIDE_NOT_EMPTY: Final = {
+    "anyOf": [
+        {"required": ["enabled"], "properties": {"enabled": {"type": "boolean"}}},
+        {"required": ["weight"], "properties": {"weight": {"type": "number"}}},
+        {"required": ["metadata"], "properties": {"metadata": {"minProperties": 1}}},
+    ]
+}
+
+
+class OverridesApi:
+    """Handler docstrings are published in ``/openapi.json``."""
+
+    def __init__(
+        self,
+        context: ApiContext,
+        authorizer: RecordAuthorizer,
+        record_service: RecordService,
+        record_writer: RecordWriter,
+    ) -> None:
+        self._registry = context.registry
+        self._records = context.registry.catalog.durable_records
+        self._authorizer = authorizer
+        self._record_service = record_service
+        self._record_writer = record_writer
+
+    def routes(self) -> list[Route]:
+        instance = "/services/{service}/instances/{key}"
+        override_body = RequestBody(
+            type=OverrideBody,
+            description="The new override, which replaces any existing override.",
+            example={"weight": 0.5},
+            additional_schema=_OVERRIDE_NOT_EMPTY,
+        )
+        reason_body = RequestBody(
+            type=ReasonBody,
+            description="The reason for taking the instance offline.",
+            required=False,
+            example={"reason": "disk swap"},
+        )
+        # fmt: off
+        return [
+            read_route("/overrides", "overrides", self.list_overrides,
+                       Overrides, "The overrides.", parameters.NAMESPACE, ALL_NAMESPACES, ONLY_PRESENT),
+            read_route(f"{instance}/override", "override", self.get_override,
+                       OverrideShown, "The override."),
+            write_route("PUT", f"{instance}/override", "set_override", self.set_override,
+                        OverrideShown, "The override was saved.", "pod_gone", "conflict",
+                        body=override_body),
+            write_route("DELETE", f"{instance}/override", "delete_override", self.delete_override,
+                        None, "The override was deleted, and the registered values apply again.",
+                        "not_found"),
+            write_route("POST", f"{instance}/offline", "offline", self.take_offline,
+                        OverrideShown, "The instance is offline.", "pod_gone", "conflict",
+                        body=reason_body),
+            write_route("POST", f"{instance}/online", "online", self.take_online,
+                        None, "The instance's `enabled` flag is no longer overridden.", "conflict"),
+        ]
+        # fmt: on
+
+    async def _authorize_override(self, request: web.Request, action: str, ref: EntryRef) -> None:
+        identity = await self._authorizer.authorize_service(request, action, ref.service_key, ref.owner)
+        if identity.role is Role.USER:
+            self._record_writer.check_may_override(ref)
+
+    async def list_overrides(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """List the overrides in one namespace or in all namespaces."""
+        self._record_service.check_records_known()
+        namespace = None if values[ALL_NAMESPACES] else values[parameters.NAMESPACE]
+        wanted, can_read = values[ONLY_PRESENT], await find_service_filter(request)
+        overrides = self._records.overrides
+        found = (
+            OverrideListed(
+                namespace=ref.namespace,
+                group=ref.group,
+                service=ref.service,
+                key=ref.key,
+                present=present,
+                override=override,
+            )
+            if namespace in {None, ref.namespace}
+            and can_read(ref.service_key)
+            and wanted in {None, present := self._find_instance(ref) is not None}
+            else None
+            for ref, override in zip(list(overrides), list(overrides.values()), strict=True)
+        )
+        return await make_list_response("overrides", found)
+
+    async def get_override(self, _: web.Request, values: ParameterValues) -> web.Response:
+        """Get an instance's override."""
+        self._record_service.check_records_known()
+        ref = parameters.build_instance_ref(values)
+        self._check_override_exists(ref)
+        return self._make_override_response(ref)
+
+    async def set_override(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """Create or replace an instance's override.
+
+        The instance does not have to be registered yet.
+        """
+        ref = parameters.build_instance_ref(values)
+        await self._authorize_override(request, "override an instance", ref)
+        wanted = await read_json_body(request, OverrideBody)
+        check_description("reason", wanted.reason)
+        if wanted.weight is not None:
+            check_weight(wanted.weight)
+        check_metadata(wanted.metadata, "metadata")
+        if wanted.enabled is None and wanted.weight is None and not wanted.metadata:
+            raise Problem(
+                "bad_value",
+                "an override cannot be empty; use DELETE to remove it",
+                field="body",
+                accepted="an object with at least one of enabled, weight and metadata",
+            )
+        await self._record_writer.write_override(ref, Override(**msgspec.structs.asdict(wanted)))
+        return self._make_override_response(ref)
+
+    async def delete_override(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """Delete an instance's override."""
+        ref = parameters.build_instance_ref(values)
+        await self._authorize_override(request, "delete an override", ref)
+        self._record_service.check_records_known()
+        self._check_override_exists(ref)
+        await self._record_service.write_records(OverrideChange(ref, None))
+        return web.Response(status=204)
+
+    async def take_offline(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """Take an instance offline.
+
+        Load balancers skip the instance until it is brought back online, even if it restarts or registers
+        again.
+        """
+        ref = parameters.build_instance_ref(values)
+        await self._authorize_override(request, "take an instance offline", ref)
+        reason = (await read_json_body(request, ReasonBody)).reason if request.can_read_body else ""
+        check_description("reason", reason)
+        await self._record_writer.update_override(
+            ref, lambda known: msgspec.structs.replace(known, enabled=False, reason=reason)
+        )
+        return self._make_override_response(ref)
+
+    async def take_online(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """Bring an instance back online.
+
+        This undoes `offline`, so the instance's registered `enabled` value applies again. Overrides of its
+        weight and metadata are kept.
+        """
+        ref = parameters.build_instance_ref(values)
+        await self._authorize_override(request, "bring an instance online", ref)
+
+        def remove_enabled(stored: OverrideChange) -> OverrideChange | None:
+            override = stored.override
+            if override is None or override.enabled is None:
+                return None
+            if override.weight is None and not override.metadata:
+                return OverrideChange(ref, None)
+            return OverrideChange(ref, msgspec.structs.replace(override, enabled=None))
+
+        await self._record_service.update_record(OverrideChange(ref, None), remove_enabled)
+        return web.Response(status=204)
+
+    def _find_instance(self, ref: EntryRef) -> Instance | None:
+        return find_listed_instance(self._registry.catalog, ref)
+
+    def _check_override_exists(self, ref: EntryRef) -> None:
+        if ref not in self._records.overrides:
+            raise Problem(
+                "not_found", f"instance {ref.key} of service {ref.service} has no override", field="key"
+            )
+
+    def _make_override_response(self, ref: EntryRef) -> web.Response:
+        override = self._records.overrides.get(ref)
+        if override is None:
+            raise Problem("conflict", "the override was saved, but a concurrent request has since deleted it")
+        return make_json_response(
+            OverrideShown(key=ref.key, override=override, instance=self._find_instance(ref))
+        )

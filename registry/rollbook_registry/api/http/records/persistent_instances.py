@@ -1,0 +1,129 @@
+"""Routes for persistent instances, and the forced removal of an instance."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from aiohttp import web
+
+from rollbook.errors import Problem
+from rollbook.model.records import PersistentInstance, PersistentInstanceList
+from rollbook_registry.api.http import parameters
+from rollbook_registry.api.http.json_stream import make_list_response
+from rollbook_registry.api.http.records.route_builders import read_route, write_route
+from rollbook_registry.api.http.service_access import find_service_filter
+from rollbook_registry.naming.events import EventReason
+from rollbook_registry.naming.record_kinds import OverrideChange, PersistentInstanceChange
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rollbook.model import EntryRef, Instance
+    from rollbook_registry.api.context import ApiContext
+    from rollbook_registry.api.http.records.authorization import RecordAuthorizer
+    from rollbook_registry.api.http.route_types import ParameterValues, Route
+    from rollbook_registry.discovery.record_writer import RecordWriter
+    from rollbook_registry.storage.core.record_kind import RecordChange
+    from rollbook_registry.storage.record_service import RecordService
+
+
+class PersistentInstancesApi:
+    """Handler docstrings are published in ``/openapi.json``."""
+
+    def __init__(
+        self,
+        context: ApiContext,
+        authorizer: RecordAuthorizer,
+        record_service: RecordService,
+        record_writer: RecordWriter,
+    ) -> None:
+        self._registry = context.registry
+        self._records = context.registry.catalog.durable_records
+        self._authorizer = authorizer
+        self._record_service = record_service
+        self._record_writer = record_writer
+
+    def routes(self) -> list[Route]:
+        instance = "/services/{service}/instances/{key}"
+        # fmt: off
+        return [
+            read_route("/persistent-instances", "persistent_instances", self.list_persistent_instances,
+                       PersistentInstanceList, "The persistent instances.", parameters.NAMESPACE_FILTER),
+            read_route("/definitions", "definitions", self.list_persistent_instances,
+                       PersistentInstanceList, "The same response as `/persistent-instances`.",
+                       parameters.NAMESPACE_FILTER),
+            write_route("DELETE", f"{instance}/definition", "delete_instance_record",
+                        self.delete_instance_record, None, "The persistent instance was deleted.",
+                        "unknown_instance"),
+        ]
+        # fmt: on
+
+    async def list_persistent_instances(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """List persistent instances.
+
+        The response contains the stored records. For an instance's current health, look up its service.
+        `/definitions` is an older alias of `/persistent-instances`.
+        """
+        self._record_service.check_records_known()
+        namespace = values[parameters.NAMESPACE_FILTER]
+        can_read = await find_service_filter(request)
+        instances = list(self._records.persistent_instances.values())
+        return await make_list_response(
+            "definitions",
+            (
+                one if namespace in {None, one.entry.namespace} and can_read(one.entry.service_key) else None
+                for one in instances
+            ),
+        )
+
+    async def delete_instance_record(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """Delete a persistent instance.
+
+        Instances that other clients have registered at the same address are not affected.
+        """
+        ref = parameters.build_instance_ref(values)
+        self._record_service.check_records_known()
+        if ref not in self._records.persistent_instances:
+            raise Problem(
+                "unknown_instance", f"persistent instance {ref.key} not found in service {ref.service}"
+            )
+        await self.delete_persistent_instance(request, ref)
+        return web.Response(status=204)
+
+    # The remaining methods are called by the handlers in `instances.py`.
+
+    async def write_persistent_instance(
+        self, request: web.Request, definition: PersistentInstance
+    ) -> Instance:
+        await self._authorizer.authorize_service(
+            request, "register a persistent instance", definition.entry.service_key
+        )
+        self._authorizer.check_namespace_rules(request, definition.entry.service_key)
+        return await self._record_writer.write_persistent_instance(definition)
+
+    async def update_persistent_instance(
+        self, request: web.Request, ref: EntryRef, update: Callable[[PersistentInstance], PersistentInstance]
+    ) -> Instance:
+        await self._authorizer.authorize_service(request, "change a persistent instance", ref.service_key)
+        return await self._record_writer.update_persistent_instance(ref, update)
+
+    async def delete_persistent_instance(self, request: web.Request, ref: EntryRef) -> None:
+        await self._authorizer.authorize_service(request, "delete a persistent instance", ref.service_key)
+        await self._record_writer.delete_persistent_instance(ref)
+
+    async def force_remove_instance(self, request: web.Request, ref: EntryRef) -> bool:
+        """Remove all entries and durable records of an instance, and return whether any existed."""
+        await self._authorizer.authorize_administrator(request, "force-remove an instance")
+        deleted: list[RecordChange] = []
+        if ref in self._records.persistent_instances:
+            deleted.append(PersistentInstanceChange(ref, None))
+        if ref in self._records.overrides:
+            deleted.append(OverrideChange(ref, None))
+        if deleted:
+            await self._record_service.write_records(*deleted)
+        deregistered = self._registry.apply(
+            lambda c, now: c.registrations.deregister_from_all(
+                ref, include_operators=True, now=now, reason=EventReason.FORCED
+            )
+        )
+        return deregistered or bool(deleted)

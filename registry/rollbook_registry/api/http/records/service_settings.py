@@ -1,0 +1,180 @@
+"""Routes for a service's settings, such as its protection threshold, health check, and load balancing."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+from aiohttp import web
+
+from rollbook.errors import Problem, bad_value
+from rollbook.model import check_metadata
+from rollbook.model.balancing_settings import Balancing, check_balancing
+from rollbook.model.records import (
+    MAX_CONFIGURED_CLUSTERS,
+    AllSettings,
+    Check,
+    ServiceSettings,
+    SettingsListed,
+    check_cluster_settings,
+    validate_health_check,
+)
+from rollbook_registry.api.http import parameters, schemas
+from rollbook_registry.api.http.json_stream import make_list_response
+from rollbook_registry.api.http.middleware import make_json_response, read_json_body
+from rollbook_registry.api.http.records.authorization import is_operator_request
+from rollbook_registry.api.http.records.route_builders import Metadata, read_route, write_route
+from rollbook_registry.api.http.route_types import RequestBody, Route
+from rollbook_registry.api.http.service_access import find_service_filter
+
+if TYPE_CHECKING:
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.api.context import ApiContext
+    from rollbook_registry.api.http.records.authorization import RecordAuthorizer
+    from rollbook_registry.api.http.route_types import ParameterValues
+    from rollbook_registry.discovery.record_writer import RecordWriter
+    from rollbook_registry.storage.record_service import RecordService
+
+_Share = Annotated[float, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": 1})]
+
+
+class BalancingBody(Balancing, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The default load balancing settings for callers. For omitted fields, callers use their own settings."""
+
+
+class ClusterBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """Settings for one instance cluster. If `check` is omitted, the service's health check applies."""
+
+    check: Check | None = None
+    metadata: Metadata = {}
+
+
+_Clusters = Annotated[
+    dict[str, ClusterBody],
+    msgspec.Meta(
+        extra_json_schema={"maxProperties": MAX_CONFIGURED_CLUSTERS, "propertyNames": schemas.CLUSTER}
+    ),
+]
+
+
+class SettingsBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """The complete settings of a service. Omitted fields are reset to their defaults.
+
+    `made_by` is accepted but ignored, so that you can send back the response of a `GET` request.
+    """
+
+    protect_threshold: _Share | None = None
+    metadata: Metadata = {}
+    check: Check | None = None
+    clusters: _Clusters = {}
+    ephemeral: bool | None = None
+    balancing: BalancingBody | None = None
+    made_by: str = ""
+
+
+class ServiceSettingsApi:
+    """Handler docstrings are published in ``/openapi.json``."""
+
+    def __init__(
+        self,
+        context: ApiContext,
+        authorizer: RecordAuthorizer,
+        record_service: RecordService,
+        record_writer: RecordWriter,
+    ) -> None:
+        self._records = context.registry.catalog.durable_records
+        self._authorizer = authorizer
+        self._record_service = record_service
+        self._record_writer = record_writer
+
+    def routes(self) -> list[Route]:
+        settings = "/services/{service}/settings"
+        settings_body = RequestBody(
+            type=SettingsBody,
+            description="The new settings, which replace all existing settings.",
+            example={"protect_threshold": 0.3, "balancing": {"strategy": "least-connections"}},
+        )
+        # fmt: off
+        return [
+            read_route("/settings", "all_settings", self.list_settings,
+                       AllSettings, "The services that have settings.", parameters.NAMESPACE_FILTER),
+            read_route(settings, "settings", self.get_settings, ServiceSettings, "The service's settings."),
+            write_route("PUT", settings, "set_settings", self.set_settings,
+                        ServiceSettings, "The settings were saved.", "limit_reached", body=settings_body),
+            write_route("DELETE", settings, "delete_settings", self.delete_settings,
+                        None, "The settings were deleted, and the defaults apply again.", "not_found"),
+        ]
+        # fmt: on
+
+    async def list_settings(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """List the settings of all services that have any."""
+        self._record_service.check_records_known()
+        namespace = values[parameters.NAMESPACE_FILTER]
+        # Hide instance cluster settings from the operator. It compares the response with its custom
+        # resources, which cannot express those settings.
+        hidden: dict[str, Any] = {"clusters": {}} if is_operator_request(request) else {}
+        stored, can_read = self._records.service_settings, await find_service_filter(request)
+        found = (
+            SettingsListed(
+                namespace=key.namespace,
+                group=key.group,
+                service=key.name,
+                settings=msgspec.structs.replace(settings, **hidden),
+            )
+            if namespace in {None, key.namespace} and can_read(key)
+            else None
+            for key, settings in zip(list(stored), list(stored.values()), strict=True)
+        )
+        return await make_list_response("services", found)
+
+    async def get_settings(self, _: web.Request, values: ParameterValues) -> web.Response:
+        """Get a service's settings."""
+        self._record_service.check_records_known()
+        return make_json_response(self._find_settings(parameters.build_service_key(values)))
+
+    async def set_settings(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """Create or replace a service's settings.
+
+        A service that has settings exists even if it has no instances.
+        """
+        key = parameters.build_service_key(values)
+        await self._authorizer.authorize_service(request, "change a service's settings", key)
+        self._authorizer.check_namespace_rules(request, key)
+        wanted = await read_json_body(request, SettingsBody)
+        threshold = wanted.protect_threshold
+        if threshold is not None and not 0 <= threshold <= 1:
+            raise bad_value(
+                "protect_threshold", threshold, "a number between 0 and 1, or unset to disable protection"
+            )
+        check_metadata(wanted.metadata, "metadata")
+        if wanted.check is not None:
+            validate_health_check(wanted.check, "check")
+        check_cluster_settings(wanted.clusters)  # type: ignore[arg-type]  # has the same fields
+        # Convert only now, because the conversion copies metadata of any size twice.
+        settings = msgspec.convert(msgspec.to_builtins(wanted), ServiceSettings)
+        settings = msgspec.structs.replace(settings, made_by="")
+        if settings.balancing is not None:
+            check_balancing(settings.balancing, "balancing.")
+        if is_operator_request(request):
+            await self._record_writer.write_resource_settings(key, settings)
+        else:
+            await self._record_writer.write_service_settings(key, settings)
+        return make_json_response(settings)
+
+    async def delete_settings(self, request: web.Request, values: ParameterValues) -> web.Response:
+        """Delete a service's settings."""
+        key = parameters.build_service_key(values)
+        await self._authorizer.authorize_service(request, "change a service's settings", key)
+        self._record_service.check_records_known()
+        self._find_settings(key)
+        if is_operator_request(request):
+            await self._record_writer.write_resource_settings(key, None)
+        else:
+            await self._record_writer.delete_service_settings(key)
+        return web.Response(status=204)
+
+    def _find_settings(self, key: ServiceKey) -> ServiceSettings:
+        settings = self._records.service_settings.get(key)
+        if settings is None:
+            raise Problem("not_found", f"service {key} has no settings", field="service")
+        return settings
