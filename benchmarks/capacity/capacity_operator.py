@@ -19,7 +19,7 @@ from benchmarks.harness.chart import Chart
 from benchmarks.harness.process import Process, Skipped, free_port
 from benchmarks.harness.report import Result, once
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
-from rollbook_registry.configs.core.sizes import RECORD_BYTES
+from rollbook_registry.configs.core.size_accounting import RECORD_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

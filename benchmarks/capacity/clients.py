@@ -20,8 +20,8 @@ from benchmarks.harness import sample_instances
 from benchmarks.nacos.nacos_grpc import connect_client, encode_request
 from rollbook import protocol
 from rollbook_common.program.system_resources import raise_descriptor_limit
-from rollbook_registry.configs.core.sizes import RECORD_BYTES
-from rollbook_registry.naming.services import metadata_size
+from rollbook_registry.configs.core.size_accounting import RECORD_BYTES
+from rollbook_registry.naming.metadata_size import metadata_size
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable

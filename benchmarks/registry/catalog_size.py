@@ -22,10 +22,10 @@ from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import LeaseChanged, LeaseDeadline
 from rollbook_registry.naming.expiry import ENTRIES_PER_STEP, LeaseExpiry
+from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 from rollbook_registry.naming.quotas import Quotas
 from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
-from rollbook_registry.naming.timeouts import ExpiryTimings
 from rollbook_registry.naming.timer_wheel import TimerWheel
 
 if TYPE_CHECKING:

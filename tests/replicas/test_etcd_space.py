@@ -24,7 +24,7 @@ from rollbook.errors import Problem
 from rollbook_cli.commands import main
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.etcd.client import EtcdClient
-from rollbook_registry.storage.etcd.core.access import EtcdAccess, EtcdEndpoints
+from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess, EtcdEndpoints
 from rollbook_registry.storage.etcd.maintenance_api import EtcdMaintenanceApi
 from rollbook_registry.storage.etcd.space_monitor import SpacePolicy
 from rollbook_registry.storage.etcd.store import EtcdStore

@@ -16,7 +16,7 @@ from tests.support.storage.record_sink import RecordSink
 
 from rollbook.errors import Problem
 from rollbook_registry.storage.core.interface import MAX_CHANGES, KeyChange, StoreOpenError, StoreState
-from rollbook_registry.storage.etcd.core.access import EtcdAccess
+from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess
 from rollbook_registry.storage.etcd.store import EtcdStore
 
 PREFIX = "/rollbook/"

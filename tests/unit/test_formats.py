@@ -33,14 +33,14 @@ from rollbook_registry.configs.core.gray_releases import ConfigClient
 from rollbook_registry.configs.core.records import FORMAL, ConfigRecord, HistoryKey
 from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_format
 from rollbook_registry.discovery.snapshots.core.snapshot_format import UnusableFileError
-from rollbook_registry.discovery.snapshots.snapshots import SnapshotDirectory
+from rollbook_registry.discovery.snapshots.save_and_load import SnapshotDirectory
 from rollbook_registry.naming.record_kinds import PersistentInstanceChange
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.replication.core import digest_encoding, messages, peer_handshake
 from rollbook_registry.storage.core import codec
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.store import SqliteStore
-from rollbook_registry.tools.records import export
+from rollbook_registry.tools.records import export_format as export
 from rollbook_sidecar.discovery import cache_file
 from rollbook_sidecar.discovery.cache_file import CorruptCacheError
 

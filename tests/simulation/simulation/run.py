@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from rollbook.model import Entry
 from rollbook_registry.replication.core.distro import DistroProtocol
-from rollbook_registry.replication.core.distro_config import DistroConfig
+from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
 from simulation import plans
 from simulation.clients import ANCHOR, HttpPublisher, Operator, Publisher, Subscriber
 from simulation.observer import Observer

@@ -11,7 +11,7 @@ from tests.support.registry.logins import CHEAP, SECRET
 from rollbook.model import Entry
 from rollbook.protocol import GonePod
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.auth.password_check import PasswordHasher
+from rollbook_registry.auth.password_verification import PasswordHasher
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 
 SETTINGS = {

@@ -17,10 +17,14 @@ from rollbook.errors import Problem
 from rollbook.model import Entry
 from rollbook.model.identifiers import LeaseId
 from rollbook_registry.discovery.snapshots.core.snapshot_format import MAX_SLICE_RECORDS
-from rollbook_registry.discovery.snapshots.snapshots import SnapshotDirectory, SnapshotEvent, SnapshotManager
+from rollbook_registry.discovery.snapshots.save_and_load import (
+    SnapshotDirectory,
+    SnapshotEvent,
+    SnapshotManager,
+)
 from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.leases import LeaseKind
-from rollbook_registry.naming.timeouts import ExpiryTimings
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.store import SqliteStore
 
@@ -29,7 +33,7 @@ CONTEXT = multiprocessing.get_context("forkserver")
 CONTEXT.set_forkserver_preload(
     [
         "rollbook_registry.storage.sqlite.store",
-        "rollbook_registry.discovery.snapshots.snapshots",
+        "rollbook_registry.discovery.snapshots.save_and_load",
         "rollbook_registry.naming",
     ]
 )

@@ -11,7 +11,7 @@ from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef, Instance
 from rollbook.model.digest import compute_list_digest
 from rollbook.model.identifiers import InstanceKey, LeaseId, ServiceKey
-from rollbook_registry.discovery.subscriptions.subscribers import Subscriber
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import (
     EntryEvent,
@@ -22,9 +22,9 @@ from rollbook_registry.naming.events import (
     ServiceChanged,
 )
 from rollbook_registry.naming.expiry import LeaseExpiry
+from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.leases import EntryRecord, LeaseKind, LeaseWrite, PodRecord, http_lease_id
 from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
-from rollbook_registry.naming.timeouts import ExpiryTimings
 from rollbook_registry.naming.timer_wheel import TimerWheel
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 from rollbook_registry.auth.core.auth_records import AuthRecords
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.auth.core.passwords import ScryptCost
-from rollbook_registry.auth.logins import LoginService
-from rollbook_registry.auth.password_check import PasswordHasher
+from rollbook_registry.auth.core.password_rules import ScryptCost
+from rollbook_registry.auth.password_verification import PasswordHasher
+from rollbook_registry.auth.users_and_logins import LoginService
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.record_service import RecordService
 from rollbook_registry.storage.sqlite.store import SqliteStore

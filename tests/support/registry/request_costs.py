@@ -28,7 +28,7 @@ from rollbook.model.identifiers import make_service_key
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.core.role_records import MAX_GRANTS, MAX_ROLES, Grant, RoleChange, RoleRecord
-from rollbook_registry.auth.password_check import PasswordHasher
+from rollbook_registry.auth.password_verification import PasswordHasher
 from rollbook_registry.configs.core.records import (
     ConfigChange,
     ConfigRecord,

@@ -15,7 +15,7 @@ from tests.support.network.ports import free_port
 from tests.support.storage.etcd_cluster import program
 
 from rollbook.errors import Problem
-from rollbook_registry.storage.etcd.core.access import EtcdAccess
+from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess
 from rollbook_registry.storage.etcd.store import EtcdStore
 
 RUN = "from rollbook_registry.tools.etcd.cli import main; main()"

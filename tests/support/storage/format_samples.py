@@ -54,7 +54,7 @@ from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.replication.core import messages
 from rollbook_registry.replication.core.messages import RefusalReason, ReplicaRank
 from rollbook_registry.storage.sqlite.store import SqliteStore
-from rollbook_registry.tools.records import export
+from rollbook_registry.tools.records import export_format as export
 from rollbook_sidecar.discovery import cache_file
 from rollbook_sidecar.discovery.cache_file import SavedList
 

@@ -20,7 +20,7 @@ from tests.support.registry.logins import CHEAP
 from rollbook_cli import context_file
 from rollbook_cli.context_file import SavedContext, edit_contexts, get_contexts_path, read_contexts
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.auth.password_check import PasswordHasher
+from rollbook_registry.auth.password_verification import PasswordHasher
 
 PASSWORD = "correct hörse&=+"
 

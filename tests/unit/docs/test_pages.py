@@ -44,7 +44,7 @@ from rollbook_registry.storage.core.codec import UnreadableRecord
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.tools.etcd.cli import main as etcd
 from rollbook_registry.tools.records.cli import main as records
-from rollbook_registry.tools.records.export import parse_export
+from rollbook_registry.tools.records.export_format import parse_export
 from rollbook_sidecar.cli import main as sidecar
 
 BLOCKS = [block for page in PAGES for block in blocks(page)]

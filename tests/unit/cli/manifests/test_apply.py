@@ -16,7 +16,7 @@ from tests.support.registry.logins import CHEAP
 
 from rollbook_cli.commands import main
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.auth.password_check import PasswordHasher
+from rollbook_registry.auth.password_verification import PasswordHasher
 
 HEAD = "apiVersion: rollbook.io/v1alpha1\nkind: "
 

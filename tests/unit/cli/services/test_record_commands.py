@@ -13,7 +13,7 @@ from tests.support.registry.logins import CHEAP
 
 from rollbook_cli.commands import main
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.auth.password_check import PasswordHasher
+from rollbook_registry.auth.password_verification import PasswordHasher
 
 KEY = "127.0.0.1:5432:DEFAULT"
 
