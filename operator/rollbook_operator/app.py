@@ -22,25 +22,29 @@ from rollbook_common.files.text_files import read_token_file
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_common.program.health_server import create_health_app, serve_app
 from rollbook_operator import settings
-from rollbook_operator.cluster.event_recorder import EventRecorder
-from rollbook_operator.cluster.leader_election import LeaderElector, LeadershipLostError, OperatorSuperseded
+from rollbook_operator.configs.config_map_sync import ConfigPublisher
 from rollbook_operator.configs.delivery_events import DeliveryEvents
-from rollbook_operator.configs.publisher import ConfigPublisher
 from rollbook_operator.configs.watch import ConfigMapWatch, fetch_config_map
 from rollbook_operator.core.resource_kinds import ResourceKind
 from rollbook_operator.core.service_registrations import ServiceRegistrations
+from rollbook_operator.custom_resources.controller import ResourceController
+from rollbook_operator.custom_resources.tracker import ResourceTracker
 from rollbook_operator.handlers import OperatorMemo  # the import also registers the handlers with kopf
 from rollbook_operator.kopf_runtime.runner import KopfRunner
+from rollbook_operator.kube_clients.event_recorder import EventRecorder
+from rollbook_operator.kube_clients.leader_election import (
+    LeaderElector,
+    LeadershipLostError,
+    OperatorSuperseded,
+)
 from rollbook_operator.metrics import OperatorMetrics
-from rollbook_operator.pods.cluster_reader import ClusterReader
 from rollbook_operator.pods.controller import PodController
+from rollbook_operator.pods.pod_and_node_reader import ClusterReader
 from rollbook_operator.pods.readiness_gates import ReadinessGates
 from rollbook_operator.pods.reconciler import Reconciler
 from rollbook_operator.pods.silent_sidecars import report_silent_sidecars
 from rollbook_operator.pods.unmanaged_watch import UnmanagedPodWatch
 from rollbook_operator.registry_client import RegistryClient
-from rollbook_operator.resources.controller import ResourceController
-from rollbook_operator.resources.tracker import ResourceTracker
 
 if TYPE_CHECKING:
     import ssl

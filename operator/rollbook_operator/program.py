@@ -13,7 +13,7 @@ import uvloop
 from rollbook.errors import Problem, bad_value
 from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
 from rollbook_common.program import logs
-from rollbook_operator.cluster.leader_election import OperatorSuperseded
+from rollbook_operator.kube_clients.leader_election import OperatorSuperseded
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable

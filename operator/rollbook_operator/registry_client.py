@@ -36,7 +36,7 @@ from rollbook.net.http_client import (
 )
 from rollbook.net.registry_address import make_http_url
 from rollbook_common.api.responses import DriftReport
-from rollbook_operator.core.published_configs import SOURCE_PREFIX, PublishedConfig, parse_source
+from rollbook_operator.core.config_source_field import SOURCE_PREFIX, PublishedConfig, parse_source
 
 if TYPE_CHECKING:
     import ssl

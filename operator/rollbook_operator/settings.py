@@ -18,7 +18,7 @@ from rollbook_common.kubernetes.service_account import SERVICE_ACCOUNT_DIR
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
 from rollbook_common.settings.declarations import setting
-from rollbook_operator.cluster import leader_election
+from rollbook_operator.kube_clients import leader_election
 
 _OBJECT_NAME = re.compile(r"[a-z0-9](?:[a-z0-9.-]*[a-z0-9])?")
 _NAMESPACE_NAME = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")

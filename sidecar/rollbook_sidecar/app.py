@@ -21,9 +21,9 @@ from rollbook.model.identifiers import is_loopback_host, make_service_key
 from rollbook_common.files.text_files import read_token_file
 from rollbook_common.net.application_health import HealthState
 from rollbook_common.net.tls import make_tls_context_factory
-from rollbook_sidecar.api import ports
+from rollbook_sidecar.api import listeners
 from rollbook_sidecar.api.kubelet_hooks import HookApi
-from rollbook_sidecar.api.lookups import LookupApi
+from rollbook_sidecar.api.service_lookups import LookupApi
 from rollbook_sidecar.discovery.cache import ServiceCache
 from rollbook_sidecar.discovery.cache_file import CacheFile
 from rollbook_sidecar.discovery.own_zone import ZoneDetector
@@ -177,7 +177,7 @@ class Sidecar:
         proxy = Proxy(settings, self.cache, self.metrics) if settings.proxy else None
         if proxy is not None:
             stack.callback(proxy.close)
-        server = await ports.serve_lookups(
+        server = await listeners.serve_lookups(
             lookup_api,
             proxy,
             host=settings.lookup_host,
@@ -189,7 +189,7 @@ class Sidecar:
 
     async def _open_hooks_port(self, stack: contextlib.AsyncExitStack) -> int:
         settings = self.settings
-        server = await ports.serve_hooks(
+        server = await listeners.serve_hooks(
             HookApi(
                 self.drain,
                 is_serving=lambda: self.lookup_port > 0,

@@ -19,14 +19,14 @@ import structlog
 from rollbook.errors import Problem
 from rollbook_common.api import config_delivery
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
-from rollbook_operator.cluster.event_recorder import ObjectReference
 from rollbook_operator.core.desired_state import PodState
+from rollbook_operator.kube_clients.event_recorder import ObjectReference
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from rollbook.model.config_responses import DeliveryProblem, PodDeliveries
-    from rollbook_operator.cluster.event_recorder import EventRecorder
+    from rollbook_operator.kube_clients.event_recorder import EventRecorder
     from rollbook_operator.pods.controller import TrackedPod
     from rollbook_operator.registry_client import RegistryClient
 

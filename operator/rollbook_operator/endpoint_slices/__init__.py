@@ -1,6 +1,6 @@
 """Maintains the EndpointSlices of Kubernetes Services that take their endpoints from the registry.
 
-In ``core``, ``services`` interprets a Service, ``endpoints`` turns instances into endpoints, and ``planner``
-distributes them over slices. ``controller`` connects them to the API server and the registry. The operator
-imports this package only if ``--endpoint-slices`` is set.
+In ``core``, ``service_annotations`` interprets a Service, ``endpoints`` turns instances into endpoints, and
+``planner`` distributes them over slices. ``controller`` connects them to the API server and the registry. The
+operator imports this package only if ``--endpoint-slices`` is set.
 """

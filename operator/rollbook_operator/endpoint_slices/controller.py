@@ -29,12 +29,16 @@ import structlog
 from rollbook import events
 from rollbook_common.kubernetes.kubernetes_api import WATCH_READ_TIMEOUT, KubeError
 from rollbook_operator import retry
-from rollbook_operator.cluster.event_recorder import ObjectReference
 from rollbook_operator.core.resource_kinds import ResourceName, resource_name
 from rollbook_operator.endpoint_slices.core import planner
 from rollbook_operator.endpoint_slices.core.endpoints import EndpointBuilder
-from rollbook_operator.endpoint_slices.core.services import ExposedService, RejectedService, parse_service
+from rollbook_operator.endpoint_slices.core.service_annotations import (
+    ExposedService,
+    RejectedService,
+    parse_service,
+)
 from rollbook_operator.endpoint_slices.watch import StateWatch
+from rollbook_operator.kube_clients.event_recorder import ObjectReference
 
 if TYPE_CHECKING:
     from rollbook.client import Client
@@ -42,8 +46,8 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook.subscription import Subscription
     from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_operator.cluster.event_recorder import EventRecorder
     from rollbook_operator.endpoint_slices.core.planner import Json, SliceWrite
+    from rollbook_operator.kube_clients.event_recorder import EventRecorder
     from rollbook_operator.metrics import OperatorMetrics
     from rollbook_operator.settings import OperatorSettings
 

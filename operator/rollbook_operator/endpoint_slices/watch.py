@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from rollbook_operator.cluster.object_watch import ObjectWatch
 from rollbook_operator.core.resource_kinds import ResourceName, resource_name
+from rollbook_operator.kube_clients.object_watch import ObjectWatch
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Collection

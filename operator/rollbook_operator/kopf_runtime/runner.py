@@ -16,10 +16,10 @@ import structlog
 
 from rollbook_common.kubernetes.kubernetes_api import raise_kube_error
 from rollbook_operator import retry
-from rollbook_operator.cluster.object_watch import WATCH_PAUSE
 from rollbook_operator.core.resource_kinds import API_GROUP, API_VERSION
 from rollbook_operator.kopf_runtime.internals import KopfInternals
-from rollbook_operator.pods.cluster_reader import PODS_PATH
+from rollbook_operator.kube_clients.object_watch import WATCH_PAUSE
+from rollbook_operator.pods.pod_and_node_reader import PODS_PATH
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -24,9 +24,13 @@ from rollbook.protocol import GonePod
 from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY, has_no_owner_or_labels
 from rollbook_operator import retry
-from rollbook_operator.cluster.event_recorder import BAD_ANNOTATION, BAD_REGISTRATION, REGISTRATION_REFUSED
 from rollbook_operator.core import desired_state, pod_annotations
 from rollbook_operator.core.desired_state import PodState, diff_entries
+from rollbook_operator.kube_clients.event_recorder import (
+    BAD_ANNOTATION,
+    BAD_REGISTRATION,
+    REGISTRATION_REFUSED,
+)
 from rollbook_operator.pods.missing_configs import explain_missing_configs
 
 if TYPE_CHECKING:
@@ -35,11 +39,11 @@ if TYPE_CHECKING:
     from rollbook.errors import Problem
     from rollbook.model import Entry, EntryRef
     from rollbook_common.kubernetes.namespace_rules import NamespaceRules
-    from rollbook_operator.cluster.event_recorder import EventRecorder
     from rollbook_operator.core.desired_state import DesiredState
     from rollbook_operator.core.service_registrations import SelectedPod, Selection, ServiceRegistrations
+    from rollbook_operator.kube_clients.event_recorder import EventRecorder
     from rollbook_operator.metrics import OperatorMetrics
-    from rollbook_operator.pods.cluster_reader import ClusterReader
+    from rollbook_operator.pods.pod_and_node_reader import ClusterReader
     from rollbook_operator.pods.readiness_gates import ReadinessGates
 
 log = structlog.get_logger("rollbook.operator")

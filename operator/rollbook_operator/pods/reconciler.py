@@ -20,15 +20,15 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from rollbook_operator import retry
-from rollbook_operator.pods.cluster_reader import MANAGED_SELECTOR, PODS_PATH, UNMANAGED_SELECTOR
+from rollbook_operator.pods.pod_and_node_reader import MANAGED_SELECTOR, PODS_PATH, UNMANAGED_SELECTOR
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook_operator.core.service_registrations import ServiceRegistrations
     from rollbook_operator.metrics import OperatorMetrics
-    from rollbook_operator.pods.cluster_reader import ClusterReader
     from rollbook_operator.pods.controller import PodController
+    from rollbook_operator.pods.pod_and_node_reader import ClusterReader
 
 log = structlog.get_logger("rollbook.operator")
 

@@ -12,12 +12,12 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
-from rollbook_operator.cluster.event_recorder import NO_HEARTBEAT
+from rollbook_operator.kube_clients.event_recorder import NO_HEARTBEAT
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from rollbook_operator.cluster.event_recorder import EventRecorder
+    from rollbook_operator.kube_clients.event_recorder import EventRecorder
     from rollbook_operator.pods.controller import TrackedPod
     from rollbook_operator.registry_client import RegistryClient
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from rollbook_operator.cluster.object_watch import ObjectWatch
-from rollbook_operator.pods.cluster_reader import PODS_PATH, UNMANAGED_SELECTOR
+from rollbook_operator.kube_clients.object_watch import ObjectWatch
+from rollbook_operator.pods.pod_and_node_reader import PODS_PATH, UNMANAGED_SELECTOR
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -13,9 +13,9 @@ import structlog
 
 from rollbook_common.program import health_server
 from rollbook_operator.settings import read_pod_namespace
-from rollbook_operator.webhook import certificates, server
+from rollbook_operator.webhook import admission_review, certificates
 from rollbook_operator.webhook.certificate_rotation import CertificateManager
-from rollbook_operator.webhook.namespace_policies import NamespacePolicies
+from rollbook_operator.webhook.quota_watch import NamespacePolicies
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -38,7 +38,7 @@ class WebhookApp:
         self._settings = webhook_settings
         self._host = host
         self._stop = asyncio.Event()
-        self.metrics = server.WebhookMetrics()
+        self.metrics = admission_review.WebhookMetrics()
         self.policies = NamespacePolicies(kube)
         self.certificate_manager = CertificateManager(
             kube,
@@ -65,7 +65,7 @@ class WebhookApp:
                 loop.add_signal_handler(number, self.stop)
         chosen = self._settings
         read_ca = chosen.create_ca_reader()
-        app = server.create_webhook_app(
+        app = admission_review.create_webhook_app(
             lambda: chosen.create_sidecar_settings(read_ca()),
             self.metrics,
             lambda: secrets.token_hex(16),

@@ -14,7 +14,7 @@ from rollbook.model.configs import (
     make_config_key,
 )
 from rollbook.model.identifiers import DEFAULT_GROUP
-from rollbook_sidecar.api.lookups import (
+from rollbook_sidecar.api.service_lookups import (
     check_query_parameters,
     etag_matches,
     format_age_headers,

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 from rollbook_common.configs.mount_options import parse_reload_target
-from rollbook_sidecar.configs.atomic_directory import ConfigDirectory
 from rollbook_sidecar.configs.cache import ConfigCache
 from rollbook_sidecar.configs.delivery_status import StatusReporter
+from rollbook_sidecar.configs.disk_cache import ConfigCopies
+from rollbook_sidecar.configs.file_writer import ConfigDirectory
 from rollbook_sidecar.configs.mounted_files import ConfigFiles
 from rollbook_sidecar.configs.reload import ApplicationReloader, make_reload_function
-from rollbook_sidecar.configs.saved_copies import ConfigCopies
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from rollbook_sidecar.configs.atomic_directory import DATA_LINK
-from rollbook_sidecar.configs.core.file_plan import KnownConfig, plan_files
+from rollbook_sidecar.configs.core.unavailable_configs import KnownConfig, plan_files
+from rollbook_sidecar.configs.file_writer import DATA_LINK
 from rollbook_sidecar.discovery.cache_file import describe_os_error
 
 if TYPE_CHECKING:
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from rollbook.configs import ConfigRef
     from rollbook.model.configs import ConfigKey
     from rollbook_common.configs.mount_options import ConfigFile
-    from rollbook_sidecar.configs.atomic_directory import ConfigDirectory
     from rollbook_sidecar.configs.cache import ConfigCache
+    from rollbook_sidecar.configs.file_writer import ConfigDirectory
     from rollbook_sidecar.configs.reload import ApplicationReloader
 
 log = structlog.get_logger("rollbook.sidecar")

@@ -17,8 +17,8 @@ import structlog
 
 from rollbook.model.identifiers import format_url_host
 from rollbook_common.net import http_probe
-from rollbook_sidecar.configs.core.signal_plan import STARTUP_TIME, Process, plan_signal
-from rollbook_sidecar.configs.processes import PAUSE_PROCESS, PROCESS_DIRECTORY, ProcessTable, get_uptime
+from rollbook_sidecar.configs.core.signal_targets import STARTUP_TIME, Process, plan_signal
+from rollbook_sidecar.configs.process_table import PAUSE_PROCESS, PROCESS_DIRECTORY, ProcessTable, get_uptime
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

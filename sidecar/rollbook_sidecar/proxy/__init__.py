@@ -1,8 +1,8 @@
 """An HTTP/1.1 proxy that forwards the application's requests to instances of other services.
 
-``core.request_target`` determines the service, and ``forwarding`` sends the request with retries and hedging.
-``upstream_request`` and ``response_relay`` carry the messages in each direction, over connections from
-``connection_pool``.
+``core.request_target`` determines the service, and ``retries_and_hedging`` sends the request with retries and
+hedging. ``replayable_request`` and ``response_relay`` carry the messages in each direction, over connections
+from ``connection_pool``.
 
 Most sidecars never proxy a request, so the submodules are imported only when the first one arrives.
 """
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from rollbook_sidecar.discovery.cache import ServiceCache
     from rollbook_sidecar.metrics import SidecarMetrics
-    from rollbook_sidecar.proxy.forwarding import ProxyHandler
+    from rollbook_sidecar.proxy.retries_and_hedging import ProxyHandler
     from rollbook_sidecar.settings import SidecarSettings
 
 PROXY_PATH_PREFIX: Final = "/proxy/"
@@ -39,7 +39,7 @@ class Proxy:
 
     def __call__(self, request: web.BaseRequest) -> Awaitable[web.StreamResponse]:
         if self._handler is None:
-            from rollbook_sidecar.proxy.forwarding import ProxyHandler  # noqa: PLC0415  # saves memory
+            from rollbook_sidecar.proxy.retries_and_hedging import ProxyHandler  # noqa: PLC0415  # saves memory
 
             self._handler = ProxyHandler(
                 self._settings, self._cache, self._metrics.collector_registry, time.monotonic

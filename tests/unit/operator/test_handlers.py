@@ -14,9 +14,9 @@ from tests.support.registry.servers import starter
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey
 from rollbook_operator import retry
 from rollbook_operator.app import OperatorApp
-from rollbook_operator.cluster.object_watch import WATCH_PAUSE
+from rollbook_operator.custom_resources import controller, tracker
 from rollbook_operator.kopf_runtime import runner
-from rollbook_operator.resources import controller, tracker
+from rollbook_operator.kube_clients.object_watch import WATCH_PAUSE
 from rollbook_operator.settings import OperatorSettings
 
 EXTERNAL, POLICIES = "externalinstances", "servicepolicies"

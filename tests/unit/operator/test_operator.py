@@ -15,12 +15,12 @@ from rollbook_common.kubernetes import kubernetes_api as kube_module
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_operator import retry
 from rollbook_operator.app import OperatorApp
-from rollbook_operator.cluster.leader_election import OperatorSuperseded
 from rollbook_operator.core.resource_kinds import ResourceKind
+from rollbook_operator.custom_resources import tracker
 from rollbook_operator.kopf_runtime import runner
+from rollbook_operator.kube_clients.leader_election import OperatorSuperseded
 from rollbook_operator.pods import reconciler
-from rollbook_operator.pods.cluster_reader import DataRestoredError
-from rollbook_operator.resources import tracker
+from rollbook_operator.pods.pod_and_node_reader import DataRestoredError
 from rollbook_operator.settings import OperatorSettings
 
 LEASE = "/apis/coordination.k8s.io/v1/namespaces/rollbook/leases/rollbook-operator"

@@ -14,15 +14,15 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from rollbook_operator.configs.core.config_maps import TRANSFER_TO, ProblemList, compute_digest
-from rollbook_operator.core.published_configs import parse_source
+from rollbook_operator.configs.core.config_map_parser import TRANSFER_TO, ProblemList, compute_digest
+from rollbook_operator.core.config_source_field import parse_source
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_operator.configs.core.config_maps import MapSummary
-    from rollbook_operator.core.published_configs import PublishedConfig
+    from rollbook_operator.configs.core.config_map_parser import MapSummary
+    from rollbook_operator.core.config_source_field import PublishedConfig
     from rollbook_operator.core.resource_kinds import ResourceName
 
 

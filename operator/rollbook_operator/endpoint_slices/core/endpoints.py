@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
     from rollbook.model import Instance
-    from rollbook_operator.endpoint_slices.core.services import ExposedService, ServicePort
+    from rollbook_operator.endpoint_slices.core.service_annotations import ExposedService, ServicePort
 
 MAX_EXAMPLES: Final = 3
 """Number of skipped instances that an Event names for each cause."""

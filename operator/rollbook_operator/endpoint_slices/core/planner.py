@@ -16,7 +16,7 @@ from rollbook_operator.endpoint_slices.core.endpoints import SliceShape
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
-    from rollbook_operator.endpoint_slices.core.services import ExposedService
+    from rollbook_operator.endpoint_slices.core.service_annotations import ExposedService
 
 MANAGED_BY_LABEL: Final = "endpointslice.kubernetes.io/managed-by"
 MANAGER: Final = "endpoint-slices.rollbook.io"

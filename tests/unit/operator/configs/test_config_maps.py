@@ -18,8 +18,9 @@ from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_operator import retry
-from rollbook_operator.configs import publisher as publisher_module
-from rollbook_operator.configs.core.config_maps import (
+from rollbook_operator.configs import config_map_sync
+from rollbook_operator.configs.config_map_sync import NOT_PUBLISHED, PUBLISHED, ConfigPublisher
+from rollbook_operator.configs.core.config_map_parser import (
     MAX_REPORTED_PROBLEMS,
     OVERWRITE,
     PUBLISH_LABEL,
@@ -28,8 +29,7 @@ from rollbook_operator.configs.core.config_maps import (
     TYPE,
     parse_config_map,
 )
-from rollbook_operator.configs.publisher import NOT_PUBLISHED, PUBLISHED, ConfigPublisher
-from rollbook_operator.core.published_configs import PublishedConfig
+from rollbook_operator.core.config_source_field import PublishedConfig
 from rollbook_operator.core.resource_kinds import ResourceName, resource_name
 from rollbook_operator.metrics import OperatorMetrics
 
@@ -254,8 +254,8 @@ def registry():
 @pytest.fixture
 def publishing(registry, monkeypatch):
     monkeypatch.setattr(retry, "FIRST_DELAY", 0.001)
-    monkeypatch.setattr(publisher_module, "ROUND_PAUSE", 0.001)
-    monkeypatch.setattr(publisher_module, "DELETION_DELAY", 0.01)
+    monkeypatch.setattr(config_map_sync, "ROUND_PAUSE", 0.001)
+    monkeypatch.setattr(config_map_sync, "DELETION_DELAY", 0.01)
 
     @contextlib.asynccontextmanager
     async def run(**options):
@@ -311,7 +311,7 @@ async def test_nothing_is_deleted_before_the_list_is_complete(registry, publishi
 async def test_a_config_map_that_is_created_again_deletes_nothing(
     registry, publishing, eventually, monkeypatch
 ):
-    monkeypatch.setattr(publisher_module, "DELETION_DELAY", 60.0)
+    monkeypatch.setattr(config_map_sync, "DELETION_DELAY", 60.0)
     async with publishing() as made:
         made.replace(config_map(app_yaml="1"))
         await eventually(lambda: registry.texts() == {"app.yaml": "1"})
@@ -326,7 +326,7 @@ async def test_a_config_map_that_is_created_again_deletes_nothing(
 async def test_a_config_map_that_is_created_again_while_others_are_published_keeps_its_texts(
     registry, publishing, eventually, monkeypatch
 ):
-    monkeypatch.setattr(publisher_module, "DELETION_DELAY", 60.0)
+    monkeypatch.setattr(config_map_sync, "DELETION_DELAY", 60.0)
     publish, is_publishing, may_go_on = registry.publish_config, asyncio.Event(), asyncio.Event()
 
     async def publish_slowly(*arguments, **options):
@@ -343,7 +343,7 @@ async def test_a_config_map_that_is_created_again_while_others_are_published_kee
         made.change(config_map("other", b="1"))
         await is_publishing.wait()
         made.change(config_map(a="1"))
-        monkeypatch.setattr(publisher_module, "DELETION_DELAY", 0.0)
+        monkeypatch.setattr(config_map_sync, "DELETION_DELAY", 0.0)
         may_go_on.set()
         await eventually(lambda: "b" in registry.texts() and not made.publisher._surplus_since)
         assert ("a", None) not in registry.writes
@@ -481,7 +481,7 @@ async def test_the_oldest_config_map_wins_a_configuration_without_an_owner(regis
     "change", [{"app_yaml": ""}, {"binary": {"app.yaml": b"\xff"}}, {"app_yaml": "2", "label": "ture"}]
 )
 async def test_an_invalid_edit_keeps_the_published_version(registry, owned, publishing, monkeypatch, change):
-    monkeypatch.setattr(publisher_module, "DELETION_DELAY", 0.0)
+    monkeypatch.setattr(config_map_sync, "DELETION_DELAY", 0.0)
     async with publishing() as made:
         made.replace(config_map(age=30, **change), config_map("older", app_yaml="older"), PREVIEW)
         await made.reconcile()
@@ -507,7 +507,7 @@ async def test_another_namespace_does_not_take_over_while_the_owner_is_away(
         assert "is owned by configmap shop/orders" in note
         assert f"{TRANSFER_TO}=preview" in note
 
-    monkeypatch.setattr(publisher_module, "DELETION_DELAY", delay)
+    monkeypatch.setattr(config_map_sync, "DELETION_DELAY", delay)
     async with publishing() as made:
         made.replace(PRODUCTION, PREVIEW)
         await made.reconcile()
@@ -644,13 +644,13 @@ async def test_a_change_does_not_wait_for_a_long_pass(registry, publishing, even
         await eventually(lambda: waiting)
         made.change(config_map(urgent="1"))
         await eventually(lambda: registry.texts() == {"urgent": "1"})
-        assert len(made.fetched) == publisher_module.MAX_CONCURRENT_MAPS + 1
+        assert len(made.fetched) == config_map_sync.MAX_CONCURRENT_MAPS + 1
 
 
 async def test_config_maps_with_many_keys_are_published_one_at_a_time(
     registry, publishing, eventually, monkeypatch
 ):
-    monkeypatch.setattr(publisher_module, "MANY_KEYS", 10)
+    monkeypatch.setattr(config_map_sync, "MANY_KEYS", 10)
     async with publishing() as made:
         made.replace(*(config_map(name, **{f"{name}{n}": "1" for n in range(40)}) for name in "abc"))
         await eventually(lambda: len(registry.writes) == 120)

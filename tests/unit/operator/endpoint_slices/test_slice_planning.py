@@ -13,7 +13,7 @@ from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_operator.core.resource_kinds import resource_name
 from rollbook_operator.endpoint_slices.core.endpoints import EndpointBuilder
 from rollbook_operator.endpoint_slices.core.planner import plan_writes
-from rollbook_operator.endpoint_slices.core.services import ENDPOINTS_FROM, parse_service
+from rollbook_operator.endpoint_slices.core.service_annotations import ENDPOINTS_FROM, parse_service
 
 SUFFIXES = itertools.count()
 SPECIAL_IPV4 = ("127.0.0.1", "0.0.0.0", "169.254.7.7", "224.0.0.7", "240.0.0.7")

@@ -8,8 +8,8 @@ import sys
 import pytest
 from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, fresh, sidecar_of
 
+from rollbook_operator.webhook.admission_review import make_review_response, review_pod
 from rollbook_operator.webhook.core.injection import inject_sidecar
-from rollbook_operator.webhook.server import make_review_response, review_pod
 
 MOUNT = {"name": "rollbook-configs", "mountPath": "/etc/rollbook/configs", "readOnly": True}
 

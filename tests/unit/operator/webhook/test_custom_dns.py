@@ -7,9 +7,9 @@ import socket
 
 import pytest
 
+from rollbook_operator.webhook.admission_review import lookup_timeout
 from rollbook_operator.webhook.core.injection import Injection
 from rollbook_operator.webhook.custom_dns import add_host_aliases
-from rollbook_operator.webhook.server import lookup_timeout
 
 REGISTRY = "rollbooks://rollbook.infra.svc:7848,registry.example.com,10.0.0.9:7848"
 INJECTED = Injection(patch=[{"op": "test"}], warnings=[], reason="injected")

@@ -20,7 +20,7 @@ from rollbook_operator.webhook import certificate_rotation, certificates
 from rollbook_operator.webhook.app import WebhookApp
 from rollbook_operator.webhook.certificates import CertificateBundle
 from rollbook_operator.webhook.core.sidecar_resources import ResourcePolicies
-from rollbook_operator.webhook.namespace_policies import NamespacePolicies
+from rollbook_operator.webhook.quota_watch import NamespacePolicies
 from rollbook_operator.webhook.settings import WebhookSettings
 
 SECRET = "/api/v1/namespaces/rollbook/secrets/rollbook-webhook-tls"

@@ -431,7 +431,7 @@ async def test_metrics_support_openmetrics(registry, run):
 
 
 async def test_cached_list_urls_are_bounded(registry, run, monkeypatch):
-    monkeypatch.setattr("rollbook_sidecar.api.lookups.MAX_CACHED_URLS", 3)
+    monkeypatch.setattr("rollbook_sidecar.api.service_lookups.MAX_CACHED_URLS", 3)
     async with run(registry.address) as caller:
         for n in range(8):
             response, _ = await caller.get(f"/services/orders?cluster=c{n}")
@@ -441,7 +441,7 @@ async def test_cached_list_urls_are_bounded(registry, run, monkeypatch):
 
 
 async def test_cached_pick_urls_are_bounded(registry, run, instance, service, monkeypatch):
-    monkeypatch.setattr("rollbook_sidecar.api.lookups.MAX_CACHED_URLS", 3)
+    monkeypatch.setattr("rollbook_sidecar.api.service_lookups.MAX_CACHED_URLS", 3)
     registry.lists[service("orders")] = [instance(n, metadata={"v": str(n)}) for n in range(80, 88)]
     async with run(registry.address) as caller:
         for _ in range(2):

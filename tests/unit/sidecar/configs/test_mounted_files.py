@@ -8,8 +8,8 @@ import contextlib
 from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook_common.configs.mount_options import parse_config_files
 from rollbook_sidecar.configs import mounted_files as files_module
-from rollbook_sidecar.configs.atomic_directory import ConfigDirectory
 from rollbook_sidecar.configs.cache import CachedConfig
+from rollbook_sidecar.configs.file_writer import ConfigDirectory
 from rollbook_sidecar.configs.mounted_files import ConfigFiles
 
 

@@ -14,8 +14,8 @@ from tests.support.network.ports import free_port
 
 from rollbook_common.configs.mount_options import parse_reload_target
 from rollbook_sidecar.configs import reload
-from rollbook_sidecar.configs.core.signal_plan import Process
-from rollbook_sidecar.configs.processes import ProcessTable
+from rollbook_sidecar.configs.core.signal_targets import Process
+from rollbook_sidecar.configs.process_table import ProcessTable
 from rollbook_sidecar.configs.reload import (
     ApplicationReloader,
     Change,

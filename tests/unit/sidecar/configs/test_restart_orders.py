@@ -19,9 +19,9 @@ from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook_common.configs.mount_options import ReloadTarget, parse_config_files
 from rollbook_sidecar.configs import mounted_files as files_module
 from rollbook_sidecar.configs import reload
-from rollbook_sidecar.configs.atomic_directory import ConfigDirectory
 from rollbook_sidecar.configs.cache import CachedConfig
-from rollbook_sidecar.configs.core.signal_plan import Process
+from rollbook_sidecar.configs.core.signal_targets import Process
+from rollbook_sidecar.configs.file_writer import ConfigDirectory
 from rollbook_sidecar.configs.mounted_files import ConfigFiles
 from rollbook_sidecar.configs.reload import ApplicationReloader, Change, NotReadyError, make_reload_function
 

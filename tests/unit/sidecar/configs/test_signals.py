@@ -12,8 +12,8 @@ import pytest
 
 from rollbook_common.configs.mount_options import ReloadTarget
 from rollbook_sidecar.configs import reload
-from rollbook_sidecar.configs.core.signal_plan import STARTUP_TIME
-from rollbook_sidecar.configs.processes import get_uptime
+from rollbook_sidecar.configs.core.signal_targets import STARTUP_TIME
+from rollbook_sidecar.configs.process_table import get_uptime
 from rollbook_sidecar.configs.reload import Change, NotReadyError, send_signal
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="requires /proc")

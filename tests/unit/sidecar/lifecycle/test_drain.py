@@ -9,7 +9,7 @@ import pytest
 from rollbook.errors import Problem
 from rollbook.events import Connected, Disconnected
 from rollbook.model.identifiers import ServiceKey
-from rollbook_sidecar.api import ports
+from rollbook_sidecar.api import listeners
 from rollbook_sidecar.api.kubelet_hooks import HookApi
 from rollbook_sidecar.lifecycle.drain import RECONNECT_WINDOW, Drain
 from rollbook_sidecar.metrics import SidecarMetrics
@@ -276,7 +276,7 @@ async def test_drain_duration_is_measured(bench):
 async def hooks(bench):
     serving = [True]
     hooks = HookApi(bench.drain, is_serving=lambda: serving[0], secret="0123abcd")
-    server = await ports.serve_hooks(hooks, host="127.0.0.1", port=0)
+    server = await listeners.serve_hooks(hooks, host="127.0.0.1", port=0)
     async with aiohttp.ClientSession(f"http://127.0.0.1:{server.port}") as client:
         yield SimpleNamespace(request=client.request, get=client.get, bench=bench, serving=serving)
     await server.aclose()
@@ -296,7 +296,7 @@ async def test_metrics_on_the_hooks_port_are_optional(hooks, bench):
     shown = HookApi(
         bench.drain, is_serving=lambda: True, secret="x", render_metrics=bench.metrics.respond_with_metrics
     )
-    server = await ports.serve_hooks(shown, host="127.0.0.1", port=0)
+    server = await listeners.serve_hooks(shown, host="127.0.0.1", port=0)
     async with aiohttp.ClientSession(f"http://127.0.0.1:{server.port}") as client:
         response = await client.get("/metrics")
         assert response.status == 200
@@ -333,9 +333,9 @@ async def test_application_hook_responds_after_the_drain(hooks):
 
 
 async def test_idle_connections_do_not_block_the_hooks(bench, monkeypatch):
-    monkeypatch.setattr(ports, "MAX_HOOKS_CONNECTIONS", 5)
+    monkeypatch.setattr(listeners, "MAX_HOOKS_CONNECTIONS", 5)
     bench.client.opens.clear()
-    server = await ports.serve_hooks(
+    server = await listeners.serve_hooks(
         HookApi(bench.drain, is_serving=lambda: True, secret="0123abcd"), host="127.0.0.1", port=0
     )
     async with aiohttp.ClientSession(f"http://127.0.0.1:{server.port}") as client:

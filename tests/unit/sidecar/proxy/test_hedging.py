@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from rollbook_sidecar.proxy.forwarding import run_hedged
+from rollbook_sidecar.proxy.retries_and_hedging import run_hedged
 
 
 class Ask:

@@ -17,7 +17,7 @@ from tests.support.sidecar.proxy_peers import GET, OK, Backend, answer, at, conn
 
 from rollbook.errors import Problem
 from rollbook_common.net.address_filter import AddressFilter
-from rollbook_sidecar.proxy import forwarding
+from rollbook_sidecar.proxy import retries_and_hedging
 from rollbook_sidecar.proxy.core.request_target import parse_request_target
 
 LOOPS = ("uvloop",)
@@ -172,14 +172,14 @@ def test_this_pod_and_a_clouds_metadata_are_blocked():
     class Settings:
         registry = ("rollbook.example:7848",)
 
-    address_filter = forwarding.create_address_filter(Settings)
+    address_filter = retries_and_hedging.create_address_filter(Settings)
     for address in ("127.0.0.1", "169.254.169.254", "0.0.0.0"):
         assert address_filter.find_blocking_network(address)
 
 
 async def test_an_instance_at_a_blocked_address_is_not_connected_to(proxy, monkeypatch):
     # As with a registry elsewhere; the blocked address is that of this test's own backend.
-    monkeypatch.setattr(forwarding, "create_address_filter", lambda _: AddressFilter())
+    monkeypatch.setattr(retries_and_hedging, "create_address_filter", lambda _: AddressFilter())
     async with Backend() as backend, proxy(backend) as caller, connected(port_of(caller)) as client:
         head, body = await client.ask(GET)
         assert lines(head)[0] == "HTTP/1.1 502 Bad Gateway"

@@ -23,10 +23,10 @@ from rollbook.net.registry_address import parse_session_url
 from rollbook_common.net.address_filter import AddressFilter
 from rollbook_sidecar.proxy import response_relay
 from rollbook_sidecar.proxy.connection_pool import UpstreamPool
+from rollbook_sidecar.proxy.load_balancing import UpstreamService
 from rollbook_sidecar.proxy.metrics import ProxyMetrics
+from rollbook_sidecar.proxy.replayable_request import UpstreamRequest, format_authority
 from rollbook_sidecar.proxy.upstream_connection import SWITCHING_PROTOCOLS, UpstreamError
-from rollbook_sidecar.proxy.upstream_request import UpstreamRequest, format_authority
-from rollbook_sidecar.proxy.upstream_service import UpstreamService
 from rollbook_sidecar.transport.aiohttp_server import MalformedBodyError, to_aiohttp_problem
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Final
 
-from rollbook_sidecar.configs.core.signal_plan import Process
+from rollbook_sidecar.configs.core.signal_targets import Process
 
 PROCESS_DIRECTORY: Final = Path("/proc")
 PAUSE_PROCESS: Final = 1

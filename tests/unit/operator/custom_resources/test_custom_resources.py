@@ -30,10 +30,10 @@ from rollbook_operator.core.service_registrations import (
     format_selector,
     matches_selector,
 )
+from rollbook_operator.custom_resources import record_sync
+from rollbook_operator.custom_resources.core import conditions, specs
+from rollbook_operator.custom_resources.record_sync import RecordReconciler
 from rollbook_operator.registry_client import RegistryRecords
-from rollbook_operator.resources import record_sync
-from rollbook_operator.resources.core import conditions, specs
-from rollbook_operator.resources.record_sync import RecordReconciler
 
 CRDS = Path(__file__).parents[4] / "charts/rollbook/files/crds"
 NOW = dt.datetime(2026, 1, 2, 3, 4, 5, tzinfo=dt.UTC)

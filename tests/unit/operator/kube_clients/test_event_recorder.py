@@ -9,8 +9,8 @@ import re
 import pytest
 
 from rollbook_operator import retry
-from rollbook_operator.cluster import event_recorder
-from rollbook_operator.cluster.event_recorder import (
+from rollbook_operator.kube_clients import event_recorder
+from rollbook_operator.kube_clients.event_recorder import (
     EventRecorder,
     ObjectReference,
     make_event_name,

@@ -11,9 +11,9 @@ from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator import retry
 from rollbook_operator.core.resource_kinds import ResourceKind, ResourceName
 from rollbook_operator.core.service_registrations import ServiceRegistrations
+from rollbook_operator.custom_resources.controller import ResourceController
 from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.registry_client import RegistryRecords
-from rollbook_operator.resources.controller import ResourceController
 
 PODS = {"shop": ["web-1", "db-1"]}
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from rollbook_sidecar.configs.atomic_directory import ConfigDirectory, ForeignFileError
+from rollbook_sidecar.configs.file_writer import ConfigDirectory, ForeignFileError
 from scenes.watcher import Watch, walk
 
 SOURCES = {"a.yaml": "public/G/a.yaml", "conf/b.yaml": "public/G/b.yaml"}

@@ -23,21 +23,21 @@ import structlog
 from rollbook import events
 from rollbook.errors import Problem
 from rollbook_operator import retry
-from rollbook_operator.cluster.event_recorder import ObjectReference
 from rollbook_operator.concurrency import run_concurrently
-from rollbook_operator.configs.core import config_maps
-from rollbook_operator.configs.core.config_maps import MAX_REPORTED_PROBLEMS, ProblemList
+from rollbook_operator.configs.core import config_map_parser
+from rollbook_operator.configs.core.config_map_parser import MAX_REPORTED_PROBLEMS, ProblemList
 from rollbook_operator.configs.core.ownership import ConfigOwners
 from rollbook_operator.core.registry_errors import TRANSIENT_CODES
+from rollbook_operator.kube_clients.event_recorder import ObjectReference
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_operator.cluster.event_recorder import EventRecorder
-    from rollbook_operator.configs.core.config_maps import DesiredConfig, MapSummary, ParsedMap
+    from rollbook_operator.configs.core.config_map_parser import DesiredConfig, MapSummary, ParsedMap
     from rollbook_operator.configs.core.ownership import MapClaims
     from rollbook_operator.core.resource_kinds import ResourceName
+    from rollbook_operator.kube_clients.event_recorder import EventRecorder
     from rollbook_operator.metrics import OperatorMetrics
     from rollbook_operator.registry_client import RegistryClient
 
@@ -321,7 +321,7 @@ class ConfigPublisher:
                 if problem.code in TRANSIENT_CODES:
                     raise
                 attempt.limit_errors += problem.code == "limit_reached"
-                errors[key] = config_maps.describe_problem(problem)
+                errors[key] = config_map_parser.describe_problem(problem)
 
         try:
             await run_concurrently(functools.partial(publish, key) for key in changed)
@@ -368,7 +368,7 @@ class ConfigPublisher:
         raise Problem(
             "precondition_failed",
             f"{key} already exists with different content that was not published from a ConfigMap; "
-            f'delete it first, or annotate the ConfigMap with {config_maps.OVERWRITE}: "true"',
+            f'delete it first, or annotate the ConfigMap with {config_map_parser.OVERWRITE}: "true"',
         )
 
     def _surplus_deletions(self) -> Iterable[Callable[[], Awaitable[None]]]:

@@ -35,8 +35,8 @@ from rollbook_operator.core.resource_kinds import (
     resource_generation,
     resource_name,
 )
-from rollbook_operator.resources.core import conditions, specs
-from rollbook_operator.resources.core.conditions import RecordOwner
+from rollbook_operator.custom_resources.core import conditions, specs
+from rollbook_operator.custom_resources.core.conditions import RecordOwner
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
@@ -46,8 +46,8 @@ if TYPE_CHECKING:
     from rollbook.model.records import PersistentInstance, ServiceSettings
     from rollbook_common.kubernetes.namespace_rules import NamespaceRules
     from rollbook_operator.core.resource_kinds import CustomResource, ResourceGeneration
+    from rollbook_operator.custom_resources.core.conditions import ResourceCondition
     from rollbook_operator.registry_client import RegistryClient
-    from rollbook_operator.resources.core.conditions import ResourceCondition
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_common.kubernetes.kubernetes_api import WATCH_TIMEOUT, KubeError
 from rollbook_operator import retry
-from rollbook_operator.cluster.object_watch import report_watch_error, strip_metadata
 from rollbook_operator.core.resource_kinds import API_PATH, resource_name
+from rollbook_operator.kube_clients.object_watch import report_watch_error, strip_metadata
 from rollbook_operator.pods.controller import is_older_version, resource_version
 
 if TYPE_CHECKING:
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
     from rollbook_common.kubernetes.kubernetes_api import KubeApi
     from rollbook_operator.core.resource_kinds import CustomResource, ResourceKind, ResourceName
+    from rollbook_operator.custom_resources.controller import ResourceController
     from rollbook_operator.metrics import OperatorMetrics
-    from rollbook_operator.resources.controller import ResourceController
 
 MISSING_KIND_DELAY: Final = 10.0
 """Seconds between retries when a kind's CRD is not installed or RBAC denies access to it."""

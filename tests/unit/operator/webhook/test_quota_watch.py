@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from rollbook_common.kubernetes.kubernetes_api import KubeError
-from rollbook_operator.webhook.namespace_policies import NamespacePolicies
+from rollbook_operator.webhook.quota_watch import NamespacePolicies
 
 
 def an_object(name, namespace="shop", **spec):
@@ -45,7 +45,7 @@ async def following():
 
 @pytest.fixture(autouse=True)
 def short_pause(monkeypatch):
-    monkeypatch.setattr("rollbook_operator.cluster.object_watch.WATCH_PAUSE", 0.01)
+    monkeypatch.setattr("rollbook_operator.kube_clients.object_watch.WATCH_PAUSE", 0.01)
 
 
 def names(objects):

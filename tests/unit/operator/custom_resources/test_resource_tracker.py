@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from rollbook_operator.core.resource_kinds import ResourceKind
+from rollbook_operator.custom_resources.tracker import ResourceTracker
 from rollbook_operator.metrics import OperatorMetrics
-from rollbook_operator.resources.tracker import ResourceTracker
 
 
 def resource(name, version, uid=None):

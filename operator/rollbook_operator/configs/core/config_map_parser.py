@@ -32,7 +32,7 @@ from rollbook.model.identifiers import DEFAULT_GROUP, check_namespace
 from rollbook_common.kubernetes import pods
 from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
 from rollbook_common.settings.parsing import ACCEPTED_BOOLEAN, parse_boolean
-from rollbook_operator.core.published_configs import SOURCE_PREFIX, PublishedConfig
+from rollbook_operator.core.config_source_field import SOURCE_PREFIX, PublishedConfig
 from rollbook_operator.core.resource_kinds import ResourceName, precedence_key, resource_name
 
 if TYPE_CHECKING:

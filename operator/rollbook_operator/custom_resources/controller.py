@@ -24,8 +24,6 @@ from rollbook.model.identifiers import format_url_host
 from rollbook_common.kubernetes.kubernetes_api import APPLY_PATCH, KubeError
 from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
 from rollbook_operator import retry
-from rollbook_operator.cluster.event_recorder import ObjectReference
-from rollbook_operator.cluster.object_watch import strip_metadata
 from rollbook_operator.concurrency import run_concurrently
 from rollbook_operator.core.registry_errors import EPOCH_SUPERSEDED
 from rollbook_operator.core.resource_kinds import (
@@ -41,10 +39,12 @@ from rollbook_operator.core.service_registrations import (
     count_pods,
     format_selector,
 )
+from rollbook_operator.custom_resources.core import conditions
+from rollbook_operator.custom_resources.core.conditions import HEALTHY
+from rollbook_operator.custom_resources.record_sync import RecordReconciler
+from rollbook_operator.kube_clients.event_recorder import ObjectReference
+from rollbook_operator.kube_clients.object_watch import strip_metadata
 from rollbook_operator.pods.controller import resource_version
-from rollbook_operator.resources.core import conditions
-from rollbook_operator.resources.core.conditions import HEALTHY
-from rollbook_operator.resources.record_sync import RecordReconciler
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -54,13 +54,13 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_common.kubernetes.kubernetes_api import KubeApi
     from rollbook_common.kubernetes.namespace_rules import NamespaceRules
-    from rollbook_operator.cluster.event_recorder import EventRecorder
     from rollbook_operator.core.resource_kinds import CustomResource, ResourceName
     from rollbook_operator.core.service_registrations import ServiceRegistrations
+    from rollbook_operator.custom_resources.core.conditions import ResourceCondition
+    from rollbook_operator.kube_clients.event_recorder import EventRecorder
     from rollbook_operator.metrics import OperatorMetrics
     from rollbook_operator.pods.controller import PodController
     from rollbook_operator.registry_client import RegistryClient
-    from rollbook_operator.resources.core.conditions import ResourceCondition
 
 log = structlog.get_logger("rollbook.operator")
 

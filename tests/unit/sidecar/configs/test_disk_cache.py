@@ -4,7 +4,7 @@ import pytest
 
 from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook.model.configs import make_config_key
-from rollbook_sidecar.configs.saved_copies import ConfigCopies, decode_copy
+from rollbook_sidecar.configs.disk_cache import ConfigCopies, decode_copy
 
 SECRET = "password: hunter2"
 APP, OTHER = (ConfigRef(make_config_key(name)) for name in ("app.yaml", "other.yaml"))

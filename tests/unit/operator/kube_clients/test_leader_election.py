@@ -9,8 +9,8 @@ import pytest
 
 from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator import retry
-from rollbook_operator.cluster import leader_election
-from rollbook_operator.cluster.leader_election import LeaderElector, LeadershipLostError
+from rollbook_operator.kube_clients import leader_election
+from rollbook_operator.kube_clients.leader_election import LeaderElector, LeadershipLostError
 
 NOW = dt.datetime(2026, 1, 2, 3, 4, 5, 678, tzinfo=dt.UTC)
 PATH = "/apis/coordination.k8s.io/v1/namespaces/ns/leases/rollbook-operator"

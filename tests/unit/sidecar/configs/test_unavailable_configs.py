@@ -5,7 +5,7 @@ import pytest
 from rollbook.configs import ConfigVersion
 from rollbook.errors import Problem
 from rollbook_common.configs.mount_options import parse_config_files
-from rollbook_sidecar.configs.core.file_plan import KnownConfig, plan_files
+from rollbook_sidecar.configs.core.unavailable_configs import KnownConfig, plan_files
 
 ABSENT = KnownConfig(ConfigVersion())
 UNKNOWN = KnownConfig()

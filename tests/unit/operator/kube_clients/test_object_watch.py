@@ -5,8 +5,8 @@ from structlog.testing import CapturingLogger
 
 from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator import retry
-from rollbook_operator.cluster import object_watch
-from rollbook_operator.cluster.object_watch import ObjectWatch
+from rollbook_operator.kube_clients import object_watch
+from rollbook_operator.kube_clients.object_watch import ObjectWatch
 from rollbook_operator.metrics import OperatorMetrics
 
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 from rollbook_operator import retry
-from rollbook_operator.cluster.object_watch import ObjectWatch, strip_metadata
+from rollbook_operator.kube_clients.object_watch import ObjectWatch, strip_metadata
 from rollbook_operator.webhook.core.sidecar_resources import ResourcePolicies
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from rollbook_common.net.http_fast_path import FastPathRequest
     from rollbook_sidecar.api.kubelet_hooks import HookApi
-    from rollbook_sidecar.api.lookups import LookupApi
+    from rollbook_sidecar.api.service_lookups import LookupApi
     from rollbook_sidecar.transport.aiohttp_server import RequestProxy
     from rollbook_sidecar.transport.http_responses import PendingResponse
 
