@@ -404,7 +404,7 @@ def test_invalid_setting_names_the_flag():
         "--sidecar-resources": {"sidecar_resources": '{"requests": 1}'},
         "--secret-name": {"secret_name": "Not_A_Name"},
     }.items():
-        with pytest.raises(webhook_app.server.Problem, match=flag):
+        with pytest.raises(webhook_app.admission_review.Problem, match=flag):
             WebhookSettings(**(good | change))
 
 
@@ -418,5 +418,5 @@ def test_invalid_setting_names_the_flag():
     ],
 )
 def test_invalid_sidecar_resources_are_refused_at_start(resources):
-    with pytest.raises(webhook_app.server.Problem, match=r"\(cpu, memory, .*\) to quantities"):
+    with pytest.raises(webhook_app.admission_review.Problem, match=r"\(cpu, memory, .*\) to quantities"):
         WebhookSettings(sidecar_image="i", sidecar_registry="r", sidecar_resources=resources)
