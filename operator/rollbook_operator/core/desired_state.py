@@ -2,26 +2,17 @@
 
 The functions here perform no I/O. The pod controller calls them for each pod and sends the registry the
 difference from what it has already registered.
-
-Omitting a pod's entries is not enough to deregister it, because its sidecar or SDK client may register it
-too. To keep such a pod out of all services, the operator publishes exclusion entries, which carry
-``NOT_LISTED_KEY`` and take precedence over the pod's own registration.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import enum
-import ipaddress
-import re
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
-from rollbook.errors import Problem
-from rollbook.model import Entry, check_entry, identifiers, limits
-from rollbook.model.identifiers import PORT_NAME_KEY
-from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
+from rollbook.model import Entry, identifiers
 from rollbook_common.kubernetes.pods import (
     NOT_LISTED_KEY,
     awaits_readiness_gate,
@@ -30,22 +21,30 @@ from rollbook_common.kubernetes.pods import (
     pod_addresses,
 )
 from rollbook_operator.core import pod_annotations
-from rollbook_operator.core.pod_annotations import AnnotationProblem, PodConfig
+from rollbook_operator.core.excluded_pods import (
+    REASON_DEBUG_COPY,
+    REASON_NO_SERVICE,
+    REASON_NOT_REQUESTED,
+    create_exclusion_entries,
+)
+from rollbook_operator.core.pod_entries import (
+    InvalidAnnotationsError,
+    choose_pod_address,
+    cluster_from_zone,
+    create_entries,
+    has_readiness_probe,
+    sidecar_ports,
+    with_annotations,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Iterable, Mapping
 
     from rollbook.model import EntryRef
+    from rollbook_operator.core.pod_annotations import AnnotationProblem
     from rollbook_operator.core.resource_kinds import ResourceName
 
 REGION_KEY: Final = "region"
-
-# Reasons for excluding a pod from all services. They are stored under NOT_LISTED_KEY and shown to users.
-REASON_NOT_REQUESTED: Final = f'the pod does not have the annotation {pod_annotations.REGISTER}: "true"'
-REASON_NO_SERVICE: Final = "the pod has no annotation or label that provides a service name"
-REASON_DEBUG_COPY: Final = (
-    "the pod is a copy made by kubectl debug and has no labels that a Service could select"
-)
 
 LOCATION_ANNOTATIONS: Final = {
     pod_annotations.REGISTER,
@@ -122,14 +121,6 @@ def diff_entries(desired: Iterable[Entry], registered: Mapping[EntryRef, Entry])
     )
 
 
-class InvalidAnnotationsError(Exception):
-    """The pod's annotations do not describe a valid registration."""
-
-    def __init__(self, *problems: AnnotationProblem) -> None:
-        super().__init__()
-        self.problems = problems
-
-
 class _PodExcluded(Exception):  # noqa: N818  # internal control flow, not an error
     """The pod must be excluded from all services."""
 
@@ -172,7 +163,7 @@ def compute_desired_state(
     """
     own = pod["metadata"].get("annotations") or {}
     if selection is not None and selection.annotations:
-        pod = _with_annotations(pod, {**selection.annotations, **own})
+        pod = with_annotations(pod, {**selection.annotations, **own})
     metadata, spec, status = pod["metadata"], pod.get("spec") or {}, pod.get("status") or {}
     given: Mapping[str, str] = metadata.get("annotations") or {}
     ips = pod_addresses(status)
@@ -214,7 +205,7 @@ def compute_desired_state(
             PodState.ACTIVE, "bad_annotation", invalid.problems, entries=entries, has_invalid_annotations=True
         )
     except _PodExcluded as excluded:
-        entries = _create_exclusion_entries(pod, zone, default_namespace, ips, excluded.message)
+        entries = create_exclusion_entries(pod, zone, default_namespace, ips, excluded.message)
         return result(PodState.ACTIVE, excluded.reason, excluded.problems, entries=entries)
     return result(PodState.ACTIVE, reason, entries=entries)
 
@@ -241,11 +232,7 @@ def _compute_valid_entries(
     ):
         return ()
     valid = {key: value for key, value in given.items() if key not in invalid}
-    return compute_desired_state(_with_annotations(pod, valid), zone, region, default_namespace).entries
-
-
-def _with_annotations(pod: Mapping[str, Any], given: Mapping[str, str]) -> dict[str, Any]:
-    return {**pod, "metadata": {**pod["metadata"], "annotations": given}}
+    return compute_desired_state(with_annotations(pod, valid), zone, region, default_namespace).entries
 
 
 def refresh_readiness(entries: Iterable[Entry], pod: Mapping[str, Any]) -> tuple[Entry, ...]:
@@ -283,7 +270,7 @@ def _compute_entries(
     heartbeat_ports = sidecar_ports(pod)
     return "registered", create_entries(
         config,
-        ip=_choose_pod_address(ips, config, primary_only=bool(heartbeat_ports)),
+        ip=choose_pod_address(ips, config, primary_only=bool(heartbeat_ports)),
         cluster=cluster_from_zone(zone),
         pod=metadata["name"],
         node=node_name(pod),
@@ -293,195 +280,3 @@ def _compute_entries(
         heartbeat_ports=heartbeat_ports,
         probed=lambda port: has_readiness_probe(pod, port),
     )
-
-
-def _create_exclusion_entries(
-    pod: Mapping[str, Any], zone: str, default_namespace: str, ips: tuple[str, ...], message: str
-) -> tuple[Entry, ...]:
-    """Create entries that keep a pod out of all services even if its sidecar or SDK client registers it.
-
-    If the pod has a sidecar, the entries mirror the sidecar's registration. Otherwise, they are based on the
-    annotations, and are created only for a debug copy or a pod whose ``register`` annotation was turned off
-    after creation.
-    """
-    metadata = pod["metadata"]
-    if not ips:
-        return ()
-    variables = _read_sidecar_environment(pod)
-    if variables is None:
-        given, labels = metadata.get("annotations") or {}, metadata.get("labels") or {}
-        switched_off = (
-            pod_annotations.REGISTER in given and labels.get(pod_annotations.MANAGED_LABEL) == "true"
-        )
-        if message != REASON_DEBUG_COPY and not switched_off:
-            return ()
-        config = pod_annotations.parse_annotations(
-            _with_annotations(pod, {**given, pod_annotations.REGISTER: "true"}), default_namespace
-        )
-        if isinstance(config, list):
-            return ()
-        service, namespace, group, cluster = config.service, config.namespace, config.group, config.cluster
-        ports = {port.number for port in config.ports}
-    else:
-        service = variables.get("ROLLBOOK_SERVICE", "")
-        namespace = variables.get("ROLLBOOK_NAMESPACE") or default_namespace
-        group = variables.get("ROLLBOOK_GROUP") or identifiers.DEFAULT_GROUP
-        cluster = variables.get("ROLLBOOK_CLUSTER", "")
-        ports = set(sidecar_ports(pod))
-    entries = [
-        Entry(
-            service=service,
-            ip=ips[0],
-            port=port,
-            namespace=namespace,
-            group=group,
-            cluster=cluster or cluster_from_zone(zone),
-            enabled=False,
-            metadata={NOT_LISTED_KEY: message},
-            instance_id=f"{service}:{port}:{metadata['name']}"[: identifiers.MAX_ID_LENGTH],
-            owner=metadata["uid"],
-            kubernetes=metadata["namespace"],
-            ready=False,
-            beats_required=True,
-        )
-        for port in sorted(ports)
-    ]
-    try:
-        return tuple(check_entry(entry) for entry in entries)
-    except Problem:
-        return ()  # no exclusion is needed, because the sidecar's registration is just as invalid
-
-
-def _read_sidecar_environment(pod: Mapping[str, Any]) -> dict[str, str] | None:
-    for container in (pod.get("spec") or {}).get("initContainers") or []:
-        if container.get("name") == SIDECAR_CONTAINER:
-            return {item["name"]: item.get("value") or "" for item in container.get("env") or []}
-    return None
-
-
-def sidecar_ports(pod: Mapping[str, Any]) -> frozenset[int]:
-    """Return the ports for which the pod's sidecar sends heartbeats."""
-    variables = _read_sidecar_environment(pod) or {}
-    if not variables.get("ROLLBOOK_SERVICE"):
-        return frozenset()
-    return frozenset(int(n) for n in re.findall(r"(?:^|[,=])\s*(\d+)", variables.get("ROLLBOOK_PORTS", "")))
-
-
-def cluster_from_zone(zone: str) -> str:
-    """Convert a zone name to a valid instance cluster name by replacing unsupported characters."""
-    return (
-        re.sub(r"[^0-9A-Za-z-]", "-", zone)[: identifiers.MAX_CLUSTER_LENGTH] or identifiers.DEFAULT_CLUSTER
-    )
-
-
-def create_entries(
-    config: PodConfig,
-    *,
-    ip: str,
-    cluster: str,
-    pod: str,
-    node: str,
-    owner: str,
-    ready: bool,
-    heartbeat_ports: frozenset[int],
-    probed: Callable[[int], bool],
-    kubernetes_namespace: str = "",
-) -> tuple[Entry, ...]:
-    """Create one entry for each port.
-
-    Args:
-        cluster: Instance cluster to use if the annotations do not specify one.
-        probed: Returns whether a port has a readiness probe.
-
-    Raises:
-        InvalidAnnotationsError: The annotations are valid individually, but not in combination.
-    """
-    result = []
-    for port in config.ports:
-        instance_id = config.instance_id.format(
-            service=config.service,
-            port=port.number,
-            pod=pod,
-            host=pod,
-            node=node,
-            namespace=config.namespace,
-        )
-        entry = Entry(
-            service=config.service,
-            ip=ip,
-            port=port.number,
-            namespace=config.namespace,
-            group=config.group,
-            cluster=config.cluster or cluster,
-            weight=config.weight,
-            metadata={**config.metadata, **({PORT_NAME_KEY: port.name} if port.name else {})},
-            instance_id=instance_id[: identifiers.MAX_ID_LENGTH],  # only a label, so truncating is safe
-            owner=owner,
-            kubernetes=f"{kubernetes_namespace}/{node}",
-            ready=ready,
-            probed=probed(port.number),
-            beats_required=port.number in heartbeat_ports,
-        )
-        try:
-            result.append(check_entry(entry))
-        except Problem as problem:
-            raise InvalidAnnotationsError(_to_annotation_problem(problem, entry)) from None
-    return tuple(result)
-
-
-def has_readiness_probe(pod: Mapping[str, Any], port: int) -> bool:
-    """Return whether the container that declares this port has a readiness probe.
-
-    If no container declares the port, a readiness probe on any container is sufficient.
-    """
-    containers = (pod.get("spec") or {}).get("containers") or []
-    declaring = [c for c in containers if any(p.get("containerPort") == port for p in c.get("ports") or [])]
-    return any(c.get("readinessProbe") for c in declaring or containers)
-
-
-def _choose_pod_address(ips: tuple[str, ...], config: PodConfig, *, primary_only: bool) -> str:
-    """Choose the address to register: one in a preferred network, or by default the first IPv4 address.
-
-    ``primary_only`` is set for pods with a sidecar, because the sidecar always registers the primary address.
-    """
-    candidates = [(ip, ipaddress.ip_address(ip)) for ip in (ips[:1] if primary_only else ips)]
-    for network in config.preferred_networks:
-        for ip, address in candidates:
-            if address in network:
-                return ip
-    if config.preferred_networks:
-        value = ",".join(str(network) for network in config.preferred_networks)
-        which = (
-            "the pod's primary address, which its sidecar registers"
-            if primary_only
-            else "one of the pod's addresses"
-        )
-        accepted = f"a list of networks that includes {which} ({', '.join(ip for ip, _ in candidates)})"
-        raise InvalidAnnotationsError(AnnotationProblem(pod_annotations.PREFERRED_NETWORKS, value, accepted))
-    return next((ip for ip, address in candidates if address.version == 4), candidates[0][0])  # noqa: PLR2004
-
-
-def _to_annotation_problem(problem: Problem, entry: Entry) -> AnnotationProblem:
-    """Attribute an entry's validation error to the annotation that supplied the invalid field."""
-    by_field = {
-        "service": pod_annotations.SERVICE,
-        "instance_id": pod_annotations.INSTANCE_ID,
-        "cluster": pod_annotations.CLUSTER,
-        "port": pod_annotations.PORT,
-        "weight": pod_annotations.WEIGHT,
-        "namespace": pod_annotations.NAMESPACE,
-        "group": pod_annotations.GROUP,
-    }
-    annotation = by_field.get(problem.field, f"{pod_annotations.METADATA_PREFIX}*")
-    return AnnotationProblem(annotation, _describe_field_value(entry, problem.field), problem.accepted)
-
-
-def _describe_field_value(entry: Entry, field: str) -> str:
-    """Return the value to show for an invalid field. Oversized metadata is described by its size."""
-    if field.startswith("metadata."):
-        return entry.metadata.get(field.removeprefix("metadata."), "")
-    if field != "metadata":
-        return str(getattr(entry, field, ""))
-    if len(entry.metadata) > limits.MAX_METADATA_PAIRS:
-        return f"{len(entry.metadata)} pairs"
-    return f"{sum(len(key.encode()) + len(value.encode()) for key, value in entry.metadata.items())} bytes"

@@ -14,12 +14,8 @@ from rollbook.model.configs import (
     make_config_key,
 )
 from rollbook.model.identifiers import DEFAULT_GROUP
-from rollbook_sidecar.api.service_lookups import (
-    check_query_parameters,
-    etag_matches,
-    format_age_headers,
-    parse_poll_timeout,
-)
+from rollbook_sidecar.api.query_parameters import check_query_parameters, parse_poll_timeout
+from rollbook_sidecar.api.service_lookups import etag_matches, format_age_headers
 from rollbook_sidecar.transport.http_responses import SidecarResponse, await_response, respond_with_problem
 
 if TYPE_CHECKING:

@@ -11,10 +11,8 @@ makes up an empty list, which would look like a service without instances.
 
 from __future__ import annotations
 
-import contextlib
-import math
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import parse_qsl, unquote
 
 import msgspec
@@ -23,22 +21,21 @@ from rollbook import __version__
 from rollbook.errors import (
     Problem,
     bad_value,
-    missing_value,
     problem_from_validation,
-    unknown_query_parameter,
 )
-from rollbook.filters import NO_FILTER, InstanceFilter, parse_cluster_names
+from rollbook.filters import NO_FILTER
 from rollbook.model import ServicePage, identifiers
-from rollbook.model.balancing_settings import MAX_SLOW_START_SECONDS, Balancing, check_balancing
-from rollbook.model.identifiers import DEFAULT_GROUP, InstanceKey
-from rollbook.selector import parse_selector
-from rollbook_common.settings.parsing import (
-    ACCEPTED_BOOLEAN,
-    ACCEPTED_DURATION,
-    parse_boolean,
-    parse_duration,
-    parse_integer,
-    parse_number,
+from rollbook.model.identifiers import InstanceKey
+from rollbook_sidecar.api.query_parameters import (
+    DEFAULT_SERVICES_PER_PAGE,
+    MAX_SERVICES_PER_PAGE,
+    ListQuery,
+    PickQuery,
+    check_query_parameters,
+    parse_list_query,
+    parse_page_parameter,
+    parse_pick_query,
+    parse_query_service,
 )
 from rollbook_sidecar.transport.http_responses import (
     JSON_HEADER,
@@ -52,51 +49,17 @@ from rollbook_sidecar.transport.http_responses import (
 from rollbook_sidecar.transport.http_server import MAX_BODY_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
-    from rollbook.model.identifiers import ServiceKey
     from rollbook_sidecar.discovery.cache import CachedService, ServiceCache
     from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
     from rollbook_sidecar.lifecycle.registration import Registrar
     from rollbook_sidecar.metrics import SidecarMetrics
     from rollbook_sidecar.transport.http_responses import PendingResponse
 
-N = TypeVar("N", bool, int, float)
-
-DEFAULT_SERVICES_PER_PAGE: Final = 100
-MAX_SERVICES_PER_PAGE: Final = 1000
-
 MAX_CACHED_URLS: Final = 4096
 
 MAX_REPORTED_SECONDS: Final = 24 * 3600.0
-
-MAX_POLL_TIMEOUT: Final = 60.0
-_ACCEPTED_POLL_TIMEOUT: Final = f"{ACCEPTED_DURATION}, up to {MAX_POLL_TIMEOUT:g}s"
-_ACCEPTED_SLOW_START: Final = f"{ACCEPTED_DURATION}, up to {MAX_SLOW_START_SECONDS:g}s"
-
-_LIST_PARAMETERS: Final = ("namespace", "group", "cluster", "healthy", "selector", "wait", "revision")
-_PICK_PARAMETERS: Final = (
-    "strategy", "key", "prefer_zone", "slow_start", "cluster", "selector", "tried", "report",
-    "namespace", "group",
-)  # fmt: skip
-
-
-class ListQuery(NamedTuple):
-    """A parsed list request. For a long poll, ``revision`` is the revision that the client already has."""
-
-    service: ServiceKey
-    instance_filter: InstanceFilter
-    revision: str | None
-    wait: float
-
-
-class PickQuery(NamedTuple):
-    service: ServiceKey
-    balancing: Balancing
-    instance_filter: InstanceFilter
-    key: str
-    tried: frozenset[InstanceKey]
-    expects_report: bool
 
 
 class RequestReport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -252,7 +215,7 @@ class LookupApi:
         return response
 
     def _accept_report(self, name: str, pairs: list[tuple[str, str]], body: bytes) -> SidecarResponse:
-        service = _parse_query_service(name, check_query_parameters(pairs, ("namespace", "group")))
+        service = parse_query_service(name, check_query_parameters(pairs, ("namespace", "group")))
         report = _decode_report(body)
         cached = self._cache.get_cached_service(service)
         if cached is None:
@@ -266,8 +229,8 @@ class LookupApi:
         query = check_query_parameters(pairs, ("namespace", "group", "page", "size"))
         namespace = identifiers.check_namespace(query["namespace"])
         group = identifiers.check_group(query["group"]) if "group" in query else None
-        page = _parse_page_parameter(query, "page", default=1, maximum=1_000_000)
-        size = _parse_page_parameter(
+        page = parse_page_parameter(query, "page", default=1, maximum=1_000_000)
+        size = parse_page_parameter(
             query, "size", default=DEFAULT_SERVICES_PER_PAGE, maximum=MAX_SERVICES_PER_PAGE
         )
         found = [
@@ -325,98 +288,3 @@ def etag_matches(if_none_match: str, revision: str) -> bool:
     wanted = f'"{revision}"'
     tags = (tag.strip().removeprefix("W/") for tag in if_none_match.split(","))
     return any(tag in {"*", wanted} for tag in tags)
-
-
-def parse_list_query(name: str, parameters: Iterable[tuple[str, str]]) -> ListQuery:
-    query = check_query_parameters(parameters, _LIST_PARAMETERS)
-    wait = parse_poll_timeout(query)
-    if "wait" in query and "revision" not in query:
-        raise missing_value("revision", "the revision from a previous response when wait is set")
-    return ListQuery(
-        service=_parse_query_service(name, query),
-        instance_filter=InstanceFilter(
-            parse_cluster_names(query["cluster"]) if "cluster" in query else None,
-            _parse_parameter(query, "healthy", parse_boolean, ACCEPTED_BOOLEAN),
-            parse_selector(query.get("selector", "")),
-        ),
-        revision=query.get("revision") if wait else None,
-        wait=wait,
-    )
-
-
-def parse_pick_query(name: str, parameters: Iterable[tuple[str, str]]) -> PickQuery:
-    query = check_query_parameters(parameters, _PICK_PARAMETERS)
-    return PickQuery(
-        service=_parse_query_service(name, query),
-        balancing=check_balancing(
-            Balancing(
-                strategy=query.get("strategy"),
-                prefer_zone=_parse_parameter(query, "prefer_zone", parse_number, "a number between 0 and 1"),
-                slow_start=_parse_parameter(
-                    query,
-                    "slow_start",
-                    parse_duration,
-                    _ACCEPTED_SLOW_START,
-                    maximum=MAX_SLOW_START_SECONDS,
-                ),
-            )
-        ),
-        instance_filter=InstanceFilter(
-            parse_cluster_names(query["cluster"]) if "cluster" in query else None,
-            selector=parse_selector(query.get("selector", "")),
-        ),
-        key=query.get("key", ""),
-        tried=frozenset(InstanceKey(key) for key in query.get("tried", "").split(",") if key),
-        expects_report=_parse_parameter(query, "report", parse_boolean, ACCEPTED_BOOLEAN) or False,
-    )
-
-
-def check_query_parameters(
-    parameters: Iterable[tuple[str, str]], accepted: tuple[str, ...]
-) -> dict[str, str]:
-    found: dict[str, str] = {}
-    for name, value in parameters:
-        if name not in accepted:
-            raise unknown_query_parameter(name, accepted)
-        if name in found:
-            raise bad_value(name, [found[name], value], "a single value")
-        found[name] = value
-    return found
-
-
-def _parse_query_service(name: str, query: dict[str, str]) -> ServiceKey:
-    return identifiers.make_service_key(
-        name, namespace=query["namespace"], group=query.get("group", DEFAULT_GROUP)
-    )
-
-
-def parse_poll_timeout(query: dict[str, str]) -> float:
-    return (
-        _parse_parameter(query, "wait", parse_duration, _ACCEPTED_POLL_TIMEOUT, maximum=MAX_POLL_TIMEOUT)
-        or 0.0
-    )
-
-
-def _parse_page_parameter(query: dict[str, str], name: str, *, default: int, maximum: int) -> int:
-    accepted = f"an integer between 1 and {maximum}"
-    number = _parse_parameter(query, name, parse_integer, accepted, minimum=1, maximum=maximum)
-    return default if number is None else number
-
-
-def _parse_parameter(
-    query: dict[str, str],
-    name: str,
-    parse: Callable[[str], N],
-    accepted: str,
-    *,
-    minimum: float = -math.inf,
-    maximum: float = math.inf,
-) -> N | None:
-    text = query.get(name)
-    if text is None:
-        return None
-    with contextlib.suppress(ValueError):
-        value = parse(text)
-        if minimum <= value <= maximum:
-            return value
-    raise bad_value(name, text, accepted)

@@ -1,4 +1,6 @@
-"""Replaces a set of files atomically, so that readers see either all the old files or all the new ones.
+"""Writes the application's files atomically, without overwriting files that the sidecar has never managed.
+
+Readers see either all the old files or all the new ones.
 
 Each update is written to a new subdirectory, called a generation, and then activated by renaming a symlink.
 The names and the order of operations are those of a ConfigMap volume, because file watchers depend on them.

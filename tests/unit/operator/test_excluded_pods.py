@@ -6,13 +6,8 @@ import pytest
 
 from rollbook.events import Confirmed
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
-from rollbook_operator.core.desired_state import (
-    REASON_DEBUG_COPY,
-    REASON_NO_SERVICE,
-    REASON_NOT_REQUESTED,
-    PodState,
-    compute_desired_state,
-)
+from rollbook_operator.core.desired_state import PodState, compute_desired_state
+from rollbook_operator.core.excluded_pods import REASON_DEBUG_COPY, REASON_NO_SERVICE, REASON_NOT_REQUESTED
 
 REGISTER, SERVICE, WEIGHT = "rollbook.io/register", "rollbook.io/service", "rollbook.io/weight"
 REQUESTED = {REGISTER: "true", SERVICE: "orders", "rollbook.io/port": "http=8080,grpc=9090"}

@@ -1,1 +1,1 @@
-"""The specs and status conditions of custom resources. These modules perform no I/O."""
+"""The specs, ownership and status conditions of custom resources. These modules perform no I/O."""

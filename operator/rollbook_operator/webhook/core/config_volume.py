@@ -8,7 +8,6 @@ application sees nothing that a ConfigMap volume would not contain.
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook_common.configs.mount_options import parse_config_files, parse_reload_target
@@ -16,7 +15,13 @@ from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.quantities import parse_quantity
 from rollbook_operator.webhook.core import nested_mounts
-from rollbook_operator.webhook.core.sidecar_resources import MEBI
+from rollbook_operator.webhook.core.sidecar_resources import (
+    DEFAULT_MEMORY_LIMIT_MIB,
+    FILES_WITHIN_MEMORY_LIMIT,
+    MEBI,
+    MEMORY_PER_FILE_MIB,
+    XDS_MEMORY_MIB,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -43,16 +48,6 @@ MAX_STARTUP_SECONDS: Final = 86_400
 The limit is high because restarting the sidecar would not help, and the kubelet's restart backoff would delay
 the pod further.
 """
-
-FILES_WITHIN_MEMORY_LIMIT: Final = 12
-"""The number of files of the maximum size that fit in the sidecar's default memory limit."""
-
-MEMORY_PER_FILE_MIB: Final = 10
-"""Covers a file's old and new content in the sidecar and on the volume, and its copy in the cache."""
-
-XDS_MEMORY_MIB: Final = 8
-
-DEFAULT_MEMORY_LIMIT_MIB: Final = 256
 
 MIN_SPARE_VERSIONS: Final = 8
 """How many replaced files an application can always keep open, in addition to one version of every file."""
@@ -97,18 +92,6 @@ def make_config_volume(name: str, config: PodConfig, resources: Mapping[str, Any
 
 def make_memory_volume(name: str, size_mib: int = 1) -> dict[str, Any]:
     return {"name": name, "emptyDir": {"medium": "Memory", "sizeLimit": f"{size_mib}Mi"}}
-
-
-def raise_memory_limit(resources: Mapping[str, Any], config: PodConfig) -> Mapping[str, Any]:
-    """Raise the sidecar's memory limit for xDS and for many mounted files, which are never evicted."""
-    limits = resources.get("limits") or {}
-    limit = parse_quantity(limits.get("memory"))
-    extra_files = max(len(config.configs) - FILES_WITHIN_MEMORY_LIMIT, 0)
-    extra = extra_files * MEMORY_PER_FILE_MIB + config.xds * XDS_MEMORY_MIB
-    if not limit or not extra:
-        return resources
-    memory = f"{math.ceil(limit / MEBI) + extra}Mi"
-    return {**resources, "limits": {**limits, "memory": memory}}
 
 
 def find_config_volume(sidecar: Mapping[str, Any]) -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import json
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_NAMESPACE
@@ -18,7 +18,6 @@ from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES, NamespaceRules
 from rollbook_common.kubernetes.pods import REGISTERED_CONDITION, declared_ports
 from rollbook_operator.core import pod_annotations
-from rollbook_operator.core.desired_state import InvalidAnnotationsError, create_entries
 from rollbook_operator.core.injection_obstacles import (
     DRAIN_SECRET_VARIABLE,
     InjectionObstacle,
@@ -26,13 +25,25 @@ from rollbook_operator.core.injection_obstacles import (
     find_sidecar,
     read_drain_secret,
 )
+from rollbook_operator.core.pod_entries import InvalidAnnotationsError, create_entries
 from rollbook_operator.webhook.core import config_volume, xds_bootstrap
+from rollbook_operator.webhook.core.drain_hooks import (
+    DEFAULT_GRACE_PERIOD,
+    HOOKS_PORT,
+    TerminationTimes,
+    compute_termination_times,
+    make_drain_hook,
+)
+from rollbook_operator.webhook.core.security_context import (
+    make_security_context,
+)
 from rollbook_operator.webhook.core.sidecar_resources import (
     UNKNOWN_POLICIES,
     NoResourcesLeftError,
     ResourcePolicies,
     fit_sidecar_resources,
     merge_resources,
+    raise_memory_limit,
 )
 
 if TYPE_CHECKING:
@@ -45,8 +56,6 @@ CONFIGS_OFF: Final = "configurations are disabled (set configs.enabled in the Ro
 
 MAX_ANNOTATION_BYTES: Final = 256 * 1024  # Kubernetes limit on the total size of an object's annotations
 
-OPENSHIFT_ANNOTATION: Final = "openshift.io/scc"  # names the pod's security context constraints
-
 TOKEN_VOLUME: Final = "rollbook-token"  # noqa: S105  # a volume name, not a secret
 TOKEN_DIR: Final = "/var/run/secrets/rollbook"  # noqa: S105  # a path, not a secret
 TOKEN_LIFETIME: Final = 3600
@@ -57,16 +66,6 @@ An ``emptyDir`` volume would work too, but by default ``kubectl drain`` refuses 
 """
 
 LOOKUP_PORT: Final = 8849
-HOOKS_PORT: Final = 8850
-DRAIN_HEADER: Final = "X-Rollbook-Drain"
-SIDECAR_USER_ID: Final = 65532
-
-DEFAULT_GRACE_PERIOD: Final = 30.0  # the Kubernetes default
-
-# Default drain timeout and linger time. Each is also capped at one third of the pod's grace period.
-MAX_DRAIN_TIMEOUT: Final = 10.0
-MAX_LINGER: Final = 2.0
-
 PatchOperation = dict[str, Any]
 
 
@@ -216,26 +215,6 @@ def find_combined_problems(config: PodConfig) -> list[AnnotationProblem]:
     return []
 
 
-class TerminationTimes(NamedTuple):
-    """The durations that govern pod termination, in seconds.
-
-    Attributes:
-        grace: The pod's termination grace period.
-        drain: How long the drain hook waits for subscribers to acknowledge the change.
-        linger: How long the hook then waits for late requests.
-    """
-
-    grace: float
-    drain: float
-    linger: float
-
-
-def compute_termination_times(config: PodConfig, grace: float) -> TerminationTimes:
-    drain = min(MAX_DRAIN_TIMEOUT, grace / 3) if config.drain_timeout is None else config.drain_timeout
-    linger = min(MAX_LINGER, grace / 3) if config.linger is None else config.linger
-    return TerminationTimes(grace, drain, linger)
-
-
 def make_sidecar_container(
     config: PodConfig,
     settings: InjectedSidecarSettings,
@@ -255,34 +234,6 @@ def make_sidecar_container(
         "startupProbe": probe,
         "lifecycle": {"preStop": make_drain_hook("/drain/self", drain_secret)},
     }
-
-
-def make_security_context(metadata: Mapping[str, Any], spec: Mapping[str, Any]) -> dict[str, Any]:
-    """Build a security context that satisfies the ``restricted`` Pod Security Standard.
-
-    The sidecar reuses another container's user ID if one is set, because a namespace may allow only a certain
-    range of IDs, as in OpenShift.
-    """
-    result: dict[str, Any] = {
-        "runAsNonRoot": True,
-        "readOnlyRootFilesystem": True,
-        "allowPrivilegeEscalation": False,
-        "capabilities": {"drop": ["ALL"]},
-    }
-    containers = [*(spec.get("containers") or []), *(spec.get("initContainers") or [])]
-    contexts = [container.get("securityContext") or {} for container in containers]
-    seccomp = {"type": "RuntimeDefault"}
-    # Some OpenShift security context constraints do not allow a seccomp profile to be specified.
-    if OPENSHIFT_ANNOTATION not in (metadata.get("annotations") or {}) or any(
-        context.get("seccompProfile") == seccomp for context in contexts
-    ):
-        result["seccompProfile"] = seccomp
-    if (spec.get("securityContext") or {}).get("runAsUser"):
-        return result  # the sidecar inherits the pod's user
-    own = next((context for context in contexts if context.get("runAsUser")), None)
-    if own is None:
-        return result | {"runAsUser": SIDECAR_USER_ID, "runAsGroup": SIDECAR_USER_ID}
-    return result | {key: own[key] for key in ("runAsUser", "runAsGroup") if own.get(key) is not None}
 
 
 def make_sidecar_environment(
@@ -346,16 +297,6 @@ def make_sidecar_environment(
         {"name": f"ROLLBOOK_{name}", "value": text.replace("$", "$$")} for name, text in texts.items() if text
     ]
     return env
-
-
-def make_drain_hook(path: str, drain_secret: str) -> dict[str, Any]:
-    return {
-        "httpGet": {
-            "path": path,
-            "port": HOOKS_PORT,
-            "httpHeaders": [{"name": DRAIN_HEADER, "value": drain_secret}],
-        }
-    }
 
 
 def _create_sidecar_patch(
@@ -423,7 +364,7 @@ def _create_container_patch(
     made["securityContext"] = make_security_context(metadata, spec)
     if xds_port:
         made["env"].append({"name": xds_bootstrap.PORT_VARIABLE, "value": str(xds_port)})
-    defaults = config_volume.raise_memory_limit(settings.resources, config)
+    defaults = raise_memory_limit(settings.resources, config)
     if resources := fit_sidecar_resources(
         spec, merge_resources(defaults, config.sidecar_resources), policies
     ):

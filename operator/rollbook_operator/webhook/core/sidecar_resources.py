@@ -10,6 +10,7 @@ Throughout the module, ``section`` is either ``requests`` or ``limits``.
 from __future__ import annotations
 
 import dataclasses
+import math
 from decimal import ROUND_CEILING, ROUND_FLOOR, Decimal
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -17,6 +18,8 @@ from rollbook_operator.core.quantities import parse_quantity, requests_within_li
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
+
+    from rollbook_operator.core.pod_annotations import PodConfig
 
 ResourceRequirements = dict[str, dict[str, Any]]
 
@@ -37,6 +40,16 @@ MIN_LIMIT: Final = {"cpu": Decimal("0.1"), "memory": 48 * MEBI}
 
 With less, the sidecar is OOM-killed or starts too slowly to pass its startup probe.
 """
+
+FILES_WITHIN_MEMORY_LIMIT: Final = 12
+"""The number of files of the maximum size that fit in the sidecar's default memory limit."""
+
+MEMORY_PER_FILE_MIB: Final = 10
+"""Covers a file's old and new content in the sidecar and on the volume, and its copy in the cache."""
+
+XDS_MEMORY_MIB: Final = 8
+
+DEFAULT_MEMORY_LIMIT_MIB: Final = 256
 
 
 def merge_resources(
@@ -339,3 +352,15 @@ def _format_quantity(name: str, value: Decimal) -> str:
     if name == "cpu":
         return f"{int(value * 1000)}m"
     return f"{int(value / MEBI)}Mi" if value and value % MEBI == 0 else str(int(value))
+
+
+def raise_memory_limit(resources: Mapping[str, Any], config: PodConfig) -> Mapping[str, Any]:
+    """Raise the sidecar's memory limit for xDS and for many mounted files, which are never evicted."""
+    limits = resources.get("limits") or {}
+    limit = parse_quantity(limits.get("memory"))
+    extra_files = max(len(config.configs) - FILES_WITHIN_MEMORY_LIMIT, 0)
+    extra = extra_files * MEMORY_PER_FILE_MIB + config.xds * XDS_MEMORY_MIB
+    if not limit or not extra:
+        return resources
+    memory = f"{math.ceil(limit / MEBI) + extra}Mi"
+    return {**resources, "limits": {**limits, "memory": memory}}

@@ -1,4 +1,4 @@
-"""Pure logic that decides what the application's files should contain and whether it can start.
+"""Decides what the files contain, and whether the application can start, if configurations are unavailable.
 
 A file changes only when the registry sends new content. It is left untouched if the registry is unreachable
 or denies access. It is even kept if its configuration is deleted, because the application would need it after

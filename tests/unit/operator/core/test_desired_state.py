@@ -3,14 +3,8 @@
 import pytest
 
 from rollbook.model import Entry
-from rollbook_operator.core.desired_state import (
-    PodState,
-    cluster_from_zone,
-    compute_desired_state,
-    diff_entries,
-    has_readiness_probe,
-    sidecar_ports,
-)
+from rollbook_operator.core.desired_state import PodState, compute_desired_state, diff_entries
+from rollbook_operator.core.pod_entries import cluster_from_zone, has_readiness_probe, sidecar_ports
 
 
 def sidecar(ports="8080", service="orders"):

@@ -30,8 +30,7 @@ from rollbook_operator.core.service_registrations import (
     format_selector,
     matches_selector,
 )
-from rollbook_operator.custom_resources import record_sync
-from rollbook_operator.custom_resources.core import conditions, specs
+from rollbook_operator.custom_resources.core import conditions, record_ownership, specs
 from rollbook_operator.custom_resources.record_sync import RecordReconciler
 from rollbook_operator.registry_client import RegistryRecords
 
@@ -288,8 +287,8 @@ def test_refused_pod_counts_as_invalid(web):
 def test_oldest_resource_gets_a_claimed_record():
     new, old = external("new", weight=2), external("old", weight=1)
     new["metadata"]["creationTimestamp"] = "2027-01-01T00:00:00Z"
-    found = record_sync.resolve_claims(
-        [new, external("other", port=1), old], record_sync.claim_external_instance
+    found = record_ownership.resolve_claims(
+        [new, external("other", port=1), old], record_ownership.claim_external_instance
     )
     assert [d.entry.metadata[RESOURCE_METADATA_KEY] for d in found.desired.values()] == [
         "shop/old",
@@ -298,7 +297,7 @@ def test_oldest_resource_gets_a_claimed_record():
     assert found.conflicts == {ResourceName("shop", "new"): old}
     broken = {**external("broken"), "spec": {"service": "db"}}
     assert (
-        record_sync.resolve_claims([broken], record_sync.claim_external_instance)
+        record_ownership.resolve_claims([broken], record_ownership.claim_external_instance)
         .invalid[ResourceName("shop", "broken")]
         .code
         == "bad_value"
@@ -307,13 +306,13 @@ def test_oldest_resource_gets_a_claimed_record():
 
 def test_resource_namespace_comes_from_the_rules():
     scopes = NamespaceRules.parse_rules(["shop=retail/*"], "x")
-    found = record_sync.resolve_claims(
+    found = record_ownership.resolve_claims(
         [external(), external("b", namespace="test")],
-        record_sync.claim_external_instance,
+        record_ownership.claim_external_instance,
         namespace_rules=scopes,
     )
     assert [ref.namespace for ref in found.desired] == ["retail", "test"]
-    found = record_sync.resolve_claims(
+    found = record_ownership.resolve_claims(
         [resource(service="db")], specs.parse_service_policy, namespace_rules=scopes
     )
     assert [key.namespace for key in found.desired] == ["retail"]

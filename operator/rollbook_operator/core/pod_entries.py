@@ -1,0 +1,164 @@
+"""Builds a pod's entries, choosing their address, instance cluster and instance ID."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from typing import TYPE_CHECKING, Any
+
+from rollbook.errors import Problem
+from rollbook.model import Entry, check_entry, identifiers, limits
+from rollbook.model.identifiers import PORT_NAME_KEY
+from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
+from rollbook_operator.core import pod_annotations
+from rollbook_operator.core.pod_annotations import AnnotationProblem, PodConfig
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+
+class InvalidAnnotationsError(Exception):
+    """The pod's annotations do not describe a valid registration."""
+
+    def __init__(self, *problems: AnnotationProblem) -> None:
+        super().__init__()
+        self.problems = problems
+
+
+def with_annotations(pod: Mapping[str, Any], given: Mapping[str, str]) -> dict[str, Any]:
+    return {**pod, "metadata": {**pod["metadata"], "annotations": given}}
+
+
+def read_sidecar_environment(pod: Mapping[str, Any]) -> dict[str, str] | None:
+    for container in (pod.get("spec") or {}).get("initContainers") or []:
+        if container.get("name") == SIDECAR_CONTAINER:
+            return {item["name"]: item.get("value") or "" for item in container.get("env") or []}
+    return None
+
+
+def sidecar_ports(pod: Mapping[str, Any]) -> frozenset[int]:
+    """Return the ports for which the pod's sidecar sends heartbeats."""
+    variables = read_sidecar_environment(pod) or {}
+    if not variables.get("ROLLBOOK_SERVICE"):
+        return frozenset()
+    return frozenset(int(n) for n in re.findall(r"(?:^|[,=])\s*(\d+)", variables.get("ROLLBOOK_PORTS", "")))
+
+
+def cluster_from_zone(zone: str) -> str:
+    """Convert a zone name to a valid instance cluster name by replacing unsupported characters."""
+    return (
+        re.sub(r"[^0-9A-Za-z-]", "-", zone)[: identifiers.MAX_CLUSTER_LENGTH] or identifiers.DEFAULT_CLUSTER
+    )
+
+
+def create_entries(
+    config: PodConfig,
+    *,
+    ip: str,
+    cluster: str,
+    pod: str,
+    node: str,
+    owner: str,
+    ready: bool,
+    heartbeat_ports: frozenset[int],
+    probed: Callable[[int], bool],
+    kubernetes_namespace: str = "",
+) -> tuple[Entry, ...]:
+    """Create one entry for each port.
+
+    Args:
+        cluster: Instance cluster to use if the annotations do not specify one.
+        probed: Returns whether a port has a readiness probe.
+
+    Raises:
+        InvalidAnnotationsError: The annotations are valid individually, but not in combination.
+    """
+    result = []
+    for port in config.ports:
+        instance_id = config.instance_id.format(
+            service=config.service,
+            port=port.number,
+            pod=pod,
+            host=pod,
+            node=node,
+            namespace=config.namespace,
+        )
+        entry = Entry(
+            service=config.service,
+            ip=ip,
+            port=port.number,
+            namespace=config.namespace,
+            group=config.group,
+            cluster=config.cluster or cluster,
+            weight=config.weight,
+            metadata={**config.metadata, **({PORT_NAME_KEY: port.name} if port.name else {})},
+            instance_id=instance_id[: identifiers.MAX_ID_LENGTH],  # only a label, so truncating is safe
+            owner=owner,
+            kubernetes=f"{kubernetes_namespace}/{node}",
+            ready=ready,
+            probed=probed(port.number),
+            beats_required=port.number in heartbeat_ports,
+        )
+        try:
+            result.append(check_entry(entry))
+        except Problem as problem:
+            raise InvalidAnnotationsError(_to_annotation_problem(problem, entry)) from None
+    return tuple(result)
+
+
+def has_readiness_probe(pod: Mapping[str, Any], port: int) -> bool:
+    """Return whether the container that declares this port has a readiness probe.
+
+    If no container declares the port, a readiness probe on any container is sufficient.
+    """
+    containers = (pod.get("spec") or {}).get("containers") or []
+    declaring = [c for c in containers if any(p.get("containerPort") == port for p in c.get("ports") or [])]
+    return any(c.get("readinessProbe") for c in declaring or containers)
+
+
+def choose_pod_address(ips: tuple[str, ...], config: PodConfig, *, primary_only: bool) -> str:
+    """Choose the address to register: one in a preferred network, or by default the first IPv4 address.
+
+    ``primary_only`` is set for pods with a sidecar, because the sidecar always registers the primary address.
+    """
+    candidates = [(ip, ipaddress.ip_address(ip)) for ip in (ips[:1] if primary_only else ips)]
+    for network in config.preferred_networks:
+        for ip, address in candidates:
+            if address in network:
+                return ip
+    if config.preferred_networks:
+        value = ",".join(str(network) for network in config.preferred_networks)
+        which = (
+            "the pod's primary address, which its sidecar registers"
+            if primary_only
+            else "one of the pod's addresses"
+        )
+        accepted = f"a list of networks that includes {which} ({', '.join(ip for ip, _ in candidates)})"
+        raise InvalidAnnotationsError(AnnotationProblem(pod_annotations.PREFERRED_NETWORKS, value, accepted))
+    return next((ip for ip, address in candidates if address.version == 4), candidates[0][0])  # noqa: PLR2004
+
+
+def _to_annotation_problem(problem: Problem, entry: Entry) -> AnnotationProblem:
+    """Attribute an entry's validation error to the annotation that supplied the invalid field."""
+    by_field = {
+        "service": pod_annotations.SERVICE,
+        "instance_id": pod_annotations.INSTANCE_ID,
+        "cluster": pod_annotations.CLUSTER,
+        "port": pod_annotations.PORT,
+        "weight": pod_annotations.WEIGHT,
+        "namespace": pod_annotations.NAMESPACE,
+        "group": pod_annotations.GROUP,
+    }
+    annotation = by_field.get(problem.field, f"{pod_annotations.METADATA_PREFIX}*")
+    return AnnotationProblem(annotation, _describe_field_value(entry, problem.field), problem.accepted)
+
+
+def _describe_field_value(entry: Entry, field: str) -> str:
+    """Return the value to show for an invalid field. Oversized metadata is described by its size."""
+    if field.startswith("metadata."):
+        return entry.metadata.get(field.removeprefix("metadata."), "")
+    if field != "metadata":
+        return str(getattr(entry, field, ""))
+    if len(entry.metadata) > limits.MAX_METADATA_PAIRS:
+        return f"{len(entry.metadata)} pairs"
+    return f"{sum(len(key.encode()) + len(value.encode()) for key, value in entry.metadata.items())} bytes"

@@ -1,0 +1,46 @@
+"""Builds the ``preStop`` hooks, and derives the drain timeout and linger time from the grace period."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from rollbook_operator.core.pod_annotations import PodConfig
+
+HOOKS_PORT: Final = 8850
+DRAIN_HEADER: Final = "X-Rollbook-Drain"
+DEFAULT_GRACE_PERIOD: Final = 30.0  # the Kubernetes default
+
+# Default drain timeout and linger time. Each is also capped at one third of the pod's grace period.
+MAX_DRAIN_TIMEOUT: Final = 10.0
+MAX_LINGER: Final = 2.0
+
+
+class TerminationTimes(NamedTuple):
+    """The durations that govern pod termination, in seconds.
+
+    Attributes:
+        grace: The pod's termination grace period.
+        drain: How long the drain hook waits for subscribers to acknowledge the change.
+        linger: How long the hook then waits for late requests.
+    """
+
+    grace: float
+    drain: float
+    linger: float
+
+
+def compute_termination_times(config: PodConfig, grace: float) -> TerminationTimes:
+    drain = min(MAX_DRAIN_TIMEOUT, grace / 3) if config.drain_timeout is None else config.drain_timeout
+    linger = min(MAX_LINGER, grace / 3) if config.linger is None else config.linger
+    return TerminationTimes(grace, drain, linger)
+
+
+def make_drain_hook(path: str, drain_secret: str) -> dict[str, Any]:
+    return {
+        "httpGet": {
+            "path": path,
+            "port": HOOKS_PORT,
+            "httpHeaders": [{"name": DRAIN_HEADER, "value": drain_secret}],
+        }
+    }
