@@ -14,7 +14,7 @@ from typing import Any
 import kopf
 import uvloop
 
-from rollbook_operator.pods.cluster_reader import MANAGED_SELECTOR
+from rollbook_operator.pods.pod_and_node_reader import MANAGED_SELECTOR
 
 
 async def main(kubeconfig: str, port: str) -> None:

@@ -51,7 +51,7 @@ from rollbook_registry.auth.core.nacos_token_extraction import extract_access_to
 from rollbook_registry.auth.password_verification import PasswordHasher
 from rollbook_registry.auth.role_management import RoleService
 from rollbook_registry.auth.users_and_logins import LoginService
-from rollbook_registry.configs.reads_and_watches import ConfigCenter
+from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.console.context import ConsoleContext
 from rollbook_registry.console.lazy_loading import CONSOLE_PATH_SEGMENTS, ConsoleEntrance
 from rollbook_registry.discovery.checks.checker import ActiveHealthChecker, UnverifiedInstanceChecker

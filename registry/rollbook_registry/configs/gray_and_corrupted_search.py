@@ -10,9 +10,9 @@ from rollbook_registry.runtime.pacing import paced, select_paced
 
 if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.configs.core.search import ConfigFilter
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
 
 
 async def search_gray_releases(

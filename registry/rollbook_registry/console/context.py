@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.role_management import RoleService
     from rollbook_registry.auth.users_and_logins import LoginService
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.replication.client_reports import ClientReport
     from rollbook_registry.replication.replicator import Replication
     from rollbook_registry.storage.core.interface import RecordStore

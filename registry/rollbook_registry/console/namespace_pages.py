@@ -23,7 +23,7 @@ from rollbook_registry.naming.record_kinds import Namespace
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.console.action_form import ActionPages
     from rollbook_registry.console.page_types import PageRequest
     from rollbook_registry.console.rendering import Renderer

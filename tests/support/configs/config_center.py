@@ -7,10 +7,10 @@ import time
 
 from rollbook.model.configs import make_config_key
 from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.configs.core.gray_releases import ANY_CLIENT
 from rollbook_registry.configs.core.listener import ConfigListener
 from rollbook_registry.configs.core.write_request import Author
-from rollbook_registry.configs.reads_and_watches import ConfigCenter
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess
 from rollbook_registry.storage.etcd.store import EtcdStore

@@ -4,7 +4,7 @@ import re
 
 from tests.support.programs.doc_examples import ROOT
 
-from rollbook_operator.configs.core import config_maps
+from rollbook_operator.configs.core import config_map_parser
 from rollbook_operator.core.pod_annotations import KNOWN_ANNOTATIONS, METADATA_PREFIX
 
 PAGE = (ROOT / "docs/reference/annotations.md").read_text()
@@ -20,4 +20,4 @@ def test_every_pod_annotation_is_documented():
 
 
 def test_every_config_map_annotation_is_documented():
-    assert documented_in("ConfigMap annotations") == list(config_maps.KNOWN_ANNOTATIONS)
+    assert documented_in("ConfigMap annotations") == list(config_map_parser.KNOWN_ANNOTATIONS)

@@ -33,9 +33,9 @@ from rollbook_cli.commands import main as rollbook
 from rollbook_common.api.responses import ExplainedInstance
 from rollbook_common.kubernetes.namespace_rules import NamespaceRules
 from rollbook_operator.cli import main as operator
-from rollbook_operator.configs.core.config_maps import parse_config_map
+from rollbook_operator.configs.core.config_map_parser import parse_config_map
 from rollbook_operator.core import pod_annotations
-from rollbook_operator.endpoint_slices.core.services import ExposedService, parse_service
+from rollbook_operator.endpoint_slices.core.service_annotations import ExposedService, parse_service
 from rollbook_operator.webhook.cli import main as webhook
 from rollbook_registry.app.cli import main as registry
 from rollbook_registry.app.settings import RegistrySettings

@@ -1,5 +1,5 @@
 # The API server validates resources against this schema. The operator parses them in
-# operator/rollbook_operator/resources/core/specs.py.
+# operator/rollbook_operator/custom_resources/core/specs.py.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

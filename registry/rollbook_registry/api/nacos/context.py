@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from rollbook.model.identifiers import LeaseId, ServiceKey
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.discovery.record_writer import RecordWriter
 
 

@@ -15,7 +15,7 @@ from rollbook.errors import Problem
 
 if TYPE_CHECKING:
     from rollbook_registry.api.sessions.core.config_subscriptions import ConfigRequest
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+    from rollbook_registry.configs.config_center import ConfigCenter
 
 log = structlog.get_logger("rollbook.session")
 

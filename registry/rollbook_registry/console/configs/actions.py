@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
     from rollbook_registry.console.action_form import ActionPages
     from rollbook_registry.console.api_calls import ApiCall
     from rollbook_registry.console.forms import FormValues

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.console.action_form import ActionPages
     from rollbook_registry.console.configs.imports import ConfigImport
     from rollbook_registry.console.page_types import PageRequest

@@ -47,8 +47,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from rollbook_common.configs.archive import ArchivedConfig, ConfigArchive
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
     from rollbook_registry.console.api_calls import ApiCaller
     from rollbook_registry.console.page_types import PageRequest
     from rollbook_registry.console.rendering import Renderer

@@ -18,9 +18,9 @@ from rollbook_registry.runtime.pacing import paced
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
 
 _EXCERPT_CONTEXT: Final = 60
 

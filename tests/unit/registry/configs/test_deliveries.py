@@ -27,7 +27,7 @@ from rollbook_registry.configs.core import delivery_status
 from rollbook_registry.configs.core.delivery_status import LATE_AFTER, Deliveries
 from rollbook_registry.configs.core.listener import FileStatus
 from rollbook_registry.configs.core.write_request import Author
-from rollbook_sidecar.configs.atomic_directory import ConfigDirectory
+from rollbook_sidecar.configs.file_writer import ConfigDirectory
 
 
 @pytest.fixture

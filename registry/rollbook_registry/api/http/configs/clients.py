@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.api.http.route_types import ParameterValues
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.listener_reports import ListeningReport
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
     from rollbook_registry.replication.replicator import Replication
 
 REPLICA_TIMEOUT: Final = 2.0

@@ -52,8 +52,8 @@ from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_
 
 if TYPE_CHECKING:
     from rollbook_registry.api.http.route_types import ParameterValues
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
 
 _NUMBER_PATTERN: Final = "[1-9][0-9]{0,14}"
 _NUMBER_SCHEMA: Final = {"type": "string", "pattern": f"^{_NUMBER_PATTERN}$"}

@@ -47,9 +47,9 @@ if TYPE_CHECKING:
 
     from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
 
 
 def make_config_info(key: ConfigKey, record: ConfigRecord) -> ConfigInfo:

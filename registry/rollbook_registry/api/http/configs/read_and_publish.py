@@ -84,8 +84,8 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.long_polls import LongPolls
     from rollbook_registry.api.http.route_types import ImmediateHandler, ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
 
 
 MAX_WRITES_BYTES: Final = 4 * MAX_CONFIG_BYTES

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.records.authorization import RecordAuthorizer
     from rollbook_registry.api.http.route_types import ParameterValues
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.discovery.record_writer import RecordWriter
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.storage.record_service import RecordService

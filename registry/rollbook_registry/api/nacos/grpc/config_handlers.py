@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
     from rollbook_registry.api.nacos.grpc.instance_handlers import RequestHandler
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+    from rollbook_registry.configs.config_center import ConfigCenter
 
 
 CANCEL_WATCH: Final = "CANCEL_WATCH"

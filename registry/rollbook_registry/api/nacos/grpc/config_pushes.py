@@ -25,9 +25,9 @@ from rollbook_registry.configs.core.listener import ConfigListener
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.configs.core.gray_releases import ConfigClient
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
 
 PUSH_TIMEOUT: Final = 10.0
 """Seconds to wait for an acknowledgment before dropping the subscription.

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+    from rollbook_registry.configs.config_center import ConfigCenter
 
 _CHANGE_TYPES: Final = {True: "ADD_CONFIG", False: "DELETE_CONFIG"}
 _KEY_SEPARATOR: Final = "+"

@@ -38,7 +38,7 @@ from rollbook_registry.api.nacos.grpc.shared_connections import (
     needs_own_connection,
 )
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role
-from rollbook_registry.configs.reads_and_watches import make_configs_disabled_error
+from rollbook_registry.configs.config_center import make_configs_disabled_error
 from rollbook_registry.runtime.metrics import StaticCounter
 from rollbook_registry.runtime.pacing import run_paced
 from rollbook_registry.transport.grpc.methods import GrpcMethods

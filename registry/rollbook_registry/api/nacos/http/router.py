@@ -50,7 +50,7 @@ from rollbook_registry.auth.core.identity import (
     Role,
 )
 from rollbook_registry.auth.core.nacos_token_extraction import extract_access_token, format_nacos_auth_error
-from rollbook_registry.configs.reads_and_watches import make_configs_disabled_error
+from rollbook_registry.configs.config_center import make_configs_disabled_error
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping

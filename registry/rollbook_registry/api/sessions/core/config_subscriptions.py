@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
     from rollbook_registry.api.sessions.core.transport import SessionTransport
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
     from rollbook_registry.discovery.subscriptions.list_frames import ListEncoding
 
 _NOT_ANSWERED: Final = "not answered"

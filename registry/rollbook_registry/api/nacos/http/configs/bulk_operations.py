@@ -51,8 +51,8 @@ if TYPE_CHECKING:
     from rollbook_common.configs.archive import ConfigArchive
     from rollbook_registry.api.nacos.http.configs.search import ConfigSearchHandlers
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
 
 MAX_CLONE_BYTES: Final = 4 * 1024 * 1024
 

@@ -21,7 +21,7 @@ from rollbook_registry.api.nacos.http.response_formats import TEXT
 if TYPE_CHECKING:
     from rollbook_registry.api.http.long_polls import LongPolls
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+    from rollbook_registry.configs.config_center import ConfigCenter
 
 
 def make_config_calls(

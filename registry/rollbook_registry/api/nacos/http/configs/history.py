@@ -31,9 +31,9 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import ConfigCatalog
     from rollbook_registry.configs.core.records import ConfigRecord, GrayRule
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
 
 _INSERTED: Final = "I"
 _UPDATED: Final = "U"

@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.long_polls import LongPolls
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.configs.core.gray_releases import ConfigClient
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
 
 LISTENED_CONFIGS: Final = "Listening-Configs"
 TIMEOUT_HEADER: Final = "Long-Pulling-Timeout"

@@ -27,11 +27,11 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.parameters import Parameters
     from rollbook_registry.api.nacos.http.response_formats import RequestContext, V1Codec
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.configs.core.gray_releases import ConfigClient
     from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.configs.core.write_request import Author, ConfigDetails
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
 
 MAX_PUBLISH_BYTES: Final = 3 * MAX_CONFIG_BYTES + 256 * 1024
 """Size limit for a publish form. Percent-encoding can triple the size of the content."""

@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
 
 MAX_PAGE_BYTES: Final = 16 * 1024 * 1024
 """Maximum total size of the configuration content on one page."""

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.configs.read_and_publish import ConfigHandlers
     from rollbook_registry.api.nacos.http.configs.search import ConfigSearchHandlers
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
 
 _V1_HASHES: Final = "lisentersGroupkeyStatus"
 

@@ -35,9 +35,9 @@ if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_common.configs.archive import ArchivedConfig
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.configs.core.search import ConfigFilter
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
 
 log = structlog.get_logger("rollbook.configs")
 

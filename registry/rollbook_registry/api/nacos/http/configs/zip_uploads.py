@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from rollbook_common.configs.archive import ConfigArchive, FileSource
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.reads_and_watches import ConfigCenter
+    from rollbook_registry.configs.config_center import ConfigCenter
 
 MAX_ARCHIVE_BYTES: Final = 32 * 1024 * 1024
 MAX_ARCHIVE_FILES: Final = 20_000
