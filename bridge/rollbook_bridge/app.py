@@ -18,8 +18,8 @@ from aiohttp import web
 from rollbook import Client, __version__
 from rollbook.errors import Problem, bad_value
 from rollbook_bridge.configs.sync import ConfigSync
-from rollbook_bridge.remote.server import RemoteServer
-from rollbook_bridge.same_registry import check_sides_differ
+from rollbook_bridge.remote.listings import RemoteServer
+from rollbook_bridge.remote_is_self_check import check_sides_differ
 from rollbook_bridge.services.sync import ServiceSync
 from rollbook_bridge.status import BridgeStatus, Planned
 from rollbook_common.files.text_files import read_token_file

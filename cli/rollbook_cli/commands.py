@@ -25,12 +25,12 @@ from rollbook_cli.configs.content import (
 )
 from rollbook_cli.configs.delete import delete_config
 from rollbook_cli.configs.detach import detach_configs
+from rollbook_cli.configs.get_and_list import list_configs
 from rollbook_cli.configs.gray import gray_commands
-from rollbook_cli.configs.listing import list_configs
-from rollbook_cli.configs.transfer import export_configs, import_configs
+from rollbook_cli.configs.import_export import export_configs, import_configs
 from rollbook_cli.configs.watch import watch_config
 from rollbook_cli.dev.command import run_dev
-from rollbook_cli.diagnose.diff import compare_with_kubernetes, list_drift
+from rollbook_cli.diagnose.diff_and_drift import compare_with_kubernetes, list_drift
 from rollbook_cli.diagnose.doctor import run_doctor
 from rollbook_cli.diagnose.top import show_top
 from rollbook_cli.login import context_commands, log_in, log_out
@@ -46,7 +46,7 @@ from rollbook_cli.services.overrides import (
     list_overrides,
     override_commands,
 )
-from rollbook_cli.services.registration import deregister_instance, register_instances
+from rollbook_cli.services.register_and_deregister import deregister_instance, register_instances
 from rollbook_cli.services.settings import settings_commands
 from rollbook_cli.services.wait import wait_for_instances
 from rollbook_cli.services.watch import watch_instances

@@ -17,8 +17,7 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
-from rollbook_bridge.configs.core.guards import SETTLE_TIME, WriteGuard
-from rollbook_bridge.configs.core.planner import (
+from rollbook_bridge.configs.core.copy_rules import (
     EXPORT,
     HANDOVER,
     IMPORT,
@@ -28,15 +27,16 @@ from rollbook_bridge.configs.core.planner import (
     is_mass_deletion,
     plan_config,
 )
-from rollbook_bridge.configs.sides import LocalConfigs, RemoteConfigs, make_stamp
+from rollbook_bridge.configs.core.write_delays import SETTLE_TIME, WriteGuard
+from rollbook_bridge.configs.read_write import LocalConfigs, RemoteConfigs, make_stamp
 from rollbook_bridge.status import Planned, Skipped
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Hashable
 
     from rollbook import Client
-    from rollbook_bridge.configs.core.planner import Version
-    from rollbook_bridge.remote.server import RemoteServer
+    from rollbook_bridge.configs.core.copy_rules import Version
+    from rollbook_bridge.remote.listings import RemoteServer
     from rollbook_bridge.settings import BridgeSettings
     from rollbook_bridge.status import BridgeStatus
 

@@ -16,11 +16,11 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
-from rollbook_bridge.services.bridged_service import BridgedService
-from rollbook_bridge.services.local_side import LocalSide, find_invalid_value
-from rollbook_bridge.services.planner import RemoteList
-from rollbook_bridge.services.publication import name_reason
-from rollbook_bridge.services.remote_side import RemoteSide, measure_metadata
+from rollbook_bridge.services.copy_repair import name_reason
+from rollbook_bridge.services.copy_rules import RemoteList
+from rollbook_bridge.services.copy_writer import BridgedService
+from rollbook_bridge.services.local_sessions import LocalSide, find_invalid_value
+from rollbook_bridge.services.remote_connection_pool import RemoteSide, measure_metadata
 from rollbook_bridge.status import Planned, Skipped
 
 if TYPE_CHECKING:
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 
     from rollbook import Client
     from rollbook.model.identifiers import InstanceKey, ServiceKey
-    from rollbook_bridge.remote.connection import RemoteService
-    from rollbook_bridge.remote.server import RemoteServer
-    from rollbook_bridge.services.remote_side import Link
+    from rollbook_bridge.remote.grpc_requests import RemoteService
+    from rollbook_bridge.remote.listings import RemoteServer
+    from rollbook_bridge.services.remote_connection_pool import Link
     from rollbook_bridge.settings import BridgeSettings
     from rollbook_bridge.status import BridgeStatus
 

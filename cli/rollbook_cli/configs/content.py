@@ -33,8 +33,8 @@ from rollbook.patterns import WILDCARD
 from rollbook_cli import exit_codes
 from rollbook_cli.api_client import RefusedError, is_unknown_parameter
 from rollbook_cli.completion import CONFIG_NAME
-from rollbook_cli.configs.diff_format import format_diff, format_text_diff
-from rollbook_cli.configs.editor import EditedFile
+from rollbook_cli.configs.diff import format_diff, format_text_diff
+from rollbook_cli.configs.edit import EditedFile
 from rollbook_cli.output.formats import format_time, output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import api_command, handle_interrupts
 from rollbook_common.api import config_delivery

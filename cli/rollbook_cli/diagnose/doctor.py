@@ -31,7 +31,7 @@ from rollbook.model.identifiers import MAX_PORT, format_url_host
 from rollbook_cli import exit_codes
 from rollbook_cli.api_client import ApiClient, RefusedError, UnreachableError, open_http, parse_at_option
 from rollbook_cli.connection_errors import explain_session_errors
-from rollbook_cli.diagnose.diff import open_kubernetes_client
+from rollbook_cli.diagnose.diff_and_drift import open_kubernetes_client
 from rollbook_cli.diagnose.doctor_bridge import check_bridge
 from rollbook_cli.diagnose.doctor_kubernetes import check_cluster
 from rollbook_cli.output.formats import JSON, TABLE, print_result

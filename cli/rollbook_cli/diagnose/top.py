@@ -17,7 +17,7 @@ from rollbook_cli.api_client import RefusedError
 from rollbook_cli.diagnose.top_view import TopState, describe_replicas, parse_totals
 from rollbook_cli.output.formats import no_headers_option
 from rollbook_cli.output.terminal import FullScreen, has_full_screen
-from rollbook_cli.services.listing import fetch_selected_services
+from rollbook_cli.services.fetching import fetch_selected_services
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.api.outages import OutageReport

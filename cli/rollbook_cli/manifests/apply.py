@@ -20,9 +20,16 @@ from rollbook.errors import Problem
 from rollbook.model.identifiers import check_group, check_namespace
 from rollbook_cli.api_client import RefusedError
 from rollbook_cli.configs.content import warn_of_syntax_error
-from rollbook_cli.configs.diff_format import format_text_diff
-from rollbook_cli.manifests.files import escape_unprintable, read_manifests
-from rollbook_cli.manifests.inventory import SET_NAME, PruneSet
+from rollbook_cli.configs.diff import format_text_diff
+from rollbook_cli.manifests.file_loading import escape_unprintable, read_manifests
+from rollbook_cli.manifests.prune_inventory import SET_NAME, PruneSet
+from rollbook_cli.manifests.registry_requests import (
+    StoredRecord,
+    delete_record,
+    fetch_records,
+    map_in_parallel,
+    write_record,
+)
 from rollbook_cli.manifests.schema import (
     KINDS,
     Configuration,
@@ -33,13 +40,6 @@ from rollbook_cli.manifests.schema import (
     ServicePolicy,
     make_spec,
     record_id,
-)
-from rollbook_cli.manifests.stored_records import (
-    StoredRecord,
-    delete_record,
-    fetch_records,
-    map_in_parallel,
-    write_record,
 )
 from rollbook_cli.output.yaml_output import format_yaml
 from rollbook_cli.subcommand_base import api_command

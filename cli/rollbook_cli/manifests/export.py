@@ -17,7 +17,12 @@ from rollbook.model.identifiers import check_namespace
 from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook.patterns import WILDCARD
 from rollbook_cli.api_client import RefusedError, is_unknown_parameter
-from rollbook_cli.manifests.inventory import is_inventory
+from rollbook_cli.manifests.prune_inventory import is_inventory
+from rollbook_cli.manifests.registry_requests import (
+    can_read_all_configs,
+    can_read_all_services,
+    fetch_records,
+)
 from rollbook_cli.manifests.schema import (
     CONFIG_KINDS,
     KINDS,
@@ -31,7 +36,6 @@ from rollbook_cli.manifests.schema import (
     make_resource_name,
     record_id,
 )
-from rollbook_cli.manifests.stored_records import can_read_all_configs, can_read_all_services, fetch_records
 from rollbook_cli.manifests.validation import check_record
 from rollbook_cli.output.formats import JSON, YAML
 from rollbook_cli.output.yaml_output import format_yaml

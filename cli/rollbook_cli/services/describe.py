@@ -18,18 +18,18 @@ from rollbook_cli.api_client import RefusedError
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.output.formats import WIDE, output_option, print_result
 from rollbook_cli.output.yaml_output import format_yaml
-from rollbook_cli.services import nouns
+from rollbook_cli.services import resource_type_argument as nouns
 from rollbook_cli.services.explain_and_events import format_events, format_override
-from rollbook_cli.services.listing import (
+from rollbook_cli.services.fetching import (
     describe_outage,
     fetch_outages,
     format_service_state,
     get_service_key,
     make_instance_rows,
 )
+from rollbook_cli.services.missing_service_hints import add_hints, print_hints
 from rollbook_cli.services.overrides import fetch_overrides
 from rollbook_cli.services.settings import fetch_settings
-from rollbook_cli.services.suggestions import add_hints, print_hints
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.outages import OutageReport
 from rollbook_common.api.responses import ExplainedInstance, ServiceEvents

@@ -13,7 +13,7 @@ from rollbook.net.http_client import instance_url_path, service_url_path
 from rollbook_cli.completion import INSTANCE_NAME, SERVICE_NAME
 from rollbook_cli.output.formats import TABLE, WIDE, output_option, print_result, select_fields
 from rollbook_cli.services.instance_selection import is_named_instance
-from rollbook_cli.services.suggestions import print_hints
+from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.responses import ExplainedInstance, ServiceEvent, ServiceEvents
 from rollbook_common.program.tables import format_table, make_visible

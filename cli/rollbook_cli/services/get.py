@@ -30,8 +30,8 @@ from rollbook_cli.output.formats import (
     output_option,
     print_result,
 )
-from rollbook_cli.services import nouns
-from rollbook_cli.services.listing import (
+from rollbook_cli.services import resource_type_argument as nouns
+from rollbook_cli.services.fetching import (
     fetch_lists,
     fetch_selected_outages,
     fetch_selected_services,
@@ -41,7 +41,7 @@ from rollbook_cli.services.listing import (
     get_service_key,
     make_instance_rows,
 )
-from rollbook_cli.services.suggestions import print_hints
+from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.program.tables import format_table, measure_text, shows_headers, use_colors
 
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
     from rollbook_cli.api_client import ApiClient
-    from rollbook_cli.services.listing import Outages
+    from rollbook_cli.services.fetching import Outages
 
 WATCH_INTERVAL: Final = 2.0
 """Seconds between refreshes for ``--watch``. A single named service is long-polled for this long instead."""

@@ -16,7 +16,7 @@ from rollbook.model import Instance, ServiceList
 from rollbook.model.identifiers import InstanceKey, format_instance_key, parse_instance_key
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.completion import INSTANCE_NAME
-from rollbook_cli.services.suggestions import add_hints
+from rollbook_cli.services.missing_service_hints import add_hints
 
 if TYPE_CHECKING:
     from rollbook_cli.api_client import ApiClient

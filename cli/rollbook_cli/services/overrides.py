@@ -22,8 +22,8 @@ from rollbook_cli.services.instance_selection import (
     find_present_keys,
     instance_argument,
 )
-from rollbook_cli.services.record_options import change_metadata, metadata_option
-from rollbook_cli.services.suggestions import print_hints
+from rollbook_cli.services.metadata_and_check_options import change_metadata, metadata_option
+from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.api.responses import OverrideListed, Overrides, OverrideShown
 from rollbook_common.program.tables import format_table

@@ -18,7 +18,7 @@ from rollbook_cli import exit_codes
 from rollbook_cli.api_client import RefusedError
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.output.formats import output_option, print_result
-from rollbook_cli.services.record_options import (
+from rollbook_cli.services.metadata_and_check_options import (
     change_check,
     change_metadata,
     check_options,
@@ -26,8 +26,8 @@ from rollbook_cli.services.record_options import (
     format_metadata,
     metadata_option,
 )
-from rollbook_cli.services.strategy_names import describe_unknown_strategy
-from rollbook_cli.services.suggestions import print_hints
+from rollbook_cli.services.missing_service_hints import print_hints
+from rollbook_cli.services.unknown_strategy_warning import describe_unknown_strategy
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, is_option_given
 from rollbook_common.program.tables import format_table
 from rollbook_common.settings.declarations import option_type

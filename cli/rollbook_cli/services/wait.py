@@ -14,7 +14,7 @@ import click
 
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.long_poll import poll_instances
-from rollbook_cli.services.suggestions import print_hints
+from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.settings.declarations import option_type
 

@@ -14,7 +14,7 @@ import logging
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from rollbook import timeouts
-from rollbook._change_tracker import ChangeNotifier
+from rollbook._waiters_and_coalescing import ChangeNotifier
 from rollbook.clock import StallAwareClock
 from rollbook.events import Connected, Disconnected, Event, Unreachable
 from rollbook.model.limits import MAX_FRAME_BYTES

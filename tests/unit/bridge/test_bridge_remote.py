@@ -18,8 +18,10 @@ from tests.support.registry.servers import until
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import ServiceKey
-from rollbook_bridge.remote import channel, connection, http_api
-from rollbook_bridge.remote.server import RemoteServer
+from rollbook_bridge.remote import grpc_channel as channel
+from rollbook_bridge.remote import grpc_requests as connection
+from rollbook_bridge.remote import http_and_login as http_api
+from rollbook_bridge.remote.listings import RemoteServer
 from rollbook_bridge.settings import BridgeSettings
 from rollbook_common.nacos.messages import GrpcInstance
 

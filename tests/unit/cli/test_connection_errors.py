@@ -15,7 +15,7 @@ from tests.support.network.ports import free_port
 from rollbook import __version__
 from rollbook.net import dns
 from rollbook_cli import version
-from rollbook_cli.services import running_instance
+from rollbook_cli.services import register_and_run_app as running_instance
 
 
 async def fail(cli, at, *options):

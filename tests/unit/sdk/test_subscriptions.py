@@ -15,7 +15,7 @@ from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
 from tests.support.registry.servers import until
 
 from rollbook import Balancing, Client, Problem, events
-from rollbook._change_tracker import ChangeCoalescer, SubscriptionState
+from rollbook._waiters_and_coalescing import ChangeCoalescer, SubscriptionState
 from rollbook.balance import Feedback, Outliers, Rules, Surroundings
 from rollbook.model import Instance, ServiceCount, ServicePage
 from rollbook.model.balancing_settings import DEFAULT_BALANCING

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING
 
 from rollbook import events, protocol, timeouts
 from rollbook._session.core.config_watches import ConfigWatches
-from rollbook._session.core.liveness import Liveness
 from rollbook._session.core.outbox import (
     Outbox,
     PendingClosePods,
@@ -30,9 +29,10 @@ from rollbook._session.core.outbox import (
     PendingSubscribe,
     PendingSynced,
 )
+from rollbook._session.core.ping_timeout import Liveness
 from rollbook._session.core.pod_reports import PodReports
 from rollbook._session.core.registrations import Registrations
-from rollbook._session.core.service_subscriptions import ServiceSubscriptions
+from rollbook._session.core.subscribe_requests import ServiceSubscriptions
 from rollbook.errors import Problem, problem_from_details
 
 if TYPE_CHECKING:

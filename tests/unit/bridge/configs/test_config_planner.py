@@ -7,8 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from rollbook.model.configs import ConfigKey, compute_md5
-from rollbook_bridge.configs.core.guards import HANDOVER_TIME, MAX_NODE_LAG, SETTLE_TIME, WriteGuard
-from rollbook_bridge.configs.core.planner import (
+from rollbook_bridge.configs.core.copy_rules import (
     HANDOVER,
     Policy,
     Step,
@@ -16,6 +15,7 @@ from rollbook_bridge.configs.core.planner import (
     is_mass_deletion,
     plan_config,
 )
+from rollbook_bridge.configs.core.write_delays import HANDOVER_TIME, MAX_NODE_LAG, SETTLE_TIME, WriteGuard
 
 KEY = ConfigKey("public", "DEFAULT_GROUP", "app")
 MAPPING = ConfigKey("public", "mapping", "shop.Greeter")

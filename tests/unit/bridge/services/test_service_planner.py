@@ -10,9 +10,9 @@ import pytest
 from rollbook.errors import Problem
 from rollbook.model import Instance
 from rollbook.model.identifiers import format_instance_key
-from rollbook_bridge.services.planner import RemoteList, find_drift
-from rollbook_bridge.services.publication import REJECTION_RETRY_INTERVAL, REPAIR_DELAYS, Publication
-from rollbook_bridge.services.remote_side import send_accepted
+from rollbook_bridge.services.copy_repair import REJECTION_RETRY_INTERVAL, REPAIR_DELAYS, Publication
+from rollbook_bridge.services.copy_rules import RemoteList, find_drift
+from rollbook_bridge.services.remote_connection_pool import send_accepted
 
 NACOS_SYNC = {"sourceClusterId": "third", "destClusterId": "west", "syncSource": "NACOS"}
 

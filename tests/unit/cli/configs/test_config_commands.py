@@ -19,7 +19,7 @@ from tests.support.registry.servers import until
 from rollbook import protocol
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_cli.commands import main
-from rollbook_cli.configs.diff_format import format_text_diff
+from rollbook_cli.configs.diff import format_text_diff
 from rollbook_registry.configs.core.records import GrayRule
 from rollbook_registry.configs.core.write_request import Author
 from rollbook_sidecar.app import Sidecar

@@ -14,7 +14,7 @@ import yaml
 from tests.support.configs.manifests import Cli, config, manifest
 from tests.support.registry.logins import start_with_users
 
-from rollbook_cli.manifests.files import read_manifests
+from rollbook_cli.manifests.file_loading import read_manifests
 
 HEAD = "apiVersion: rollbook.io/v1alpha1\nkind: "
 POLICY = f"{HEAD}ServicePolicy\nspec:\n  service: db\n"

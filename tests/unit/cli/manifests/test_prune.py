@@ -8,7 +8,8 @@ import pytest
 from tests.support.configs.manifests import Cli, config, login, manifest
 from tests.support.registry.logins import start_with_users
 
-from rollbook_cli.manifests import apply, inventory
+from rollbook_cli.manifests import apply
+from rollbook_cli.manifests import prune_inventory as inventory
 
 A, B, KEEP = config("a"), config("b"), config("keep")
 INVENTORIES = "namespace=public&group=rollbook-apply"

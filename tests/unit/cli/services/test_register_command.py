@@ -14,7 +14,7 @@ from tests.support.registry.servers import until
 
 from rollbook.model.records import Check
 from rollbook_cli.processes.children import ProcessGuard
-from rollbook_cli.services import running_instance
+from rollbook_cli.services import register_and_run_app as running_instance
 
 APPLICATION = """
 import json, signal, sys, threading, urllib.request

@@ -8,8 +8,8 @@ import pytest
 from rich.pretty import pretty_repr
 
 from rollbook import events, protocol
+from rollbook._last_valid_config import ParsedValue
 from rollbook._session.core.state import SessionState
-from rollbook._shared_config import ParsedValue
 from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5, make_config_key

@@ -9,7 +9,7 @@ from importlib.metadata import EntryPoint
 import pytest
 
 from rollbook import Balancing, Instance, ServiceKey, Subscription, balance
-from rollbook._change_tracker import SubscriptionState
+from rollbook._waiters_and_coalescing import SubscriptionState
 from rollbook.balance import strategies
 from rollbook.service_view import ServiceView
 

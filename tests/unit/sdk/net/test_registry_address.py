@@ -11,7 +11,7 @@ import time
 import pytest
 from tests.support.registry.catalog import ORDERS
 
-from rollbook._change_tracker import SubscriptionState
+from rollbook._waiters_and_coalescing import SubscriptionState
 from rollbook.balance import Surroundings
 from rollbook.client import Client
 from rollbook.errors import Problem

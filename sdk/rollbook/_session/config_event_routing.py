@@ -10,7 +10,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from rollbook import events
-from rollbook._shared_config import SharedConfig, is_temporary
+from rollbook._last_valid_config import SharedConfig, is_temporary
 from rollbook.errors import Problem
 
 if TYPE_CHECKING:

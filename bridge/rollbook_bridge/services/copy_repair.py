@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from rollbook.errors import Problem
     from rollbook.model import Instance
     from rollbook.model.identifiers import InstanceKey
-    from rollbook_bridge.services.planner import Copies, Drift
+    from rollbook_bridge.services.copy_rules import Copies, Drift
 
 REPAIR_DELAYS: Final = (1.5, 3.0, 15.0, 60.0, 300.0)
 """Seconds before each attempt to repair the same drift. The first allows for the delay of a push."""

@@ -9,7 +9,7 @@ from h2.exceptions import ProtocolError
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
-from rollbook_bridge.remote.framing import ClientFraming
+from rollbook_bridge.remote.grpc_framing import ClientFraming
 from rollbook_common.grpc.framing import CallCancelled, MessageReceived, RequestEnded
 
 if TYPE_CHECKING:

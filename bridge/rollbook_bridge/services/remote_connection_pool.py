@@ -12,16 +12,16 @@ from rollbook.errors import Problem
 from rollbook.model import Instance
 from rollbook.model.identifiers import DEFAULT_CLUSTER, check_ip, format_instance_key
 from rollbook.model.limits import MAX_WEIGHT
-from rollbook_bridge.services.limits import SessionLimits, is_rejection
+from rollbook_bridge.services.session_limits import SessionLimits, is_rejection
 from rollbook_common.nacos.messages import GrpcInstance
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
     from rollbook.model.identifiers import InstanceKey, ServiceKey
-    from rollbook_bridge.remote.connection import RemoteConnection, RemoteService
-    from rollbook_bridge.remote.server import RemoteServer
-    from rollbook_bridge.services.planner import Copies
+    from rollbook_bridge.remote.grpc_requests import RemoteConnection, RemoteService
+    from rollbook_bridge.remote.listings import RemoteServer
+    from rollbook_bridge.services.copy_rules import Copies
 
 MIN_BACKOFF: Final = 0.05
 MAX_BACKOFF: Final = 2.0

@@ -34,7 +34,7 @@ from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.api_client import RefusedError
 from rollbook_cli.configs.content import fetch_formal_text, publish_text
-from rollbook_cli.manifests.stored_records import can_read_all_configs
+from rollbook_cli.manifests.registry_requests import can_read_all_configs
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:

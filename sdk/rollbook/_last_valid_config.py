@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook._change_tracker import ChangeNotifier
+from rollbook._waiters_and_coalescing import ChangeNotifier
 from rollbook.errors import Problem, copy_problem
 
 if TYPE_CHECKING:

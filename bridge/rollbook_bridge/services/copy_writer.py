@@ -14,20 +14,20 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
-from rollbook_bridge.services.limits import is_rejection
-from rollbook_bridge.services.planner import RemoteList, find_drift
-from rollbook_bridge.services.publication import Publication
-from rollbook_bridge.services.remote_side import decode_instance, encode_instances, send_accepted
+from rollbook_bridge.services.copy_repair import Publication
+from rollbook_bridge.services.copy_rules import RemoteList, find_drift
+from rollbook_bridge.services.remote_connection_pool import decode_instance, encode_instances, send_accepted
+from rollbook_bridge.services.session_limits import is_rejection
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_bridge.remote.connection import RemoteConnection, RemoteService
-    from rollbook_bridge.services.local_side import LocalSide
-    from rollbook_bridge.services.planner import Copies, Drift
-    from rollbook_bridge.services.remote_side import Link, RemoteSide
+    from rollbook_bridge.remote.grpc_requests import RemoteConnection, RemoteService
+    from rollbook_bridge.services.copy_rules import Copies, Drift
+    from rollbook_bridge.services.local_sessions import LocalSide
+    from rollbook_bridge.services.remote_connection_pool import Link, RemoteSide
     from rollbook_bridge.settings import BridgeSettings
 
 

@@ -1,7 +1,7 @@
 """Implements ``rollbook register`` and ``rollbook deregister`` for instances that have no sidecar or SDK.
 
 Given addresses, ``register`` creates persistent instances through the HTTP API and exits. With ``--port``, it
-keeps running as the publisher of an ephemeral instance; see :mod:`rollbook_cli.services.running_instance`.
+keeps running as the publisher of an ephemeral instance; see :mod:`rollbook_cli.services.register_and_run_app`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,12 @@ from rollbook_cli.services.instance_selection import (
     find_present_keys,
     instance_argument,
 )
-from rollbook_cli.services.record_options import change_check, change_metadata, check_options, metadata_option
+from rollbook_cli.services.metadata_and_check_options import (
+    change_check,
+    change_metadata,
+    check_options,
+    metadata_option,
+)
 from rollbook_cli.subcommand_base import api_command
 from rollbook_cli.watch_hook import check_command
 from rollbook_common.api.responses import RegistrationResult
@@ -153,7 +158,7 @@ async def _run_command(api: ApiClient, entry: Entry, check: Check, command: tupl
     except Problem as problem:
         raise click.UsageError(problem.detail) from None
     check_command(command)
-    from rollbook_cli.services.running_instance import run_instance  # noqa: PLC0415  # slow to import
+    from rollbook_cli.services.register_and_run_app import run_instance  # noqa: PLC0415  # slow to import
 
     return await run_instance(api, entry, check, command)
 

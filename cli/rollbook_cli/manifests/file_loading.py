@@ -21,7 +21,7 @@ from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_cli.manifests.documents import Document, DocumentError, parse_json
 from rollbook_cli.manifests.schema import Configuration, GrayRelease, Record, ServicePolicy, record_id
 from rollbook_cli.manifests.validation import parse_manifest
-from rollbook_cli.services.strategy_names import describe_unknown_strategy
+from rollbook_cli.services.unknown_strategy_warning import describe_unknown_strategy
 from rollbook_common.files.text_files import convert_to_utf8, decode_text
 
 if TYPE_CHECKING:

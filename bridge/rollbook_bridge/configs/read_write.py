@@ -20,7 +20,7 @@ from rollbook.model.configs import (
 )
 from rollbook.net.http_client import config_url_path, make_scope_query
 from rollbook.net.http_requests import choose_http_client
-from rollbook_bridge.configs.core.planner import MAPPING_GROUP, Version
+from rollbook_bridge.configs.core.copy_rules import MAPPING_GROUP, Version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from rollbook.configs import ConfigSubscription
     from rollbook.model.configs import ConfigKey
     from rollbook.net.http_client import HttpClient
-    from rollbook_bridge.remote.connection import RemoteConnection
-    from rollbook_bridge.remote.server import RemoteServer
+    from rollbook_bridge.remote.grpc_requests import RemoteConnection
+    from rollbook_bridge.remote.listings import RemoteServer
 
 CREATE_ONLY: Final = "0"
 """Nacos accepts any expected hash for a configuration that does not exist, and no content has this hash."""

@@ -15,7 +15,7 @@ from rollbook.errors import Problem
 from rollbook.model import Entry, check_local_entry
 from rollbook.model.identifiers import DEFAULT_GROUP, ServiceKey
 from rollbook.patterns import Pattern
-from rollbook_bridge.services.limits import SessionLimits
+from rollbook_bridge.services.session_limits import SessionLimits
 from rollbook_common.api.rejections import PROBE_SERVICE
 
 if TYPE_CHECKING:

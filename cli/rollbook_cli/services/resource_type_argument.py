@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from rollbook_cli.api_client import RefusedError
-from rollbook_cli.services.listing import fetch_selected_outages, fetch_selected_services, is_known_service
+from rollbook_cli.services.fetching import fetch_selected_outages, fetch_selected_services, is_known_service
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -6,7 +6,7 @@ import logging
 from typing import TYPE_CHECKING, NamedTuple
 
 from rollbook import events
-from rollbook._change_tracker import SubscriptionState
+from rollbook._waiters_and_coalescing import SubscriptionState
 from rollbook.errors import Problem
 from rollbook.subscription import Matching, Subscription
 

@@ -12,7 +12,7 @@ import click
 
 from rollbook_cli.admin.namespaces import fetch_namespaces
 from rollbook_cli.api_client import RefusedError
-from rollbook_cli.services.listing import (
+from rollbook_cli.services.fetching import (
     describe_outage,
     fetch_outages,
     fetch_service_pages,
