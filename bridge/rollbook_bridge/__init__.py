@@ -8,7 +8,7 @@ The bridge stores nothing and has no leader. Every replica reads both sides and 
 which both sides merge, so replicas can be replaced one at a time without removing an instance.
 
 The ``remote`` package is the client for the other side. ``services`` and ``configs`` each contain a
-``planner`` module that decides what to copy and a ``sync`` module that applies the result. Both report to
+``copy_rules`` module that decides what to copy and a ``sync`` module that applies the result. Both report to
 ``status``.
 """
 

@@ -14,20 +14,16 @@ from rollbook_cli.admin.namespaces import namespace_commands
 from rollbook_cli.admin.roles import role_commands
 from rollbook_cli.admin.users import user_commands
 from rollbook_cli.completion import NAMESPACE_NAME, complete_context_name, print_completion
-from rollbook_cli.configs.content import (
-    diff_config,
-    edit_config,
-    get_config,
-    list_config_clients,
-    list_config_history,
-    put_config,
-    roll_back_config,
-)
+from rollbook_cli.configs.clients import list_config_clients
 from rollbook_cli.configs.delete import delete_config
 from rollbook_cli.configs.detach import detach_configs
-from rollbook_cli.configs.get_and_list import list_configs
+from rollbook_cli.configs.diff import diff_config
+from rollbook_cli.configs.edit import edit_config
+from rollbook_cli.configs.get_and_list import get_config, list_configs
 from rollbook_cli.configs.gray import gray_commands
+from rollbook_cli.configs.history_and_rollback import list_config_history, roll_back_config
 from rollbook_cli.configs.import_export import export_configs, import_configs
+from rollbook_cli.configs.put import put_config
 from rollbook_cli.configs.watch import watch_config
 from rollbook_cli.dev.command import run_dev
 from rollbook_cli.diagnose.diff_and_drift import compare_with_kubernetes, list_drift

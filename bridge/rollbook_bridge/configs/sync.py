@@ -1,7 +1,7 @@
 """Keeps the configurations of both sides in sync.
 
 Pushes and polls only mark a configuration as changed. A few workers then read it from both sides and carry
-out the planner's steps, so memory holds only the content that is being copied at that moment.
+out the planned steps, so memory holds only the content that is being copied at that moment.
 """
 
 from __future__ import annotations
@@ -24,8 +24,14 @@ from rollbook_bridge.configs.core.copy_rules import (
     MAPPING_GROUP,
     Policy,
     Step,
-    is_mass_deletion,
     plan_config,
+)
+from rollbook_bridge.configs.core.deletion_safety import check_deletion, is_mass_deletion
+from rollbook_bridge.configs.core.retries import (
+    MAX_SILENT_FAILURES,
+    MAX_TRANSIENT_DELAY,
+    TRANSIENT_CODES,
+    compute_retry_delay,
 )
 from rollbook_bridge.configs.core.write_delays import SETTLE_TIME, WriteGuard
 from rollbook_bridge.configs.read_write import LocalConfigs, RemoteConfigs, make_stamp
@@ -49,14 +55,9 @@ LISTED_PER_SECOND: Final = 500
 """Stretches the poll interval for large namespaces, which bounds the cost of an idle bridge."""
 COMPARISON_INTERVAL: Final = 60.0
 RECONNECT_DELAY: Final = 0.5
-MAX_SILENT_FAILURES: Final = 7
-MAX_TRANSIENT_DELAY: Final = 5.0
-MAX_REJECTED_DELAY: Final = 120.0
 UNAVAILABLE_DELAY: Final = 15.0
 """Interval between attempts to list mappings that nobody asked for and that a side does not serve."""
 
-_RACE_CODES: Final = {"precondition_failed", "conflict", "not_found"}
-_TRANSIENT_CODES: Final = {"registry_unreachable", "store_unavailable", *_RACE_CODES}
 _DENIED_CODES: Final = {"forbidden", "unauthenticated"}
 
 
@@ -201,7 +202,7 @@ class ConfigSync:
             namespace.error = ""
             delay = max(delay, (len(namespace.local) + len(namespace.remote)) / 2 / LISTED_PER_SECOND)
         except Problem as problem:
-            if not namespace.policy.direction and problem.code not in _TRANSIENT_CODES:
+            if not namespace.policy.direction and problem.code not in TRANSIENT_CODES:
                 delay = max(delay, UNAVAILABLE_DELAY)
                 if not namespace.error:
                     log.info("dubbo_mappings_not_merged", namespace=namespace.name, detail=problem.detail)
@@ -309,12 +310,11 @@ class ConfigSync:
             skipped, delay = await self._reconcile(key, config)
             config.failures = 0
         except Problem as problem:
-            is_transient = problem.code in _TRANSIENT_CODES
+            is_transient = problem.code in TRANSIENT_CODES
             # One configuration that keeps failing on a working link must not hold up readiness.
             is_stuck = config.failures >= MAX_SILENT_FAILURES and not self._namespaces[key.namespace].error
             skipped = [] if is_transient and not is_stuck else [self._make_skip(key, problem)]
-            first, longest = (0.05, MAX_TRANSIENT_DELAY) if is_transient else (1, MAX_REJECTED_DELAY)
-            delay = min(first * 2**config.failures, longest)
+            delay = compute_retry_delay(config.failures, is_transient=is_transient)
             config.failures = min(config.failures + 1, 10)
         items = [Skipped(KIND, step.direction, str(key), step.reason, step.detail) for step in skipped]
         self._status.set_skipped((KIND, key), items)
@@ -347,24 +347,13 @@ class ConfigSync:
         config.local_stamp = make_stamp(history[0]) if local else None
         config.deletion_was_pushed = remote is None and (was_pushed or config.deletion_was_pushed)
         steps = plan_config(key, local, remote, history, namespace.policy)
-        return [self._check_deletion(key, step) for step in steps], local, remote
-
-    def _check_deletion(self, key: ConfigKey, step: Step) -> Step:
-        namespace = self._namespaces[key.namespace]
-        if step.action != "delete":
-            return step
-        detail = namespace.error
-        if step.direction == IMPORT and key in namespace.remote:
-            detail = detail or "the remote side still lists the original, but does not return its content"
-        elif (
-            step.direction == IMPORT
-            and namespace.has_lost_data
-            and not self._configs[key].deletion_was_pushed
-        ):
-            detail = detail or "most originals are missing, so the remote side may have lost its data"
-        if not detail:
-            return step
-        return Step(step.direction, "skip", detail=f"the copy is kept: {detail}", reason="source_missing")
+        error, is_listed = namespace.error, key in namespace.remote
+        may_be_lost = namespace.has_lost_data and not config.deletion_was_pushed
+        steps = [
+            check_deletion(step, listing_error=error, is_listed=is_listed, may_be_lost=may_be_lost)
+            for step in steps
+        ]
+        return steps, local, remote
 
     async def _reconcile(self, key: ConfigKey, config: _Config) -> tuple[list[Step], float]:
         """Return the steps that were skipped, and the delay until the next attempt, or 0 if none is due."""
@@ -432,7 +421,7 @@ class ConfigSync:
                     self._on_remote_push(key)
             except Problem as problem:
                 # Polling still finds changes to a configuration that the remote side refuses to push.
-                if problem.code in _TRANSIENT_CODES:
+                if problem.code in TRANSIENT_CODES:
                     raise
             config.listened_md5 = md5
         return False

@@ -2,9 +2,6 @@
 
 An event on either side only queues its service for a worker, so the work is proportional to the services that
 change. Apart from the list of remote names, nothing is read for all services at once.
-
-To extend draining to remote callers, the bridge defers its acknowledgment of a change until the remote side
-has accepted it, for at most :data:`MAX_ACK_DELAY` seconds.
 """
 
 from __future__ import annotations
@@ -19,7 +16,9 @@ from rollbook.errors import Problem
 from rollbook_bridge.services.copy_repair import name_reason
 from rollbook_bridge.services.copy_rules import RemoteList
 from rollbook_bridge.services.copy_writer import BridgedService
+from rollbook_bridge.services.drain_acks import HeldAcks
 from rollbook_bridge.services.local_sessions import LocalSide, find_invalid_value
+from rollbook_bridge.services.outage_grace import OutageGrace
 from rollbook_bridge.services.remote_connection_pool import RemoteSide, measure_metadata
 from rollbook_bridge.status import Planned, Skipped
 
@@ -40,12 +39,6 @@ TICK: Final = 0.25
 STARTUP_TICK: Final = 0.05
 RETRY_DELAY: Final = 1.0
 NACOS_METADATA_LIMIT: Final = 1024
-
-MAX_ACK_DELAY: Final = 4.0
-"""How long a slow remote side can delay an acknowledgment. The default ``--ack-timeout`` is 10 seconds."""
-
-RESTART_GRACE: Final = 45.0
-"""How long clients have to register again with a restarted remote side. Some SDKs need over 30 seconds."""
 
 COMPARE_INTERVAL: Final = 120.0
 """Each remote list is read again at about this interval, in case the server has changed it without a push."""
@@ -71,7 +64,7 @@ class ServiceSync:
             lambda link: self._spawn(link.keep_connected(remote, self._on_push, self._on_link_connected))
         )
         self._is_local_usable = False
-        self._local_down_since: float | None = None
+        self._grace = OutageGrace(settings.keep_for)
         self._remote_names: set[ServiceKey] | None = None
         self._listing_problem: Problem | None = None
         self._services: dict[ServiceKey, BridgedService] = {}
@@ -82,7 +75,7 @@ class ServiceSync:
         self._failures: dict[ServiceKey, str] = {}
         self._unpublished: set[ServiceKey] = set()  # services that have never been brought up to date
         self._damaged: set[BridgedService] = set()
-        self._acks: dict[ServiceKey, dict[Callable[[], None], asyncio.TimerHandle]] = {}
+        self._acks = HeldAcks()
         self._counts = Counter({"import": 0, "export": 0})
         self._tasks: set[asyncio.Task[None]] = set()
         self._crashes: asyncio.Queue[BaseException] = asyncio.Queue()
@@ -174,18 +167,9 @@ class ServiceSync:
         service = self._services.get(key)
         if service is None or not service.is_exported:
             return False
-        timer = asyncio.get_running_loop().call_later(MAX_ACK_DELAY, self._release_ack, key, send)
-        self._acks.setdefault(key, {})[send] = timer
+        self._acks.hold(key, send)
         self._enqueue(key)
         return True
-
-    def _release_ack(self, key: ServiceKey, send: Callable[[], None]) -> None:
-        held = self._acks.get(key, {})
-        if send in held:
-            held.pop(send).cancel()
-            send()
-            if not held:
-                del self._acks[key]
 
     def _on_push(self, found: RemoteService) -> None:
         key = found.key._replace(namespace=self._local_namespaces.get(found.key.namespace, ""))
@@ -194,7 +178,7 @@ class ServiceSync:
             self._enqueue(key)
 
     def _on_link_connected(self, link: Link) -> None:
-        grace = min(RESTART_GRACE, self._settings.keep_for)
+        grace = self._grace.after_restart
         for key in link.subscriptions:
             self._services[key].remote.retain(time.monotonic() + grace)
         if link.subscriptions:
@@ -259,13 +243,13 @@ class ServiceSync:
             if can_import and service.import_copies(can_repair=can_repair and not self._local.read_error):
                 self._observe_lag(key, "import")
         # Acknowledgments that arrive during the export belong to a later list, and wait for the next one.
-        acks = list(self._acks.get(key, ()))
+        acks = self._acks.list_held(key)
         if self._is_exporting and (is_connected or service.is_exported):
             local = self._local.get_instances(key) if self._is_local_usable else ()
             if await service.export_copies(local, can_repair=can_repair and is_connected):
                 self._observe_lag(key, "export")
         for send in acks:
-            self._release_ack(key, send)
+            self._acks.release(key, send)
         return is_connected
 
     @property
@@ -354,17 +338,16 @@ class ServiceSync:
 
     def _check_outages(self, now: float) -> None:
         """Withdraw the copies from a side that has been unreachable for ``--keep-for``."""
-        keep_for = self._settings.keep_for
-        self._local_down_since = (self._local_down_since or now) if self._local.read_error else None
+        self._grace.record_local_state(now, is_down=bool(self._local.read_error))
         if self._is_local_usable:
-            is_usable = self._local_down_since is None or now - self._local_down_since < keep_for
+            is_usable = not self._grace.has_local_expired(now)
         else:
             is_usable = self._local.is_complete()
         if is_usable != self._is_local_usable:
             self._is_local_usable = is_usable
             self._enqueue_all(self._services)
         for link in self._remote.links:
-            if link.down_since is not None and now - link.down_since >= keep_for:
+            if self._grace.has_expired(link.down_since, now):
                 link.down_since = None
                 for key in link.subscriptions:
                     self._services[key].remote = RemoteList()

@@ -1,7 +1,6 @@
-"""Commands that work on a single configuration: get, put, edit, diff, history, rollback and clients.
+"""Reads, validates, fetches and publishes content for the ``config`` commands, ``apply`` and ``dev``.
 
-The helpers that fetch and publish content are also used by ``config import``, ``config export``, ``apply``
-and ``dev``. Content is handled as bytes, so that line endings and byte order marks survive a round trip.
+Content is handled as bytes, so that line endings and byte order marks survive a round trip.
 """
 
 from __future__ import annotations
@@ -18,14 +17,12 @@ import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model.config_content_validation import check_config_content
-from rollbook.model.config_responses import ConfigClients, ConfigHistory, ConfigInfo
+from rollbook.model.config_responses import ConfigInfo
 from rollbook.model.configs import (
-    CONFIG_TYPES,
     ENCRYPTED_DATA_KEY_HEADER,
     GRAY_HEADER,
     check_data_id,
     compute_md5,
-    guess_config_type,
     make_precondition,
 )
 from rollbook.net.http_client import config_url_path
@@ -33,13 +30,8 @@ from rollbook.patterns import WILDCARD
 from rollbook_cli import exit_codes
 from rollbook_cli.api_client import RefusedError, is_unknown_parameter
 from rollbook_cli.completion import CONFIG_NAME
-from rollbook_cli.configs.diff import format_diff, format_text_diff
-from rollbook_cli.configs.edit import EditedFile
-from rollbook_cli.output.formats import format_time, output_option, print_result, select_fields
-from rollbook_cli.subcommand_base import api_command, handle_interrupts
-from rollbook_common.api import config_delivery
+from rollbook_cli.subcommand_base import handle_interrupts
 from rollbook_common.files.text_files import UTF_8, convert_to_utf8, detect_content_encoding
-from rollbook_common.program.tables import format_table
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:
@@ -60,8 +52,6 @@ PRINTED_FIELDS: Final = (
     *("namespace", "group", "data_id", "version", "md5", "size", "type", "description", "tags"),
     *("app", "use", "effect", "schema", "changed_at", "changed_by", "source"),
 )
-
-_ANSWER: Final = click.Choice(["y", "n", "e"])
 
 
 class PresentText(NamedTuple):
@@ -251,316 +241,5 @@ def warn_of_syntax_error(data_id: str, text: bytes, config_type: str) -> None:
         click.echo(f"Warning: {data_id}: {finding}", err=True)
 
 
-# --- commands --------------------------------------------------------------------------------------------
-
-
-@api_command("get")
-@data_id_pattern_argument(metavar="[DATAID]", default="")
-@click.option(
-    "--tag", default="", help="Print the content that a client with this gray release tag receives."
-)
-@click.option(
-    "--search",
-    default="",
-    help="List only configurations whose data ID contains this string. Use '*' as a wildcard. Ignored if "
-    "DATAID is given.",
-)
-@output_option
-async def get_config(api: ApiClient, data_id: str, tag: str, search: str, output: str) -> None:
-    """Print a configuration, or list configurations.
-
-    With DATAID, print the content exactly as it was published. Exits with 1 if the configuration does not
-    exist.
-
-    If DATAID is omitted or contains the wildcard '*', list the matching configurations instead.
-    """
-    if not data_id or WILDCARD in data_id:
-        await _list_configs(api, data_id or search, output)
-        return
-    answer = await api.fetch_text(config_url_path(data_id), {"tag": tag} if tag else {})
-    if output == "json":
-        details = {
-            "data_id": data_id,
-            "version": int(answer.headers.get("Config-Version", 0)),
-            "type": answer.headers.get("Config-Type", ""),
-            "md5": compute_md5(answer.body),
-            "text": answer.body.decode(),
-        }
-        print_result(output, details, str)
-    else:
-        click.echo(answer.body, nl=False)
-    api.warn_if_stale("this configuration")
-
-
-async def _list_configs(api: ApiClient, search: str, output: str) -> None:
-    found = await fetch_config_pages(api, search=search)
-    rows = [("GROUP", "NAME", "TYPE", "BYTES", "VERSION", "CHANGED (UTC)", "BY")]
-    rows += [
-        (c.group, c.data_id, c.type, str(c.size), str(c.version), format_time(c.changed_at), c.changed_by)
-        for c in found
-    ]
-    result = [select_fields(config, *PRINTED_FIELDS) for config in found]
-    print_result(
-        output,
-        result,
-        lambda: format_table(rows) if found else "No configurations found.",
-        names=lambda: [c.data_id for c in found],
-    )
-
-
 async def fetch_config_pages(api: ApiClient, **filters: str) -> list[ConfigInfo]:
     return await api.list_configs(api.scope | {name: value for name, value in filters.items() if value})
-
-
-@api_command("put")
-@data_id_argument
-@click.argument("file", type=click.Path(), default=STANDARD_INPUT)
-@click.option(
-    "--type",
-    "config_type",
-    type=click.Choice(CONFIG_TYPES),
-    help="Format of the content. Defaults to the current type. For a new configuration, the type is inferred "
-    "from the file extension in DATAID.",
-)
-@click.option("--description", help="Description of the configuration. Defaults to the current description.")
-@click.option(
-    "--expected-md5",
-    help="Publish only if the current content has this MD5 hash, as shown by `rollbook config get -o json`. "
-    "Pass an empty string to publish only if the configuration does not exist yet.",
-)
-@note_option
-async def put_config(
-    api: ApiClient,
-    data_id: str,
-    file: str,
-    config_type: str | None,
-    description: str | None,
-    *,
-    expected_md5: str | None,
-    note: str | None,
-) -> None:
-    """Create or update a configuration.
-
-    The content is read from FILE, or from standard input if FILE is omitted or is '-'.
-    """
-    text = read_text_argument(file)
-    details = {"type": config_type, "description": description}
-    with note_query(note) as query:
-        query |= {name: value for name, value in details.items() if value is not None}
-        published = await publish_text(api, data_id, text, expected_md5=expected_md5, details=query)
-    warn_of_syntax_error(data_id, text, published.type)
-    click.echo(f"{data_id} published (version {published.version})")
-
-
-@api_command("edit")
-@data_id_argument
-@click.option("--yes", "-y", is_flag=True, help="Publish the edited content without asking for confirmation.")
-@note_option
-async def edit_config(api: ApiClient, data_id: str, *, yes: bool, note: str | None) -> None:
-    """Edit a configuration in your editor.
-
-    Opens the content in $VISUAL or $EDITOR. When you close the editor, shows the diff and asks for
-    confirmation before publishing.
-
-    If someone else changes the configuration in the meantime, nothing is published and your edits are saved
-    to a file.
-    """
-    present = await fetch_formal_text(api, data_id)
-    if api.is_sidecar:
-        raise click.ClickException(
-            "cannot edit configurations through a sidecar; connect to a registry with --at HOST:8848"
-        )
-    with EditedFile(data_id, present.text) as file:
-        answer = "e"
-        while answer == "e":
-            text = file.edit()
-            if text != present.text:
-                # Content that cannot be converted is reported when it is validated.
-                with contextlib.suppress(ValueError):
-                    text = convert_text(text, data_id)
-            if text != present.text:
-                with handle_interrupts(signal.default_int_handler):
-                    answer = "y" if yes else _ask_to_publish(data_id, present, text)
-            if text == present.text or answer == "n":
-                click.echo(f"Edit canceled, {data_id} was not changed")
-                return
-        check_text(text, data_id)
-        try:
-            with note_query(note) as query:
-                published = await publish_text(api, data_id, text, expected_md5=present.md5, details=query)
-        except RefusedError as error:
-            if error.code != "precondition_failed":
-                raise
-            raise click.ClickException(
-                f"{data_id} was changed by someone else while you were editing it, so your edits were not "
-                f"published. To compare the two versions, run `rollbook config diff {data_id} {file.path}`"
-            ) from None
-    if yes:
-        warn_of_syntax_error(data_id, text, published.type)
-    click.echo(f"{data_id} published (version {published.version})")
-
-
-def _ask_to_publish(data_id: str, present: PresentText, text: bytes) -> str:
-    """Show the diff and any validation errors. Return "y" to publish, "n" to cancel or "e" to edit again."""
-    try:
-        check_config_content(text, data_id)
-    except Problem as problem:
-        click.echo(problem.detail, err=True)
-        return "e" if click.confirm("Reopen the editor?", default=True) else "y"
-    click.echo(format_text_diff(present.text, text, old_name=data_id, new_name="your version"), nl=False)
-    warn_of_syntax_error(data_id, text, present.type or guess_config_type(data_id))
-    return str(click.prompt("Publish these changes? [y]es, [n]o, [e]dit again", type=_ANSWER, default="n"))
-
-
-@api_command("diff")
-@data_id_argument
-@click.argument("file", type=click.Path(), default="")
-@click.option(
-    "--from",
-    "from_",
-    default="",
-    help="Version to compare from: a version number, or the name of a gray release (beta or tag_NAME).",
-)
-@click.option(
-    "--to",
-    default="",
-    help="Version to compare to: a version number, or the name of a gray release (beta or tag_NAME). "
-    "Defaults to the current version.",
-)
-@click.option(
-    "--from-namespace",
-    default="",
-    help="Rollbook namespace to compare from. Defaults to the value of --namespace.",
-)
-async def diff_config(
-    api: ApiClient, data_id: str, file: str, from_: str, to: str, from_namespace: str
-) -> None:
-    """Compare versions of a configuration.
-
-    Compares the current content with FILE ('-' for standard input), with another version, or with the same
-    configuration in another namespace. By default, shows the most recent change.
-
-    Exits with 0 if there are no differences, 1 if there are differences, and 2 on an error.
-    """
-    if file and (from_ or to or from_namespace):
-        raise click.UsageError("FILE cannot be combined with --from, --to or --from-namespace")
-    try:
-        if file:
-            text = read_text_argument(file)
-            present = await fetch_formal_text(api, data_id)
-            diff = format_text_diff(present.text, text, old_name=data_id, new_name=file)
-        else:
-            query = {"from": from_, "to": to, "from_namespace": from_namespace}
-            answer = await api.fetch_text(
-                f"{config_url_path(data_id)}/diff", {name: value for name, value in query.items() if value}
-            )
-            diff = format_diff(answer.body.decode())
-    except click.ClickException as error:
-        error.show()
-        raise click.exceptions.Exit(exit_codes.COMPARISON_FAILED) from None
-    # Write redirected output as bytes. On Windows, text mode would change the encoding and line endings,
-    # which would corrupt the patch.
-    click.echo(diff if sys.stdout.isatty() else diff.encode(), nl=False)
-    if diff:
-        raise click.exceptions.Exit(exit_codes.DIFFERENCES_FOUND)
-
-
-@api_command("history")
-@data_id_argument
-@output_option
-async def list_config_history(api: ApiClient, data_id: str, output: str) -> None:
-    """List the versions of a configuration.
-
-    The newest version comes first. The history remains available for 30 days after a configuration is
-    deleted.
-    """
-    versions = (await api.fetch_json(f"{config_url_path(data_id)}/history", ConfigHistory)).versions
-    rows: list[tuple[str, ...]] = [("VERSION", "CHANGED (UTC)", "BY", "TYPE", "BYTES", "MD5")]
-    rows += [
-        (str(v.version), format_time(v.changed_at), v.changed_by, v.type, str(v.size), v.md5)
-        if v.md5
-        else (str(v.version), format_time(v.changed_at), v.changed_by, "deleted", "", "")
-        for v in versions
-    ]
-    notes = [_describe_change(v) for v in versions]
-    if any(notes):
-        rows = [(*row, note) for row, note in zip(rows, ["NOTE", *notes], strict=True)]
-    result = [select_fields(v, *PRINTED_FIELDS, "note", "restored_version") for v in versions]
-    print_result(output, result, lambda: format_table(rows, width=0 if any(notes) else None))
-
-
-def _describe_change(version: ConfigInfo) -> str:
-    rollback = f"Rolled back to version {version.restored_version}" if version.restored_version else ""
-    return ": ".join(filter(None, (rollback, version.note)))
-
-
-@api_command("rollback")
-@data_id_argument
-@click.argument("version", type=click.IntRange(min=1), required=False)
-@note_option
-async def roll_back_config(api: ApiClient, data_id: str, version: int | None, note: str | None) -> None:
-    """Roll back to an earlier version.
-
-    Publishes the content of VERSION as a new version. VERSION defaults to the previous version. You can also
-    use this command to restore a deleted configuration.
-    """
-    query = {} if version is None else {"version": str(version)}
-    path = f"{config_url_path(data_id)}/rollback"
-    with note_query(note) as noted:
-        published = await api.send_json("POST", path, ConfigInfo, query=query | noted)
-    old = "the previous version" if version is None else f"version {version}"
-    click.echo(f"{data_id} rolled back to {old} (now version {published.version})")
-
-
-@api_command("clients")
-@data_id_argument
-@output_option
-async def list_config_clients(api: ApiClient, data_id: str, output: str) -> None:
-    """Show which clients are up to date.
-
-    Lists the clients that are watching a configuration, with the up-to-date clients last. A sidecar that
-    mounts the configuration is up to date once it has written the file and reloaded the application. Exits
-    with 1 if any client is not up to date.
-    """
-    found = await api.fetch_json(f"{config_url_path(data_id)}/clients", ConfigClients)
-    # Older registries report only whether a client has received the content.
-    delivered = found.current if found.delivered is None else found.delivered
-    for client in found.clients:
-        client.state = client.state or (
-            config_delivery.DELIVERED if client.current else config_delivery.OUTDATED
-        )
-    has_reasons = any(c.reason for c in found.clients)
-    rows = [("CLIENT", "ADDRESS", "PROTOCOL", "CONTENT", "SINCE (UTC)", "REASON" if has_reasons else "")]
-    rows += [
-        (
-            c.name,
-            c.ip,
-            c.protocol,
-            config_delivery.describe_state(c.state, c.md5),
-            format_time(c.since) if c.md5 else "",
-            c.reason,
-        )
-        for c in found.clients
-    ]
-    verb = "is" if 1 in {delivered, found.total} else "are"
-    verdict = (
-        f"{delivered:,} of {format_count(found.total, 'client')} {verb} up to date."
-        if found.total
-        else f"No clients are watching {data_id}."
-    )
-    result = select_fields(found, "total", "current", "silent_replicas") | {
-        "delivered": delivered,
-        "clients": [
-            select_fields(c, "name", "ip", "protocol", "md5", "since", "current", "state", "reason")
-            for c in found.clients
-        ],
-    }
-    table = format_table(rows, width=0 if has_reasons else None)  # never cut off a reason
-    print_result(output, result, lambda: f"{table}\n\n{verdict}" if found.clients else verdict)
-    if found.silent_replicas:
-        replicas = ", ".join(map(str, found.silent_replicas))
-        click.echo(
-            f"Warning: the list is incomplete because these replicas did not respond: {replicas}", err=True
-        )
-    if delivered < found.total:
-        raise click.exceptions.Exit(exit_codes.DIFFERENCES_FOUND)

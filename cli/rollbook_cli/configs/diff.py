@@ -1,15 +1,25 @@
-"""Formats unified diffs. Terminal output is colored, while redirected output remains a valid patch."""
+"""The ``rollbook config diff`` command, and the unified diffs that other commands print.
+
+Terminal output is colored, while redirected output remains a valid patch.
+"""
 
 from __future__ import annotations
 
 import io
 import re
 import sys
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
+from rollbook.net.http_client import config_url_path
+from rollbook_cli import exit_codes
+from rollbook_cli.configs.content import data_id_argument, fetch_formal_text, read_text_argument
+from rollbook_cli.subcommand_base import api_command
 from rollbook_common.configs.text_diff import make_unified_diff
+
+if TYPE_CHECKING:
+    from rollbook_cli.api_client import ApiClient
 
 _INVISIBLE: Final = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u200b-\u200f\u2028-\u202e\u2066-\u2069\ufeff]")
 _COLORS: Final = {"-": "red", "+": "green", "@": "cyan"}
@@ -34,3 +44,56 @@ def _format_line(line: str) -> str:
     # would look identical.
     visible = _INVISIBLE.sub(lambda found: f"<{ord(found[0]):02X}>", line)
     return click.style(visible, fg=_COLORS.get(line[:1])) + "\n"
+
+
+@api_command("diff")
+@data_id_argument
+@click.argument("file", type=click.Path(), default="")
+@click.option(
+    "--from",
+    "from_",
+    default="",
+    help="Version to compare from: a version number, or the name of a gray release (beta or tag_NAME).",
+)
+@click.option(
+    "--to",
+    default="",
+    help="Version to compare to: a version number, or the name of a gray release (beta or tag_NAME). "
+    "Defaults to the current version.",
+)
+@click.option(
+    "--from-namespace",
+    default="",
+    help="Rollbook namespace to compare from. Defaults to the value of --namespace.",
+)
+async def diff_config(
+    api: ApiClient, data_id: str, file: str, from_: str, to: str, from_namespace: str
+) -> None:
+    """Compare versions of a configuration.
+
+    Compares the current content with FILE ('-' for standard input), with another version, or with the same
+    configuration in another namespace. By default, shows the most recent change.
+
+    Exits with 0 if there are no differences, 1 if there are differences, and 2 on an error.
+    """
+    if file and (from_ or to or from_namespace):
+        raise click.UsageError("FILE cannot be combined with --from, --to or --from-namespace")
+    try:
+        if file:
+            text = read_text_argument(file)
+            present = await fetch_formal_text(api, data_id)
+            diff = format_text_diff(present.text, text, old_name=data_id, new_name=file)
+        else:
+            query = {"from": from_, "to": to, "from_namespace": from_namespace}
+            answer = await api.fetch_text(
+                f"{config_url_path(data_id)}/diff", {name: value for name, value in query.items() if value}
+            )
+            diff = format_diff(answer.body.decode())
+    except click.ClickException as error:
+        error.show()
+        raise click.exceptions.Exit(exit_codes.COMPARISON_FAILED) from None
+    # Write redirected output as bytes. On Windows, text mode would change the encoding and line endings,
+    # which would corrupt the patch.
+    click.echo(diff if sys.stdout.isatty() else diff.encode(), nl=False)
+    if diff:
+        raise click.exceptions.Exit(exit_codes.DIFFERENCES_FOUND)

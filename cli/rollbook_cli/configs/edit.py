@@ -1,21 +1,44 @@
-"""Opens content in the user's editor, and preserves the edits if they cannot be published."""
+"""The ``rollbook config edit`` command, which preserves the edits if they cannot be published."""
 
 from __future__ import annotations
 
+import contextlib
 import re
 import shutil
+import signal
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
 import click
 
-from rollbook_cli.subcommand_base import handle_interrupts
+from rollbook.errors import Problem
+from rollbook.model.config_content_validation import check_config_content
+from rollbook.model.configs import (
+    guess_config_type,
+)
+from rollbook_cli.api_client import RefusedError
+from rollbook_cli.configs.content import (
+    PresentText,
+    check_text,
+    convert_text,
+    data_id_argument,
+    fetch_formal_text,
+    note_option,
+    note_query,
+    publish_text,
+    warn_of_syntax_error,
+)
+from rollbook_cli.configs.diff import format_text_diff
+from rollbook_cli.subcommand_base import api_command, handle_interrupts
 
 if TYPE_CHECKING:
     from types import TracebackType
 
+    from rollbook_cli.api_client import ApiClient
+
 MAX_FILE_NAME_LENGTH: Final = 100
+_ANSWER: Final = click.Choice(["y", "n", "e"])
 
 
 class EditedFile:
@@ -55,3 +78,63 @@ class EditedFile:
     def read_text(self) -> bytes:
         # The editor may have deleted the file.
         return self.path.read_bytes() if self.path.exists() else b""
+
+
+@api_command("edit")
+@data_id_argument
+@click.option("--yes", "-y", is_flag=True, help="Publish the edited content without asking for confirmation.")
+@note_option
+async def edit_config(api: ApiClient, data_id: str, *, yes: bool, note: str | None) -> None:
+    """Edit a configuration in your editor.
+
+    Opens the content in $VISUAL or $EDITOR. When you close the editor, shows the diff and asks for
+    confirmation before publishing.
+
+    If someone else changes the configuration in the meantime, nothing is published and your edits are saved
+    to a file.
+    """
+    present = await fetch_formal_text(api, data_id)
+    if api.is_sidecar:
+        raise click.ClickException(
+            "cannot edit configurations through a sidecar; connect to a registry with --at HOST:8848"
+        )
+    with EditedFile(data_id, present.text) as file:
+        answer = "e"
+        while answer == "e":
+            text = file.edit()
+            if text != present.text:
+                # Content that cannot be converted is reported when it is validated.
+                with contextlib.suppress(ValueError):
+                    text = convert_text(text, data_id)
+            if text != present.text:
+                with handle_interrupts(signal.default_int_handler):
+                    answer = "y" if yes else _ask_to_publish(data_id, present, text)
+            if text == present.text or answer == "n":
+                click.echo(f"Edit canceled, {data_id} was not changed")
+                return
+        check_text(text, data_id)
+        try:
+            with note_query(note) as query:
+                published = await publish_text(api, data_id, text, expected_md5=present.md5, details=query)
+        except RefusedError as error:
+            if error.code != "precondition_failed":
+                raise
+            raise click.ClickException(
+                f"{data_id} was changed by someone else while you were editing it, so your edits were not "
+                f"published. To compare the two versions, run `rollbook config diff {data_id} {file.path}`"
+            ) from None
+    if yes:
+        warn_of_syntax_error(data_id, text, published.type)
+    click.echo(f"{data_id} published (version {published.version})")
+
+
+def _ask_to_publish(data_id: str, present: PresentText, text: bytes) -> str:
+    """Show the diff and any validation errors. Return "y" to publish, "n" to cancel or "e" to edit again."""
+    try:
+        check_config_content(text, data_id)
+    except Problem as problem:
+        click.echo(problem.detail, err=True)
+        return "e" if click.confirm("Reopen the editor?", default=True) else "y"
+    click.echo(format_text_diff(present.text, text, old_name=data_id, new_name="your version"), nl=False)
+    warn_of_syntax_error(data_id, text, present.type or guess_config_type(data_id))
+    return str(click.prompt("Publish these changes? [y]es, [n]o, [e]dit again", type=_ANSWER, default="n"))

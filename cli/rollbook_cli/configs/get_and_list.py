@@ -1,4 +1,4 @@
-"""The ``rollbook config list`` command."""
+"""The ``rollbook config get`` and ``rollbook config list`` commands."""
 
 from __future__ import annotations
 
@@ -6,8 +6,14 @@ from typing import TYPE_CHECKING
 
 import click
 
+from rollbook.model.config_responses import ConfigInfo
+from rollbook.model.configs import (
+    compute_md5,
+)
+from rollbook.net.http_client import config_url_path
+from rollbook.patterns import WILDCARD
 from rollbook_cli.api_client import RefusedError, is_unknown_parameter
-from rollbook_cli.configs.content import PRINTED_FIELDS, data_id_pattern_argument
+from rollbook_cli.configs.content import PRINTED_FIELDS, data_id_pattern_argument, fetch_config_pages
 from rollbook_cli.output.formats import format_time, output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import api_command, is_option_given
 from rollbook_common.program.tables import format_table
@@ -67,3 +73,57 @@ async def list_configs(api: ApiClient, data_id: str, output: str, *, all_namespa
 
 def _index(configs: list[ConfigInfo]) -> dict[tuple[str, str, str], ConfigInfo]:
     return {(config.namespace, config.group, config.data_id): config for config in configs}
+
+
+@api_command("get")
+@data_id_pattern_argument(metavar="[DATAID]", default="")
+@click.option(
+    "--tag", default="", help="Print the content that a client with this gray release tag receives."
+)
+@click.option(
+    "--search",
+    default="",
+    help="List only configurations whose data ID contains this string. Use '*' as a wildcard. Ignored if "
+    "DATAID is given.",
+)
+@output_option
+async def get_config(api: ApiClient, data_id: str, tag: str, search: str, output: str) -> None:
+    """Print a configuration, or list configurations.
+
+    With DATAID, print the content exactly as it was published. Exits with 1 if the configuration does not
+    exist.
+
+    If DATAID is omitted or contains the wildcard '*', list the matching configurations instead.
+    """
+    if not data_id or WILDCARD in data_id:
+        await _list_configs(api, data_id or search, output)
+        return
+    answer = await api.fetch_text(config_url_path(data_id), {"tag": tag} if tag else {})
+    if output == "json":
+        details = {
+            "data_id": data_id,
+            "version": int(answer.headers.get("Config-Version", 0)),
+            "type": answer.headers.get("Config-Type", ""),
+            "md5": compute_md5(answer.body),
+            "text": answer.body.decode(),
+        }
+        print_result(output, details, str)
+    else:
+        click.echo(answer.body, nl=False)
+    api.warn_if_stale("this configuration")
+
+
+async def _list_configs(api: ApiClient, search: str, output: str) -> None:
+    found = await fetch_config_pages(api, search=search)
+    rows = [("GROUP", "NAME", "TYPE", "BYTES", "VERSION", "CHANGED (UTC)", "BY")]
+    rows += [
+        (c.group, c.data_id, c.type, str(c.size), str(c.version), format_time(c.changed_at), c.changed_by)
+        for c in found
+    ]
+    result = [select_fields(config, *PRINTED_FIELDS) for config in found]
+    print_result(
+        output,
+        result,
+        lambda: format_table(rows) if found else "No configurations found.",
+        names=lambda: [c.data_id for c in found],
+    )

@@ -16,19 +16,21 @@ from urllib.parse import urlsplit
 
 import click
 
-from rollbook.errors import Problem
-from rollbook.model.identifiers import MAX_PORT, is_loopback_host
-from rollbook.net.registry_address import DEFAULT_HTTP_PORT
+from rollbook.model.identifiers import is_loopback_host
 from rollbook_cli import exit_codes
 from rollbook_cli.api_client import ApiClient, open_http, parse_at_option
-from rollbook_cli.configs.content import check_text, convert_text, publish_text, warn_of_syntax_error
-from rollbook_cli.configs.directories import list_config_files
+from rollbook_cli.dev.config_publishing import publish_directory
+from rollbook_cli.dev.ports import (
+    USUAL_APPLICATION_PORT,
+    RegistryPorts,
+    choose_registry_ports,
+    list_free_ports,
+)
 from rollbook_cli.processes.children import (
     ChildProcess,
     ProcessGuard,
     RollbookProcess,
     StopSignals,
-    is_port_free,
     start_application,
 )
 
@@ -38,21 +40,9 @@ if TYPE_CHECKING:
 
 LOOPBACK: Final = "127.0.0.1"
 
-USUAL_APPLICATION_PORT: Final = 8080
 
 PORT_PLACEHOLDER: Final = "{port}"
 
-REGISTRY_PORT_STEP: Final = 10
-"""Increment between the HTTP ports that are tried when searching for a free set of registry ports."""
-
-SESSION_PORT_OFFSET: Final = -1000
-
-GRPC_PORT_OFFSET: Final = 1000
-"""Nacos clients derive the gRPC port by adding this offset to the HTTP port."""
-
-SIDECAR_PORT_OFFSET: Final = 1
-
-CONFIG_CHECK_INTERVAL: Final = 0.5
 
 SILENT_APPLICATION_TIMEOUT: Final = 10.0
 """Seconds to wait before warning that the application is not listening on its port."""
@@ -136,7 +126,7 @@ class DevSession:
                 is_published = asyncio.Event()
                 background.append(tasks.create_task(self._publish_configs(options.configs, is_published)))
                 await is_published.wait()
-            free_ports = _list_free_ports(options.port or USUAL_APPLICATION_PORT)
+            free_ports = list_free_ports(options.port or USUAL_APPLICATION_PORT)
             instances = [
                 tasks.create_task(
                     self._run_instance(number, next(free_ports) if options.command else options.port)
@@ -171,7 +161,10 @@ class DevSession:
                 click.echo(f"Warning: {error.message}", err=True)
 
     async def _start_registry(self) -> RollbookProcess:
-        ports = _choose_registry_ports(self._options)
+        options = self._options
+        ports = choose_registry_ports(
+            RegistryPorts(options.registry_port, options.session_port, options.grpc_port, options.lookup_port)
+        )
         registry = await RollbookProcess.start(
             "registry",
             "rollbook_registry.app.cli",
@@ -250,20 +243,10 @@ class DevSession:
         return status
 
     async def _publish_configs(self, directory: Path, is_published: asyncio.Event) -> None:
-        published: dict[str, tuple[int, int]] = {}
         at = self._options.at
         async with open_http(at["tls"]) as http:
             api = ApiClient(self._registry_url, http, at["token"], **self._scope)
-            while True:
-                for path, name in _list_files(directory).items():
-                    with contextlib.suppress(FileNotFoundError):
-                        state = path.stat().st_mtime_ns, path.stat().st_size
-                        if published.get(name) != state:
-                            published[name] = state
-                            await _publish_file(api, path, name)
-                is_published.set()
-                # Poll, because the standard library has no API for watching files.
-                await asyncio.sleep(CONFIG_CHECK_INTERVAL)
+            await publish_directory(api, directory, is_published)
 
     def _report_log(self, part: str, entry: dict[str, Any]) -> None:
         if self._options.logs:
@@ -306,65 +289,6 @@ class _InstanceReporter:
                 "variable, put {port} in its command line, or use --port to specify the port that it uses.",
                 err=True,
             )
-
-
-class RegistryPorts(NamedTuple):
-    """The ports to listen on. A value of 0 lets the operating system choose a free port."""
-
-    http: int
-    session: int
-    grpc: int
-    sidecar: int
-
-
-def _choose_registry_ports(options: DevOptions) -> RegistryPorts:
-    """Use the requested HTTP port, or find the first HTTP port whose related ports are all free as well."""
-    if http_port := options.registry_port:
-        if not is_port_free(http_port):
-            raise click.ClickException(
-                f"invalid --registry-port {http_port}: must be a port that is not already in use"
-            )
-        ports = _related_ports(http_port, options)
-        return RegistryPorts(http_port, *(port if is_port_free(port) else 0 for port in ports[1:]))
-    for port in range(DEFAULT_HTTP_PORT, MAX_PORT - GRPC_PORT_OFFSET, REGISTRY_PORT_STEP):
-        ports = _related_ports(port, options)
-        if all(map(is_port_free, ports)):
-            return ports
-    raise click.ClickException("cannot find free ports for the registry")
-
-
-def _related_ports(http_port: int, options: DevOptions) -> RegistryPorts:
-    return RegistryPorts(
-        http_port,
-        options.session_port or http_port + SESSION_PORT_OFFSET,
-        options.grpc_port or http_port + GRPC_PORT_OFFSET,
-        options.lookup_port or http_port + SIDECAR_PORT_OFFSET,
-    )
-
-
-def _list_free_ports(first: int) -> Iterator[int]:
-    return (port for port in range(first, MAX_PORT + 1) if is_port_free(port))
-
-
-def _list_files(directory: Path) -> dict[Path, str]:
-    try:
-        return list_config_files(directory)
-    except Problem as problem:
-        raise click.ClickException(f"{directory}: {problem.detail}") from None
-
-
-async def _publish_file(api: ApiClient, path: Path, name: str) -> None:
-    group, _, data_id = name.rpartition("/")
-    try:
-        data = path.read_bytes()  # noqa: ASYNC240  # briefly blocking the loop is harmless here
-        text = check_text(convert_text(data, name), str(path))
-        details = {"group": group} if group else {}
-        published = await publish_text(api, data_id, text, expected_md5=None, details=details)
-    except (click.ClickException, ValueError) as error:
-        click.echo(f"Failed to publish {name}: {error}", err=True)
-    else:
-        warn_of_syntax_error(name, text, published.type)
-        click.echo(f"{name} published", err=True)
 
 
 def _print_part(name: str, address: str) -> None:

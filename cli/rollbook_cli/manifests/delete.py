@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rollbook_cli.manifests.apply import files_option, plan_changes, validate_changes, write_changes
+from rollbook_cli.manifests.apply import files_option
+from rollbook_cli.manifests.changes import plan_changes, validate_changes, write_changes
 from rollbook_cli.manifests.file_loading import read_manifests
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.program.wording import format_count

@@ -18,18 +18,13 @@ from rollbook_cli.api_client import RefusedError
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.output.formats import WIDE, output_option, print_result
 from rollbook_cli.output.yaml_output import format_yaml
-from rollbook_cli.services import resource_type_argument as nouns
+from rollbook_cli.services import resource_type_argument
 from rollbook_cli.services.explain_and_events import format_events, format_override
-from rollbook_cli.services.fetching import (
-    describe_outage,
-    fetch_outages,
-    format_service_state,
-    get_service_key,
-    make_instance_rows,
-)
+from rollbook_cli.services.fetching import fetch_outages, get_service_key
 from rollbook_cli.services.missing_service_hints import add_hints, print_hints
 from rollbook_cli.services.overrides import fetch_overrides
 from rollbook_cli.services.settings import fetch_settings
+from rollbook_cli.services.tables_and_states import describe_outage, format_service_state, make_instance_rows
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.outages import OutageReport
 from rollbook_common.api.responses import ExplainedInstance, ServiceEvents
@@ -53,9 +48,9 @@ async def describe_services(api: ApiClient, service: tuple[str, ...], output: st
 
     Exits with code 1 if the registry knows nothing about a service.
     """
-    noun, names = await nouns.split_noun(api, service)
-    if noun not in {nouns.SERVICES, nouns.INSTANCES}:
-        await nouns.run_list_command(noun, names, output, all_namespaces=False)
+    noun, names = await resource_type_argument.split_noun(api, service)
+    if noun not in {resource_type_argument.SERVICES, resource_type_argument.INSTANCES}:
+        await resource_type_argument.run_list_command(noun, names, output, all_namespaces=False)
         return
     if not names:
         raise click.UsageError("no service specified; run `rollbook describe SERVICE`")

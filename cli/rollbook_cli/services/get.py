@@ -30,18 +30,16 @@ from rollbook_cli.output.formats import (
     output_option,
     print_result,
 )
-from rollbook_cli.services import resource_type_argument as nouns
+from rollbook_cli.services import resource_type_argument
 from rollbook_cli.services.fetching import (
     fetch_lists,
     fetch_selected_outages,
     fetch_selected_services,
     fetch_services,
-    format_instances,
-    format_service_state,
     get_service_key,
-    make_instance_rows,
 )
 from rollbook_cli.services.missing_service_hints import print_hints
+from rollbook_cli.services.tables_and_states import format_instances, format_service_state, make_instance_rows
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.program.tables import format_table, measure_text, shows_headers, use_colors
 
@@ -133,14 +131,14 @@ async def list_instances(
     query = {"selector": selector} if selector else {}
     if healthy is not None:
         query["healthy"] = str(healthy).lower()
-    noun, names = await nouns.split_noun(api, service, all_namespaces=all_namespaces)
-    if noun not in {nouns.SERVICES, nouns.INSTANCES}:
+    noun, names = await resource_type_argument.split_noun(api, service, all_namespaces=all_namespaces)
+    if noun not in {resource_type_argument.SERVICES, resource_type_argument.INSTANCES}:
         if not query and not watch:
-            await nouns.run_list_command(noun, names, output, all_namespaces=all_namespaces)
+            await resource_type_argument.run_list_command(noun, names, output, all_namespaces=all_namespaces)
             return
         # Only services can be filtered or watched, so assume that the noun names a service that has not
         # registered yet.
-        noun, names = nouns.SERVICES, service
+        noun, names = resource_type_argument.SERVICES, service
         click.echo(
             f"Warning: treating {service[0]} as a service name because of --watch or a filter", err=True
         )
@@ -148,7 +146,7 @@ async def list_instances(
     if is_named and not watch:
         await _print_instances(api, names, output, query)
         return
-    if names or query or noun == nouns.INSTANCES:
+    if names or query or noun == resource_type_argument.INSTANCES:
         fetch = partial(_list_instances, api, names, query, output, all_namespaces=all_namespaces)
     else:
         fetch = partial(_list_services, api, output, sort, all_namespaces=all_namespaces, shows_state=watch)

@@ -13,12 +13,12 @@ import click
 from rollbook_cli.admin.namespaces import fetch_namespaces
 from rollbook_cli.api_client import RefusedError
 from rollbook_cli.services.fetching import (
-    describe_outage,
     fetch_outages,
     fetch_service_pages,
     get_service_key,
     is_known_service,
 )
+from rollbook_cli.services.tables_and_states import describe_outage
 from rollbook_common.program.tables import make_visible
 
 if TYPE_CHECKING:

@@ -1,7 +1,7 @@
 """Implements ``rollbook register`` and ``rollbook deregister`` for instances that have no sidecar or SDK.
 
 Given addresses, ``register`` creates persistent instances through the HTTP API and exits. With ``--port``, it
-keeps running as the publisher of an ephemeral instance; see :mod:`rollbook_cli.services.register_and_run_app`.
+keeps running as the publisher of an ephemeral instance; see :mod:`.register_and_run_app`.
 """
 
 from __future__ import annotations

@@ -16,8 +16,8 @@ import msgspec
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.long_poll import poll_instances
 from rollbook_cli.output.formats import JSON, TABLE, no_headers_option
-from rollbook_cli.services.fetching import format_instance_state, format_instances
 from rollbook_cli.services.missing_service_hints import print_hints
+from rollbook_cli.services.tables_and_states import format_instance_state, format_instances
 from rollbook_cli.subcommand_base import api_command
 from rollbook_cli.watch_hook import check_command, command_argument, run_change_command
 from rollbook_common.program.tables import make_visible

@@ -4,6 +4,6 @@ The protocol logic is separate from I/O, so that it can be tested without a netw
 defines the messages, :mod:`.core` is the state machine that produces and consumes them, and
 :mod:`.connection` runs that state machine over a WebSocket.
 
-The ``*_table`` modules connect the state machine's copies of instance lists and configurations to the
+The ``*_event_routing`` modules connect the state machine's copies of instance lists and configurations to the
 subscription objects that applications use.
 """

@@ -122,11 +122,6 @@ def plan_config(
     return [_validate(key, step) for step in steps]
 
 
-def is_mass_deletion(missing: int, remaining: int) -> bool:
-    """Return whether so many originals are missing that the source has probably lost its data."""
-    return not remaining or missing > max(remaining, 10)
-
-
 def _plan_dubbo(
     key: ConfigKey, local: Version | None, remote: Version | None, policy: Policy
 ) -> list[Step] | None:

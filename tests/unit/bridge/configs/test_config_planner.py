@@ -7,14 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from rollbook.model.configs import ConfigKey, compute_md5
-from rollbook_bridge.configs.core.copy_rules import (
-    HANDOVER,
-    Policy,
-    Step,
-    Version,
-    is_mass_deletion,
-    plan_config,
-)
+from rollbook_bridge.configs.core.copy_rules import HANDOVER, Policy, Step, Version, plan_config
+from rollbook_bridge.configs.core.deletion_safety import is_mass_deletion
 from rollbook_bridge.configs.core.write_delays import HANDOVER_TIME, MAX_NODE_LAG, SETTLE_TIME, WriteGuard
 
 KEY = ConfigKey("public", "DEFAULT_GROUP", "app")

@@ -12,7 +12,7 @@ from tests.support.nacos.bridged_registries import COMMAND, Sides, run_to_comple
 from tests.support.nacos.fake_server import FakeNacos
 
 from rollbook import Entry, ServiceKey, events
-from rollbook_bridge.services.sync import MAX_ACK_DELAY
+from rollbook_bridge.services.drain_acks import MAX_ACK_DELAY
 from rollbook_common.nacos.messages import GrpcInstance
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")

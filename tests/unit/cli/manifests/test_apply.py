@@ -357,7 +357,7 @@ async def test_after_an_error_in_the_middle_the_same_command_goes_on(run, regist
     async def check_nothing(*_):
         """As if another writer took the room after the check."""
 
-    monkeypatch.setattr("rollbook_cli.manifests.apply._check_quotas", check_nothing)
+    monkeypatch.setattr("rollbook_cli.manifests.changes._check_quotas", check_nothing)
     await registry.request("PUT", "/namespaces/full", json={"max_services": 2})
     files = f"{instances_in_full('a', 'b', 'c')}---\n{HEAD}Configuration\nspec: {{dataId: d, text: a}}\n"
     status, output = await apply(run, files)

@@ -8,7 +8,7 @@ import pytest
 from tests.support.configs.manifests import Cli, config, login, manifest
 from tests.support.registry.logins import start_with_users
 
-from rollbook_cli.manifests import apply
+from rollbook_cli.manifests import changes
 from rollbook_cli.manifests import prune_inventory as inventory
 
 A, B, KEEP = config("a"), config("b"), config("keep")
@@ -128,15 +128,15 @@ async def test_an_old_inventory_of_another_set_protects_its_records(cli, registr
 
 
 async def test_records_of_an_interrupted_run_are_pruned_later(cli, registry, monkeypatch):
-    write = apply.write_record
+    write = changes.write_record
 
     async def fail_at_b(api, record, present):
         if record.data_id == "b" and stored(registry):
-            raise apply.click.ClickException("connection lost")
+            raise changes.click.ClickException("connection lost")
         await write(api, record, present)
 
     with monkeypatch.context() as patch:
-        patch.setattr(apply, "write_record", fail_at_b)
+        patch.setattr(changes, "write_record", fail_at_b)
         await cli.apply([A, B], "--prune", "app", status=1)
     assert stored(registry) == ["public/a"]
     await cli.apply([KEEP], "--prune", "app")
@@ -168,7 +168,7 @@ def claim(name, *data_ids):
 
 async def test_a_record_that_is_claimed_while_it_is_being_deleted_is_restored(cli, registry, monkeypatch):
     await cli.apply([A, KEEP], "--prune", "app")
-    run_before(monkeypatch, apply, "delete_record", claim("other", "a"))
+    run_before(monkeypatch, changes, "delete_record", claim("other", "a"))
     assert "/a restored: the set other:" in (await cli.apply([KEEP], "--prune", "app")).stdout
     assert stored(registry) == ["public/a", "public/keep"]
 

@@ -1,0 +1,17 @@
+"""Decides when to retry a configuration that could not be copied, and which errors are transient."""
+
+from __future__ import annotations
+
+from typing import Final
+
+MAX_SILENT_FAILURES: Final = 7
+MAX_TRANSIENT_DELAY: Final = 5.0
+MAX_REJECTED_DELAY: Final = 120.0
+
+_RACE_CODES: Final = {"precondition_failed", "conflict", "not_found"}
+TRANSIENT_CODES: Final = {"registry_unreachable", "store_unavailable", *_RACE_CODES}
+
+
+def compute_retry_delay(failures: int, *, is_transient: bool) -> float:
+    first, longest = (0.05, MAX_TRANSIENT_DELAY) if is_transient else (1, MAX_REJECTED_DELAY)
+    return float(min(first * 2**failures, longest))

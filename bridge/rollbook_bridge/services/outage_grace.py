@@ -1,0 +1,26 @@
+"""Decides how long the copies outlive an outage or a restart of the side that they come from."""
+
+from __future__ import annotations
+
+from typing import Final
+
+RESTART_GRACE: Final = 45.0
+"""How long clients have to register again with a restarted remote side. Some SDKs need over 30 seconds."""
+
+
+class OutageGrace:
+    """Applies ``--keep-for`` to both sides."""
+
+    def __init__(self, keep_for: float) -> None:
+        self._keep_for = keep_for
+        self._local_down_since: float | None = None
+        self.after_restart = min(RESTART_GRACE, keep_for)
+
+    def record_local_state(self, now: float, *, is_down: bool) -> None:
+        self._local_down_since = (self._local_down_since or now) if is_down else None
+
+    def has_local_expired(self, now: float) -> bool:
+        return self.has_expired(self._local_down_since, now)
+
+    def has_expired(self, down_since: float | None, now: float) -> bool:
+        return down_since is not None and now - down_since >= self._keep_for

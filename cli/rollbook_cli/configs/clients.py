@@ -1,0 +1,74 @@
+"""The ``rollbook config clients`` command, which shows whether clients have the current content."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from rollbook.model.config_responses import ConfigClients
+from rollbook.net.http_client import config_url_path
+from rollbook_cli import exit_codes
+from rollbook_cli.configs.content import data_id_argument
+from rollbook_cli.output.formats import format_time, output_option, print_result, select_fields
+from rollbook_cli.subcommand_base import api_command
+from rollbook_common.api import config_delivery
+from rollbook_common.program.tables import format_table
+from rollbook_common.program.wording import format_count
+
+if TYPE_CHECKING:
+    from rollbook_cli.api_client import ApiClient
+
+
+@api_command("clients")
+@data_id_argument
+@output_option
+async def list_config_clients(api: ApiClient, data_id: str, output: str) -> None:
+    """Show which clients are up to date.
+
+    Lists the clients that are watching a configuration, with the up-to-date clients last. A sidecar that
+    mounts the configuration is up to date once it has written the file and reloaded the application. Exits
+    with 1 if any client is not up to date.
+    """
+    found = await api.fetch_json(f"{config_url_path(data_id)}/clients", ConfigClients)
+    # Older registries report only whether a client has received the content.
+    delivered = found.current if found.delivered is None else found.delivered
+    for client in found.clients:
+        client.state = client.state or (
+            config_delivery.DELIVERED if client.current else config_delivery.OUTDATED
+        )
+    has_reasons = any(c.reason for c in found.clients)
+    rows = [("CLIENT", "ADDRESS", "PROTOCOL", "CONTENT", "SINCE (UTC)", "REASON" if has_reasons else "")]
+    rows += [
+        (
+            c.name,
+            c.ip,
+            c.protocol,
+            config_delivery.describe_state(c.state, c.md5),
+            format_time(c.since) if c.md5 else "",
+            c.reason,
+        )
+        for c in found.clients
+    ]
+    verb = "is" if 1 in {delivered, found.total} else "are"
+    verdict = (
+        f"{delivered:,} of {format_count(found.total, 'client')} {verb} up to date."
+        if found.total
+        else f"No clients are watching {data_id}."
+    )
+    result = select_fields(found, "total", "current", "silent_replicas") | {
+        "delivered": delivered,
+        "clients": [
+            select_fields(c, "name", "ip", "protocol", "md5", "since", "current", "state", "reason")
+            for c in found.clients
+        ],
+    }
+    table = format_table(rows, width=0 if has_reasons else None)  # never cut off a reason
+    print_result(output, result, lambda: f"{table}\n\n{verdict}" if found.clients else verdict)
+    if found.silent_replicas:
+        replicas = ", ".join(map(str, found.silent_replicas))
+        click.echo(
+            f"Warning: the list is incomplete because these replicas did not respond: {replicas}", err=True
+        )
+    if delivered < found.total:
+        raise click.exceptions.Exit(exit_codes.DIFFERENCES_FOUND)

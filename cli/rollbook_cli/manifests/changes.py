@@ -1,0 +1,204 @@
+"""Plans, validates and writes the changes of ``rollbook apply`` and ``rollbook delete``.
+
+The registry has no transactions that span several kinds of records. To make partial results unlikely,
+``apply`` validates every change with a dry run and checks the quotas before it writes anything. It writes
+only the records that differ, so an interrupted run can be completed by running the command again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import click
+import msgspec
+
+from rollbook_cli.api_client import RefusedError
+from rollbook_cli.manifests.file_loading import escape_unprintable
+from rollbook_cli.manifests.registry_requests import (
+    StoredRecord,
+    delete_record,
+    fetch_records,
+    map_in_parallel,
+    write_record,
+)
+from rollbook_cli.manifests.schema import (
+    KINDS,
+    Configuration,
+    ExternalInstance,
+    Namespace,
+    Record,
+    ServicePolicy,
+    record_id,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from rollbook_cli.api_client import ApiClient
+
+_PLANNED_FIELDS: Final = ("service", "namespace", "group", "ip", "port", "cluster", "metadata")
+"""The instance fields that the quota check needs."""
+
+
+class Change(NamedTuple):
+    """A planned change to one record. ``new`` is ``None`` if the record is to be deleted."""
+
+    present: StoredRecord | None
+    new: Record | None
+
+    @property
+    def identity(self) -> str:
+        record = self.new if self.new is not None else self.present and self.present.record
+        return record_id(record) if record else ""
+
+    @property
+    def result(self) -> str:
+        return "deleted" if self.new is None else "created" if self.present is None else "changed"
+
+
+async def validate_changes(
+    api: ApiClient,
+    changes: Sequence[Change],
+    places: dict[str, str],
+    *,
+    prints_plan: bool,
+    verb: str = "apply",
+) -> None:
+    refusals = await _find_refusals(api, changes)
+    if prints_plan:
+        for change in changes:
+            if change.identity not in refusals:
+                click.echo(f"{change.identity} would be {change.result}")
+    for identity, reason in refusals.items():
+        place = f" (defined at {places[identity]})" if identity in places else ""
+        click.echo(escape_unprintable(f"cannot {verb} {identity}: {reason}{place}"), err=True)
+    if refusals:
+        raise click.ClickException(
+            f"validation failed, so nothing was {'written' if verb == 'apply' else 'deleted'}"
+        )
+    await _check_quotas(api, changes)
+
+
+async def plan_changes(api: ApiClient, wanted: dict[str, Record], gone: frozenset[str]) -> list[Change]:
+    """Compare the desired records with the registry, and return the changes in the order to apply them."""
+    writes: list[Change] = []
+    deletions: list[Change] = []
+    for name, kind in KINDS.items():
+        identities = {i.partition("/")[2] for i in {*wanted, *gone} if i.startswith(f"{name}/")}
+        if not identities:
+            continue
+        namespaces = {i.partition("/")[0] for i in identities}
+        namespace = namespaces.pop() if len(namespaces) == 1 else None
+        stored = await fetch_records(api, kind, namespace=namespace, identities=identities)
+        present = {record_id(each.record): each for each in stored}
+        for identity, record in wanted.items():
+            found = present.get(identity)
+            if not isinstance(record, kind):
+                continue
+            new = record if found is None else _keep_details(record, found.record)
+            if found is None or found.record != new:
+                writes.append(Change(found, new))
+        deletions += [Change(present[i], None) for i in sorted(gone & present.keys())]
+    return [*writes, *reversed(deletions)]
+
+
+def _keep_details(record: Record, present: Record) -> Record:
+    """Preserve the optional fields of an existing configuration that its manifest does not set."""
+    if not isinstance(record, Configuration) or not isinstance(present, Configuration):
+        return record
+    kept = present.optional_details
+    if record.text != present.text:
+        # The data key belongs to the old content and cannot decrypt the new content.
+        kept.pop("encrypted_data_key", None)
+    return msgspec.structs.replace(record, **kept | record.optional_details)
+
+
+async def _find_refusals(api: ApiClient, changes: Sequence[Change]) -> dict[str, str]:
+    """Send each change as a dry run, and return the reasons for any rejections, keyed by record ID."""
+    trial = api.for_dry_run()
+    new_quotas = {change.new.name for change in changes if isinstance(change.new, Namespace)}
+
+    async def find_refusal(change: Change) -> str:
+        if change.present is not None and change.present.source:
+            return f"it is managed by {change.present.source}; make the change there instead"
+        try:
+            await write_change(trial, change)
+        except RefusedError as error:
+            # Ignore a quota error if this run also updates the namespace. Namespaces are written first,
+            # so the quota may be higher by the time this record is written.
+            is_raised = error.code == "limit_reached" and getattr(change.new, "namespace", "") in new_quotas
+            # Older registries reject the dry_run parameter, which reveals nothing about the record itself.
+            return "" if is_raised or error.field == "query" else error.message
+        return ""
+
+    reasons = await map_in_parallel(find_refusal, changes)
+    return {change.identity: reason for change, reason in zip(changes, reasons, strict=True) if reason}
+
+
+async def _check_quotas(api: ApiClient, changes: Sequence[Change]) -> None:
+    """Check the records against the quotas as a whole, because each dry run considers only one record."""
+    records = [change.new for change in changes]
+    planned = {
+        "instances": [
+            {name: getattr(each, name) for name in _PLANNED_FIELDS}
+            for each in records
+            if isinstance(each, ExternalInstance)
+        ],
+        "services": [
+            {"service": each.service, "namespace": each.namespace, "group": each.group}
+            for each in records
+            if isinstance(each, ServicePolicy)
+        ],
+        "namespaces": [
+            {"namespace": each.name, "max_services": each.max_services, "max_instances": each.max_instances}
+            for each in records
+            if isinstance(each, Namespace)
+        ],
+    }
+    if not planned["instances"] and not planned["services"]:
+        return
+    try:
+        await api.send_json("POST", "/quotas/check", msgspec.Raw, planned, scoped=False)
+    except RefusedError as error:
+        if error.code == "limit_reached":
+            raise click.ClickException(
+                f"applying these records would exceed a quota: {error.message}"
+            ) from None
+        if error.code == "too_large":
+            click.echo(
+                "Warning: there are too many records to check the quotas in advance; each write is still "
+                "checked",
+                err=True,
+            )
+        # Older registries do not have this endpoint.
+        elif error.code not in {"not_found", "method_not_allowed"}:
+            raise
+
+
+async def write_changes(api: ApiClient, changes: Sequence[Change], *, later: Sequence[Change] = ()) -> None:
+    """Apply the changes in order. If one fails, report those that were not applied, including ``later``.
+
+    Raises:
+        ClickException: the registry rejected a change despite the dry run, or became unreachable.
+    """
+    for n, change in enumerate(changes):
+        try:
+            await write_change(api, change)
+        except (click.ClickException, asyncio.CancelledError) as error:
+            state = (
+                "was not applied" if isinstance(error, RefusedError) else "may or may not have been applied"
+            )
+            click.echo(f"{change.identity} {state}", err=True)
+            for missing in (*changes[n + 1 :], *later):
+                click.echo(f"{missing.identity} was not applied", err=True)
+            click.echo("Run the same command again to apply the remaining changes.", err=True)
+            raise
+        click.echo(f"{change.identity} {change.result}")
+
+
+async def write_change(api: ApiClient, change: Change) -> None:
+    if change.new is not None:
+        await write_record(api, change.new, change.present)
+    elif change.present is not None:
+        await delete_record(api, change.present.record)
