@@ -19,7 +19,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook._released_modules import add_released_modules
+from rollbook._legacy_timeout_aliases import add_released_modules
 from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef, Instance, ServiceCount
 from rollbook.model.balancing_settings import Balancing
@@ -27,7 +27,7 @@ from rollbook.model.identifiers import ServiceKey
 from rollbook.patterns import Pattern
 
 if TYPE_CHECKING:
-    from rollbook._change_tracker import Update
+    from rollbook._waiters_and_coalescing import Update
     from rollbook.client import Client
     from rollbook.configs import ConfigSubscription, ConfigUpdate, ConfigVersion
     from rollbook.subscription import Matching, Selection, Subscription
@@ -63,7 +63,7 @@ _LAZY_EXPORTS: Final = {
     "Matching": "subscription",
     "Selection": "subscription",
     "Subscription": "subscription",
-    "Update": "_change_tracker",
+    "Update": "_waiters_and_coalescing",
 }
 
 

@@ -29,12 +29,12 @@ import time
 from typing import TYPE_CHECKING, Self
 
 from rollbook import balance, events, patterns, protocol, timeouts
-from rollbook._change_tracker import PendingRequests
-from rollbook._released_modules import ReleasedModule
-from rollbook._session.config_table import ConfigTable
+from rollbook._legacy_timeout_aliases import ReleasedModule
+from rollbook._session.config_event_routing import ConfigTable
 from rollbook._session.connection import RegistryConnection
 from rollbook._session.core.state import SessionState
-from rollbook._session.subscription_table import SubscriptionTable
+from rollbook._session.service_event_routing import SubscriptionTable
+from rollbook._waiters_and_coalescing import PendingRequests
 from rollbook.configs import ConfigRef, ConfigSubscription
 from rollbook.errors import Problem, copy_problem, missing_value
 from rollbook.model import check_local_entry, identifiers
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
 
     from rollbook._session.connection import TlsContextSource, TokenSource
-    from rollbook._session.subscription_table import PatternSubscription, ServiceSubscription
+    from rollbook._session.service_event_routing import PatternSubscription, ServiceSubscription
     from rollbook.balance import Strategy, Surroundings
     from rollbook.configs import ConfigVersion
     from rollbook.model import Entry, EntryRef, ServiceCount

@@ -15,7 +15,7 @@ from rollbook.model.config_versions import ConfigRef, ConfigVersion
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
-    from rollbook._shared_config import SharedConfig
+    from rollbook._last_valid_config import SharedConfig
     from rollbook.errors import Problem
 
 __all__ = ["ConfigRef", "ConfigSubscription", "ConfigUpdate", "ConfigVersion"]

@@ -11,7 +11,7 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from rollbook import balance
-from rollbook._change_tracker import ChangeCoalescer
+from rollbook._waiters_and_coalescing import ChangeCoalescer
 from rollbook.balance._aliases import resolve_alias
 from rollbook.errors import Problem, copy_problem
 from rollbook.filters import NO_FILTER, InstanceFilter, parse_cluster_names
@@ -21,7 +21,7 @@ from rollbook.selector import MATCH_ALL, parse_selector
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Collection, Iterator
 
-    from rollbook._change_tracker import SubscriptionState, Update
+    from rollbook._waiters_and_coalescing import SubscriptionState, Update
     from rollbook.balance import Balancer, Feedback, Strategy, Surroundings
     from rollbook.model import Instance
     from rollbook.model.identifiers import InstanceKey, ServiceKey

@@ -13,7 +13,7 @@ import pytest
 
 from rollbook.model import Entry
 from rollbook.model.records import Check
-from rollbook_cli.services import running_instance
+from rollbook_cli.services import register_and_run_app as running_instance
 from rollbook_common.net.address_filter import AddressFilter
 from rollbook_common.net.http_probe import MAX_INTERIM_RESPONSES
 from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeTarget

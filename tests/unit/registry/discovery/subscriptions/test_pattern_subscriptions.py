@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from tests.support.registry.catalog import Patient, SimulatedCatalog, an_entry, key_of
 
 from rollbook import protocol
-from rollbook._session.core import service_subscriptions
+from rollbook._session.core import subscribe_requests as service_subscriptions
 from rollbook._session.core.state import SessionState
 from rollbook.errors import Problem
 from rollbook.events import Found, ListChanged, Lost, NotListed, PatternAnswered
