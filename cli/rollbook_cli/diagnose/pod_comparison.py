@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import msgspec
 
 from rollbook.model.identifiers import DEFAULT_GROUP
+from rollbook_common.kubernetes import pod_service_and_ports
 from rollbook_common.kubernetes import pods as kubernetes
 from rollbook_common.program.tables import format_table
 
@@ -89,7 +90,7 @@ def summarize_pod(item: Mapping[str, Any]) -> PodSummary:
         uid=metadata["uid"],
         namespace=metadata["namespace"],
         name=metadata["name"],
-        requests_registration=(annotations.get(kubernetes.REGISTER) or "").strip() == "true"
+        requests_registration=(annotations.get(pod_service_and_ports.REGISTER) or "").strip() == "true"
         and not kubernetes.is_debug_copy(item),
         state=_summarize_state(item, ips),
         addresses=ips,
@@ -100,17 +101,20 @@ def summarize_pod(item: Mapping[str, Any]) -> PodSummary:
 
 def _expected_service(annotations: Mapping[str, str], labels: Mapping[str, str]) -> dict[str, str]:
     place = {
-        "service": annotations.get(kubernetes.SERVICE) or kubernetes.service_from_labels(labels),
-        "group": annotations.get(kubernetes.GROUP) or DEFAULT_GROUP,
+        "service": annotations.get(pod_service_and_ports.SERVICE)
+        or pod_service_and_ports.service_from_labels(labels),
+        "group": annotations.get(pod_service_and_ports.GROUP) or DEFAULT_GROUP,
     }
-    if kubernetes.NAMESPACE in annotations:
-        place["namespace"] = annotations[kubernetes.NAMESPACE]
+    if pod_service_and_ports.NAMESPACE in annotations:
+        place["namespace"] = annotations[pod_service_and_ports.NAMESPACE]
     return {field: name.strip() for field, name in place.items()}
 
 
 def _expected_ports(item: Mapping[str, Any], annotations: Mapping[str, str]) -> tuple[int, ...]:
     try:
-        ports = kubernetes.parse_pod_ports(annotations.get(kubernetes.PORT), item.get("spec") or {})
+        ports = pod_service_and_ports.parse_pod_ports(
+            annotations.get(pod_service_and_ports.PORT), item.get("spec") or {}
+        )
     except ValueError:
         return ()
     return tuple(port.number for port in ports)

@@ -27,7 +27,7 @@ from rollbook.model.configs import ACCEPTED_CONFIG_TAG, check_config_tag
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
 from rollbook_common.configs import mount_options
 from rollbook_common.grpc.xds_bootstrap import GRPC_PORT_KEY
-from rollbook_common.kubernetes import pods
+from rollbook_common.kubernetes import pod_service_and_ports
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.parsing import parse_duration
 from rollbook_operator.core.quantities import requests_within_limits
@@ -47,11 +47,11 @@ NO_SIDECAR: Final = "status.rollbook.io/no-sidecar"
 NO_CONFIGS: Final = "status.rollbook.io/no-configs"
 """Annotation in which the webhook records why it did not mount the requested configurations."""
 
-REGISTER: Final = pods.REGISTER
-SERVICE: Final = pods.SERVICE
-PORT: Final = pods.PORT
-NAMESPACE: Final = pods.NAMESPACE
-GROUP: Final = pods.GROUP
+REGISTER: Final = pod_service_and_ports.REGISTER
+SERVICE: Final = pod_service_and_ports.SERVICE
+PORT: Final = pod_service_and_ports.PORT
+NAMESPACE: Final = pod_service_and_ports.NAMESPACE
+GROUP: Final = pod_service_and_ports.GROUP
 CLUSTER: Final = f"{PREFIX}cluster"
 WEIGHT: Final = f"{PREFIX}weight"
 INSTANCE_ID: Final = f"{PREFIX}instance-id"
@@ -173,7 +173,7 @@ class PodConfig:
     register: bool = False
     inject: bool | None = None
     service: str = ""
-    ports: tuple[pods.InstancePort, ...] = ()
+    ports: tuple[pod_service_and_ports.InstancePort, ...] = ()
     namespace: str = DEFAULT_NAMESPACE
     group: str = DEFAULT_GROUP
     cluster: str = ""
@@ -423,15 +423,19 @@ def _find_instances(
     """Add the ports to ``values``, along with the service name if it has to be taken from a label."""
     registers = values.get("register", False)
     if registers and SERVICE not in annotations:
-        values["service"] = pods.service_from_labels((pod.get("metadata") or {}).get("labels") or {})
+        values["service"] = pod_service_and_ports.service_from_labels(
+            (pod.get("metadata") or {}).get("labels") or {}
+        )
         if not values["service"]:
-            labels = ", ".join(pods.SERVICE_LABELS)
+            labels = ", ".join(pod_service_and_ports.SERVICE_LABELS)
             yield AnnotationProblem(
                 SERVICE, "", f"a service name, unless the pod has one of the labels {labels}"
             )
     if registers or PORT in annotations:
         try:
-            values["ports"] = pods.parse_pod_ports(annotations.get(PORT), pod.get("spec") or {})
+            values["ports"] = pod_service_and_ports.parse_pod_ports(
+                annotations.get(PORT), pod.get("spec") or {}
+            )
         except ValueError as error:
             yield AnnotationProblem(PORT, annotations.get(PORT, ""), str(error))
 
@@ -443,7 +447,7 @@ def _find_grpc_port(
     if GRPC_PORT not in annotations:
         return
     text = annotations[GRPC_PORT].strip()
-    declared = pods.declared_ports(pod.get("spec") or {})
+    declared = pod_service_and_ports.declared_ports(pod.get("spec") or {})
     by_name = {
         p["name"]: p["containerPort"] for p in declared if p.get("name") and p.get("protocol", "TCP") == "TCP"
     }

@@ -29,7 +29,7 @@ from rollbook.model.configs import (
     make_config_key,
 )
 from rollbook.model.identifiers import DEFAULT_GROUP, check_namespace
-from rollbook_common.kubernetes import pods
+from rollbook_common.kubernetes import pod_service_and_ports
 from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
 from rollbook_common.settings.parsing import ACCEPTED_BOOLEAN, parse_boolean
 from rollbook_operator.core.config_source_field import SOURCE_PREFIX, PublishedConfig
@@ -47,7 +47,14 @@ TAGS: Final = f"{PREFIX}config-tags"
 OVERWRITE: Final = f"{PREFIX}config-overwrite"
 TRANSFER_TO: Final = f"{PREFIX}config-transfer-to"
 
-KNOWN_ANNOTATIONS: Final = (pods.NAMESPACE, pods.GROUP, TYPE, TAGS, OVERWRITE, TRANSFER_TO)
+KNOWN_ANNOTATIONS: Final = (
+    pod_service_and_ports.NAMESPACE,
+    pod_service_and_ports.GROUP,
+    TYPE,
+    TAGS,
+    OVERWRITE,
+    TRANSFER_TO,
+)
 
 MAX_REPORTED_PROBLEMS: Final = 20
 """Maximum number of problems that are described for one ConfigMap. The rest are only counted."""
@@ -159,12 +166,12 @@ def parse_config_map(
     try:
         if not _parse_flag("label", PUBLISH_LABEL, label):
             return None
-        namespace = annotations.get(pods.NAMESPACE, "").strip() or namespace_rules.default_registry_namespace(
-            name.namespace
-        )
-        check_namespace(namespace, f"annotation {pods.NAMESPACE}")
-        group = annotations.get(pods.GROUP, "").strip() or DEFAULT_GROUP
-        check_config_group(group, f"annotation {pods.GROUP}")
+        namespace = annotations.get(
+            pod_service_and_ports.NAMESPACE, ""
+        ).strip() or namespace_rules.default_registry_namespace(name.namespace)
+        check_namespace(namespace, f"annotation {pod_service_and_ports.NAMESPACE}")
+        group = annotations.get(pod_service_and_ports.GROUP, "").strip() or DEFAULT_GROUP
+        check_config_group(group, f"annotation {pod_service_and_ports.GROUP}")
         given_type = annotations.get(TYPE, "").strip().lower()
         if given_type and given_type not in CONFIG_TYPES:
             raise bad_value(f"annotation {TYPE}", given_type, f"one of {', '.join(CONFIG_TYPES)}")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rollbook_common.grpc.xds_bootstrap import GRPC_PORT_KEY, XDS_HOST, make_xds_bootstrap
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
-from rollbook_common.kubernetes.pods import declared_ports
+from rollbook_common.kubernetes.pod_service_and_ports import declared_ports
 from rollbook_operator.core import pod_annotations
 
 if TYPE_CHECKING:

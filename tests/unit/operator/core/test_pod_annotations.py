@@ -4,7 +4,7 @@ import ipaddress
 
 import pytest
 
-from rollbook_common.kubernetes.pods import InstancePort
+from rollbook_common.kubernetes.pod_service_and_ports import InstancePort
 from rollbook_operator.core.pod_annotations import (
     KNOWN_ANNOTATIONS,
     AnnotationProblem,
