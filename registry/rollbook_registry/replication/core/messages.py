@@ -136,7 +136,7 @@ class PodUpdates(PeerMessage, frozen=True, kw_only=True, tag="marks"):
 
 
 class ContentDigest(PeerMessage, frozen=True, kw_only=True, tag="digest"):
-    """Digests that let replicas detect divergence (see :mod:`.comparison`).
+    """Digests that let replicas detect divergence (see :mod:`.divergence_repair`).
 
     Attributes:
         visible: A digest of all instance lists.
