@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import configparser
+import re
 from pathlib import Path
 
 import grimp
@@ -38,3 +39,12 @@ def test_every_package_is_covered_by_the_contracts(contracts, package):
     assert package in contracts["importlinter:contract:packages"]["layers"].split()
     assert package in contracts["importlinter:contract:cycles"]["ancestors"].split()
     assert contracts[f"importlinter:contract:{package}"].getboolean("exhaustive")
+
+
+@pytest.mark.parametrize("page", ["architecture", "replication"])
+def test_the_developer_pages_name_only_files_that_exist(page):
+    text = (ROOT / "docs" / "development" / f"{page}.md").read_text()
+    named = set(re.findall(r"`(?:\.\./)?([\w/]+\.py)`", text))
+    files = [f"/{path.relative_to(ROOT)}" for path in ROOT.glob("[a-z]*/**/*.py")]
+    assert named
+    assert [name for name in named if not any(file.endswith(f"/{name}") for file in files)] == []

@@ -125,8 +125,8 @@ async def test_a_remote_that_is_the_same_registry_is_rejected(local_only, monkey
     # The bridge skips the check if the registry takes more than a few seconds to respond.
     script = (
         "import aiohttp\n"
-        "from rollbook_bridge import cli, same_registry\n"
-        "same_registry.TIMEOUT = aiohttp.ClientTimeout(total=60)\n"
+        "from rollbook_bridge import cli, remote_is_self_check\n"
+        "remote_is_self_check.TIMEOUT = aiohttp.ClientTimeout(total=60)\n"
         "cli.main()"
     )
     monkeypatch.setattr("tests.support.nacos.bridged_registries.COMMAND", (sys.executable, "-c", script))
