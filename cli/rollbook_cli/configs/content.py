@@ -18,13 +18,8 @@ import msgspec
 from rollbook.errors import Problem
 from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.config_responses import ConfigInfo
-from rollbook.model.configs import (
-    ENCRYPTED_DATA_KEY_HEADER,
-    GRAY_HEADER,
-    check_data_id,
-    compute_md5,
-    make_precondition,
-)
+from rollbook.model.configs import ENCRYPTED_DATA_KEY_HEADER, GRAY_HEADER, compute_md5, make_precondition
+from rollbook.model.identifiers import check_data_id
 from rollbook.net.http_client import config_url_path
 from rollbook.patterns import WILDCARD
 from rollbook_cli import exit_codes

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import msgspec
 
 from rollbook.model.identifiers import DEFAULT_GROUP
-from rollbook_common.kubernetes import pod_service_and_ports
+from rollbook_common.kubernetes import debug_pods, pod_service_and_ports
 from rollbook_common.kubernetes import pods as kubernetes
 from rollbook_common.program.tables import format_table
 
@@ -91,7 +91,7 @@ def summarize_pod(item: Mapping[str, Any]) -> PodSummary:
         namespace=metadata["namespace"],
         name=metadata["name"],
         requests_registration=(annotations.get(pod_service_and_ports.REGISTER) or "").strip() == "true"
-        and not kubernetes.is_debug_copy(item),
+        and not debug_pods.is_debug_copy(item),
         state=_summarize_state(item, ips),
         addresses=ips,
         place=_expected_service(annotations, metadata.get("labels") or {}),

@@ -12,14 +12,15 @@ import msgspec
 
 from rollbook.errors import Problem, bad_value, missing_value, prefix_problem_field, problem_from_validation
 from rollbook.model import check_metadata, check_weight
-from rollbook.model.configs import (
-    CONFIG_TYPES,
+from rollbook.model.configs import CONFIG_TYPES, check_config_tag, guess_config_type
+from rollbook.model.identifiers import (
     MAX_DATA_ID_LENGTH,
-    check_config_tag,
     check_data_id,
-    guess_config_type,
+    check_group,
+    check_ip,
+    check_namespace,
+    check_service,
 )
-from rollbook.model.identifiers import check_group, check_ip, check_namespace, check_service
 from rollbook_cli.manifests.documents import join_field
 from rollbook_cli.manifests.schema import (
     API_VERSION,

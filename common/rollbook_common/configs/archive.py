@@ -18,7 +18,8 @@ import unicodedata
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, NoReturn, Protocol
 
 from rollbook.errors import Problem
-from rollbook.model.configs import CONFIG_TYPES, check_config_group, check_data_id, guess_config_type
+from rollbook.model.configs import CONFIG_TYPES, guess_config_type
+from rollbook.model.identifiers import check_config_group, check_data_id
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_common.configs.archive_metadata import (
     MAX_VALUE_LENGTH,

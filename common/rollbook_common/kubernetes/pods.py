@@ -1,4 +1,4 @@
-"""Extracts addresses and readiness from pod objects, and recognizes debug copies.
+"""Extracts addresses and readiness from pod objects.
 
 The operator, the webhook and ``rollbook diff`` share these pure functions so that they interpret pods in the
 same way.
@@ -6,7 +6,6 @@ same way.
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
@@ -21,9 +20,6 @@ NOT_LISTED_KEY: Final = "rollbook.io/not-listed"
 The value is the reason for the exclusion. Registries from the first release do not recognize the key and show
 the entry as disabled. Annotations cannot set the key, because it contains a slash.
 """
-
-_CLUSTER_LABEL_PREFIXES = ("topology.kubernetes.io/", "security.istio.io/", "service.istio.io/")
-_KUBECTL_MANAGER = re.compile(r"(?:kubectl|oc)(?:[.-]?\d[\d.]*)?(?:\.exe)?")
 
 
 def pod_addresses(status: Mapping[str, Any]) -> tuple[str, ...]:
@@ -52,33 +48,3 @@ def awaits_readiness_gate(pod: Mapping[str, Any]) -> bool:
 
 def _condition_statuses(pod: Mapping[str, Any]) -> dict[str, str]:
     return {c["type"]: c["status"] for c in (pod.get("status") or {}).get("conditions") or []}
-
-
-def is_debug_copy(pod: Mapping[str, Any]) -> bool:
-    """Return whether the pod was created by ``kubectl debug --copy-to`` and no Service can select it.
-
-    A debug copy can inherit the original's annotations, but it has no labels and no owner. Its field manager
-    is plain ``kubectl``, whereas other commands use longer names such as ``kubectl-create``.
-    """
-    metadata = pod["metadata"]
-    writes = metadata.get("managedFields") or []
-    fields = [write.get("fieldsV1") or {} for write in writes]
-    return (
-        not metadata.get("ownerReferences")
-        and any(
-            _KUBECTL_MANAGER.fullmatch(write.get("manager") or "")
-            and write.get("operation") == "Update"
-            and not write.get("subresource")
-            and "f:spec" in written
-            for write, written in zip(writes, fields, strict=True)
-        )
-        and not any("f:labels" in (written.get("f:metadata") or {}) for written in fields)
-    )
-
-
-def has_no_owner_or_labels(metadata: Mapping[str, Any]) -> bool:
-    """Return whether a pod might be a ``kubectl debug`` copy, ignoring automatically added labels."""
-    labels: Mapping[str, str] = metadata.get("labels") or {}
-    return not metadata.get("ownerReferences") and all(
-        label.startswith(_CLUSTER_LABEL_PREFIXES) for label in labels
-    )

@@ -13,13 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import msgspec
 
 from rollbook.model import Entry, identifiers
-from rollbook_common.kubernetes.pods import (
-    NOT_LISTED_KEY,
-    awaits_readiness_gate,
-    is_debug_copy,
-    is_pod_ready,
-    pod_addresses,
-)
+from rollbook_common.kubernetes.debug_pods import is_debug_copy
+from rollbook_common.kubernetes.pods import NOT_LISTED_KEY, awaits_readiness_gate, is_pod_ready, pod_addresses
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.excluded_pods import (
     REASON_DEBUG_COPY,

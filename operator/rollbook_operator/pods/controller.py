@@ -21,8 +21,9 @@ import structlog
 from rollbook import events
 from rollbook.model import check_local_entry
 from rollbook.protocol import GonePod
+from rollbook_common.kubernetes.debug_pods import has_no_owner_or_labels
 from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
-from rollbook_common.kubernetes.pods import NOT_LISTED_KEY, has_no_owner_or_labels
+from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_operator import retry
 from rollbook_operator.core import desired_state, pod_annotations
 from rollbook_operator.core.desired_state import PodState, diff_entries

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import structlog
 
-from rollbook.clock import StallAwareClock
 from rollbook.errors import Problem
 from rollbook_common.program.wording import format_count
 from rollbook_registry.discovery.metrics import DiscoveryMetrics, add_catalog_metrics
@@ -38,7 +37,7 @@ from rollbook_registry.naming.events import (
 )
 from rollbook_registry.naming.expiry import LeaseExpiry
 from rollbook_registry.naming.health_history import HealthHistory
-from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
+from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings, make_heartbeat_clock
 from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
 from rollbook_registry.naming.timer_wheel import TimerWheel
 from rollbook_registry.runtime.metrics import MetricsRegistry
@@ -141,8 +140,7 @@ class Registry:
         self._clock = clock
         self._wall = wall
         self._started = clock()
-        # A gap counts as a stall only if it exceeds both one second and four ticks.
-        self._stall_free_clock = StallAwareClock(self._started, max_step=max(1.0, 4 * settings.expiry_tick))
+        self._stall_free_clock = make_heartbeat_clock(self._started, tick=settings.expiry_tick)
         self._latest_now = self._started
         self.expiry = LeaseExpiry(
             self.catalog.expiry,

@@ -6,6 +6,7 @@ import dataclasses
 from functools import lru_cache
 from typing import Final
 
+from rollbook.clock import StallAwareClock
 from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY, Entry
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_registry.naming.fencing import FENCE_TTL
@@ -31,6 +32,14 @@ class ExpiryTimings:
     operator_remove_after: float = 600.0
     empty_service_ttl: float = 60.0
     reconnection_grace: float = 30.0
+
+
+def make_heartbeat_clock(now: float, *, tick: float) -> StallAwareClock:
+    """Return a clock that ignores stalls of the registry, so that a stall does not expire any instances.
+
+    A gap between two readings counts as a stall only if it exceeds both one second and four ticks.
+    """
+    return StallAwareClock(now, max_step=max(1.0, 4 * tick))
 
 
 def silence_limits(timings: ExpiryTimings, lease: Lease, entry: Entry) -> tuple[float, float]:

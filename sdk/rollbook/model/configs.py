@@ -5,17 +5,16 @@ from __future__ import annotations
 import functools
 import hashlib
 import re
-import unicodedata
 from typing import Final, NamedTuple
 
 from rollbook.errors import bad_value
-from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
-
-MAX_DATA_ID_LENGTH: Final = 256
-MAX_GROUP_LENGTH: Final = 128
-DATA_ID_REGEX: Final = r"[\w.:-]+"
-"""Matches a data ID or a configuration's group. As in Nacos, letters and digits can be from any script."""
-_DATA_ID: Final = re.compile(DATA_ID_REGEX)
+from rollbook.model.identifiers import (
+    DEFAULT_GROUP,
+    DEFAULT_NAMESPACE,
+    check_config_group,
+    check_data_id,
+    check_namespace,
+)
 
 MAX_TAG_LENGTH: Final = 16
 ACCEPTED_CONFIG_TAG: Final = f"1 to {MAX_TAG_LENGTH} letters, digits, '-', '_', '.' or ':'"
@@ -67,29 +66,6 @@ class ConfigKey(NamedTuple):
 
     def __str__(self) -> str:
         return "/".join(self)
-
-
-@functools.lru_cache(maxsize=16_384)
-def check_data_id(value: str, field: str = "dataId") -> str:
-    return _check_name(value, field, MAX_DATA_ID_LENGTH)
-
-
-@functools.lru_cache(maxsize=1024)
-def check_config_group(value: str, field: str = "group") -> str:
-    """Validate the group of a configuration, which unlike the group of a service is not limited to ASCII."""
-    return _check_name(value, field, MAX_GROUP_LENGTH)
-
-
-def _check_name(value: str, field: str, max_length: int) -> str:
-    # "." and ".." cannot be used in URLs, because clients and proxies remove them when they normalize paths.
-    # Exports also use both names as file names.
-    if len(value) <= max_length and value not in {".", ".."} and _DATA_ID.fullmatch(value):
-        return value
-    accepted = f"1 to {max_length} letters, digits, '-', '_', '.' or ':', and not '.' or '..'"
-    if not unicodedata.is_normalized("NFC", value[:max_length]):
-        # Such a name looks valid, and is easily copied from a file name on macOS.
-        accepted += ", with accented letters in composed form (Unicode NFC)"
-    raise bad_value(field, value, accepted)
 
 
 @functools.lru_cache(maxsize=16_384)

@@ -1,4 +1,4 @@
-"""Types and validation rules for the identifiers of services, instances and leases.
+"""Types and validation rules for the identifiers of services, instances, leases and configurations.
 
 The limits come from the Nacos Open API guide, so that any registration that Nacos accepts is also valid here.
 The only exception is that names cannot contain ``/``, because they are used in URL paths.
@@ -10,6 +10,7 @@ import functools
 import ipaddress
 import re
 import sys
+import unicodedata
 from typing import Final, NamedTuple, NewType
 
 from rollbook.errors import bad_value
@@ -37,6 +38,12 @@ NO_PORT: Final = 0
 """The port of an instance that does not listen. Some Nacos consumers register themselves this way."""
 PORT_NAME_KEY: Final = "port-name"
 """The metadata key that holds the name of a named port."""
+
+MAX_DATA_ID_LENGTH: Final = 256
+MAX_GROUP_LENGTH: Final = 128
+DATA_ID_REGEX: Final = r"[\w.:-]+"
+"""Matches a data ID or a configuration's group. As in Nacos, letters and digits can be from any script."""
+_DATA_ID: Final = re.compile(DATA_ID_REGEX)
 
 NAMESPACE_REGEX: Final = r"[0-9A-Za-z_-]+"
 GROUP_REGEX: Final = r"[0-9A-Za-z_.:-]+"
@@ -227,3 +234,26 @@ def parse_instance_key(value: str, field: str = "key") -> InstanceKeyParts:
         found["cluster"] or DEFAULT_CLUSTER,
         found["owner"] or "",
     )
+
+
+@functools.lru_cache(maxsize=16_384)
+def check_data_id(value: str, field: str = "dataId") -> str:
+    return _check_config_name(value, field, MAX_DATA_ID_LENGTH)
+
+
+@functools.lru_cache(maxsize=1024)
+def check_config_group(value: str, field: str = "group") -> str:
+    """Validate the group of a configuration, which unlike the group of a service is not limited to ASCII."""
+    return _check_config_name(value, field, MAX_GROUP_LENGTH)
+
+
+def _check_config_name(value: str, field: str, max_length: int) -> str:
+    # "." and ".." cannot be used in URLs, because clients and proxies remove them when they normalize paths.
+    # Exports also use both names as file names.
+    if len(value) <= max_length and value not in {".", ".."} and _DATA_ID.fullmatch(value):
+        return value
+    accepted = f"1 to {max_length} letters, digits, '-', '_', '.' or ':', and not '.' or '..'"
+    if not unicodedata.is_normalized("NFC", value[:max_length]):
+        # Such a name looks valid, and is easily copied from a file name on macOS.
+        accepted += ", with accented letters in composed form (Unicode NFC)"
+    raise bad_value(field, value, accepted)

@@ -20,15 +20,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rollbook.errors import Problem, bad_size, bad_value
 from rollbook.model.config_content_validation import check_config_content
-from rollbook.model.configs import (
-    CONFIG_TYPES,
-    ConfigKey,
-    check_config_group,
-    compute_md5,
-    guess_config_type,
-    make_config_key,
-)
-from rollbook.model.identifiers import DEFAULT_GROUP, check_namespace
+from rollbook.model.configs import CONFIG_TYPES, ConfigKey, compute_md5, guess_config_type, make_config_key
+from rollbook.model.identifiers import DEFAULT_GROUP, check_config_group, check_namespace
 from rollbook_common.kubernetes import pod_service_and_ports
 from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
 from rollbook_common.settings.parsing import ACCEPTED_BOOLEAN, parse_boolean

@@ -14,9 +14,9 @@ import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem
-from rollbook.model.configs import MAX_DATA_ID_LENGTH
 from rollbook.model.identifiers import (
     DEFAULT_NAMESPACE,
+    MAX_DATA_ID_LENGTH,
     MAX_NAME_LENGTH,
     MAX_NAMESPACE_LENGTH,
     SERVICE_REGEX,

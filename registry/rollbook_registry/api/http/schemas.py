@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from rollbook import model
 from rollbook.model import identifiers, limits
-from rollbook.model.configs import DATA_ID_REGEX, MAX_GROUP_LENGTH
+from rollbook.model.identifiers import DATA_ID_REGEX, MAX_GROUP_LENGTH
 
 CLUSTER_PATTERN: Final = f"[0-9A-Za-z-]{{1,{identifiers.MAX_CLUSTER_LENGTH}}}"
 

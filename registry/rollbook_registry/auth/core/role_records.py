@@ -16,9 +16,10 @@ from typing import Final, Literal, NamedTuple, TypeVar
 import msgspec
 
 from rollbook.errors import bad_size, bad_value
-from rollbook.model.configs import DATA_ID_REGEX, MAX_DATA_ID_LENGTH
 from rollbook.model.identifiers import (
+    DATA_ID_REGEX,
     DEFAULT_NAMESPACE,
+    MAX_DATA_ID_LENGTH,
     MAX_NAME_LENGTH,
     MAX_NAMESPACE_LENGTH,
     NAMESPACE_REGEX,

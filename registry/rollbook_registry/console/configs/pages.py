@@ -9,8 +9,8 @@ from urllib.parse import quote
 from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model.configs import CONFIG_TYPES, check_config_group, check_data_id, make_config_key
-from rollbook.model.identifiers import check_namespace
+from rollbook.model.configs import CONFIG_TYPES, make_config_key
+from rollbook.model.identifiers import check_config_group, check_data_id, check_namespace
 from rollbook.patterns import WILDCARD, compile_wildcards
 from rollbook_registry.api.http.configs.history_and_gray_releases import ConfigVersionsApi
 from rollbook_registry.api.http.configs.parameters_and_etags import split_names

@@ -13,7 +13,8 @@ from tests.support.kubernetes.fake_api_server import until
 
 from rollbook import events
 from rollbook.errors import Problem
-from rollbook.model.configs import ConfigKey, check_data_id, compute_md5, make_config_key
+from rollbook.model.configs import ConfigKey, compute_md5, make_config_key
+from rollbook.model.identifiers import check_data_id
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_common.kubernetes.namespace_rules import NamespaceRules

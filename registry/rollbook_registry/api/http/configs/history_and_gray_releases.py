@@ -14,15 +14,14 @@ from aiohttp import web
 
 from rollbook.errors import Problem, bad_value, missing_value
 from rollbook.model.config_responses import ConfigHistory, ConfigInfo
-from rollbook.model.configs import (
-    BETA,
-    ENCRYPTED_DATA_KEY_HEADER,
-    TAG_PREFIX,
-    ConfigKey,
+from rollbook.model.configs import BETA, ENCRYPTED_DATA_KEY_HEADER, TAG_PREFIX, ConfigKey
+from rollbook.model.identifiers import (
     check_config_group,
     check_data_id,
+    check_ip,
+    check_namespace,
+    unmap_ipv4,
 )
-from rollbook.model.identifiers import check_ip, check_namespace, unmap_ipv4
 from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     DATA_ID,

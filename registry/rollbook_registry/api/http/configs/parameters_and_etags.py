@@ -13,23 +13,25 @@ from rollbook.model.config_responses import ConfigInfo
 from rollbook.model.configs import (
     BRIDGE_SOURCE_PREFIX,
     CONFIG_TYPES,
-    DATA_ID_REGEX,
     ENCRYPTED_DATA_KEY_HEADER,
     GRAY_HEADER,
     IF_VERSION_HEADER,
-    MAX_DATA_ID_LENGTH,
     MAX_TAG_LENGTH,
     SOURCE_HEADER,
     TAG_REGEX,
     TYPE_HEADER,
     VERSION_HEADER,
     ConfigKey,
-    check_config_group,
     check_config_tag,
-    check_data_id,
     get_content_type,
 )
-from rollbook.model.identifiers import DEFAULT_GROUP
+from rollbook.model.identifiers import (
+    DATA_ID_REGEX,
+    DEFAULT_GROUP,
+    MAX_DATA_ID_LENGTH,
+    check_config_group,
+    check_data_id,
+)
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.model.records import KUBERNETES_NAMESPACE_HEADER
 from rollbook_registry.api.http import parameters, schemas

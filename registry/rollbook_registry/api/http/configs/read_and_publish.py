@@ -15,15 +15,11 @@ from aiohttp import web
 
 from rollbook.errors import Problem, bad_size, bad_value
 from rollbook.model.config_responses import ConfigInfo, ConfigPage
-from rollbook.model.configs import (
-    CONFIG_TYPES,
-    ENCRYPTED_DATA_KEY_HEADER,
-    MAX_DATA_ID_LENGTH,
-    make_config_key,
-)
+from rollbook.model.configs import CONFIG_TYPES, ENCRYPTED_DATA_KEY_HEADER, make_config_key
 from rollbook.model.identifiers import (
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,
+    MAX_DATA_ID_LENGTH,
     MAX_NAMESPACE_LENGTH,
     unmap_ipv4,
 )

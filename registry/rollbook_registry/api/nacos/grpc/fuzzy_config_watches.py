@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from msgspec.structs import asdict
 
 from rollbook.errors import Problem
-from rollbook.model.configs import MAX_DATA_ID_LENGTH, ConfigKey
-from rollbook.model.identifiers import DEFAULT_NAMESPACE, MAX_NAMESPACE_LENGTH
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import DEFAULT_NAMESPACE, MAX_DATA_ID_LENGTH, MAX_NAMESPACE_LENGTH
 from rollbook.patterns import check_name_pattern, compile_wildcards
 from rollbook_common.nacos import messages
 from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher, FuzzyWatches

@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook.errors import Problem, bad_size
-from rollbook.model.configs import BETA, MAX_DATA_ID_LENGTH
-from rollbook.model.identifiers import DEFAULT_NAMESPACE, MAX_NAMESPACE_LENGTH
+from rollbook.model.configs import BETA
+from rollbook.model.identifiers import DEFAULT_NAMESPACE, MAX_DATA_ID_LENGTH, MAX_NAMESPACE_LENGTH
 from rollbook.patterns import WILDCARD, check_name_pattern, compile_wildcards
 from rollbook_registry.api.http.configs.parameters_and_etags import split_names
 from rollbook_registry.api.nacos.http.configs.history import format_gray_rule
