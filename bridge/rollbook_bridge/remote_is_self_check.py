@@ -16,7 +16,7 @@ import msgspec
 from rollbook.errors import bad_value
 from rollbook.net.registry_address import guess_http_urls, make_authorization_header, make_http_url
 from rollbook_common.api.cluster_view import ClusterView
-from rollbook_common.files.text_files import read_token_file
+from rollbook_common.files.text_encoding import read_token_file
 from rollbook_common.net.tls import make_tls_context_factory
 
 if TYPE_CHECKING:

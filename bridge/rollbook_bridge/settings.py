@@ -18,7 +18,7 @@ from rollbook.net.registry_address import (
     check_registry_addresses,
 )
 from rollbook.patterns import WILDCARD, check_group_pattern, check_service_pattern, matches_wildcards
-from rollbook_common.files.text_files import read_text, read_token_file
+from rollbook_common.files.text_encoding import read_text, read_token_file
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
 from rollbook_common.settings.declarations import setting

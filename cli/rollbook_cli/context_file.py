@@ -17,7 +17,7 @@ import click
 import msgspec
 
 from rollbook.net.registry_address import are_valid_credentials
-from rollbook_common.files.text_files import read_text
+from rollbook_common.files.text_encoding import read_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

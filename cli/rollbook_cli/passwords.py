@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from rollbook_cli.subcommand_base import handle_interrupts
-from rollbook_common.files.text_files import decode_text
+from rollbook_common.files.text_encoding import decode_text
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -21,7 +21,7 @@ from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, format_
 from rollbook.net.registry_address import guess_http_urls
 from rollbook_cli.api_client import REPLICA_TIMEOUT, ApiClient, UnreachableError, parse_at_option
 from rollbook_cli.context_file import read_contexts
-from rollbook_common.files.text_files import read_token_file
+from rollbook_common.files.text_encoding import read_token_file
 from rollbook_common.net.tls import make_tls_context_factory
 
 if TYPE_CHECKING:

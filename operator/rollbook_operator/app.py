@@ -18,7 +18,7 @@ import structlog
 
 from rollbook import events
 from rollbook.client import Client
-from rollbook_common.files.text_files import read_token_file
+from rollbook_common.files.text_encoding import read_token_file
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_common.program.health_server import create_health_app, serve_app
 from rollbook_operator import settings

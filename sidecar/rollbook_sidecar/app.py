@@ -18,7 +18,7 @@ import structlog
 from rollbook import Client
 from rollbook.errors import Problem
 from rollbook.model.identifiers import is_loopback_host, make_service_key
-from rollbook_common.files.text_files import read_token_file
+from rollbook_common.files.text_encoding import read_token_file
 from rollbook_common.net.application_health import HealthState
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_sidecar.api import listeners

@@ -26,7 +26,7 @@ from rollbook_cli import exit_codes
 from rollbook_cli.api_client import RefusedError, is_unknown_parameter
 from rollbook_cli.completion import CONFIG_NAME
 from rollbook_cli.subcommand_base import handle_interrupts
-from rollbook_common.files.text_files import UTF_8, convert_to_utf8, detect_content_encoding
+from rollbook_common.files.text_encoding import UTF_8, convert_to_utf8, detect_content_encoding
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:

@@ -40,7 +40,7 @@ from rollbook_common.configs.archive import (
     ConfigArchive,
     ZipSource,
 )
-from rollbook_common.files.text_files import convert_to_utf8
+from rollbook_common.files.text_encoding import convert_to_utf8
 from rollbook_common.program.tables import format_table
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.declarations import option_type

@@ -22,7 +22,7 @@ from rollbook_cli.manifests.documents import Document, DocumentError, parse_json
 from rollbook_cli.manifests.schema import Configuration, GrayRelease, Record, ServicePolicy, record_id
 from rollbook_cli.manifests.validation import parse_manifest
 from rollbook_cli.services.unknown_strategy_warning import describe_unknown_strategy
-from rollbook_common.files.text_files import convert_to_utf8, decode_text
+from rollbook_common.files.text_encoding import convert_to_utf8, decode_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -27,7 +27,7 @@ from rollbook_cli import exit_codes
 from rollbook_cli.connection_errors import LOG_IN, explain_session_errors
 from rollbook_cli.processes.children import ChildProcess, ProcessGuard, StopSignals, start_application
 from rollbook_cli.server_choice import find_session_address, make_session_address
-from rollbook_common.files.text_files import read_token_file
+from rollbook_common.files.text_encoding import read_token_file
 from rollbook_common.net.application_health import HealthState, check_http_health, check_tcp_health
 from rollbook_common.net.local_address import find_address_facing_registry
 

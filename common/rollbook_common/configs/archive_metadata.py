@@ -14,7 +14,7 @@ import json
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook_common.files.text_files import BYTE_ORDER_MARK, detect_encoding
+from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, detect_encoding
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -21,7 +21,7 @@ from rollbook.parsers.findings import (
     make_finding,
     make_limit_error,
 )
-from rollbook_common.files.declared_encoding import find_declared_encodings, is_utf8
+from rollbook_common.files.markup_charset import find_declared_encodings, is_utf8
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from rollbook_common.files.text_files import read_text
+from rollbook_common.files.text_encoding import read_text
 
 SERVICE_ACCOUNT_DIR: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 TOKEN_REFRESH_INTERVAL: Final = 60.0

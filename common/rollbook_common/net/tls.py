@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from rollbook.errors import Problem
-from rollbook_common.files.text_files import detect_encoding
+from rollbook_common.files.text_encoding import detect_encoding
 
 if TYPE_CHECKING:
     from collections.abc import Callable

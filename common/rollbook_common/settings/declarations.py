@@ -22,7 +22,7 @@ import click
 from click.core import ParameterSource
 
 from rollbook.errors import Problem
-from rollbook_common.files.text_files import read_text
+from rollbook_common.files.text_encoding import read_text
 from rollbook_common.settings.command_group import HELP_OPTIONS
 from rollbook_common.settings.definitions import (
     VARIABLE_PREFIX,

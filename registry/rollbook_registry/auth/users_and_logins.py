@@ -19,7 +19,7 @@ import msgspec
 import structlog
 
 from rollbook.errors import Problem
-from rollbook_common.files.text_files import BYTE_ORDER_MARK, decode_text
+from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, decode_text
 from rollbook_registry.auth.core import password_rules, permissions
 from rollbook_registry.auth.core.identity import ANONYMOUS_NACOS_CLIENT, ClientIdentity, make_user_identity
 from rollbook_registry.auth.core.logout_records import (

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import structlog
 
 from rollbook.errors import Problem
-from rollbook_common.files.text_files import check_pem_encoding
+from rollbook_common.files.text_encoding import check_pem_encoding
 from rollbook_common.net.tls import FileReloader
 from rollbook_registry.transport.sockets import detect_tls
 

@@ -26,7 +26,7 @@ from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.configs import ConfigKey, compute_md5
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
 from rollbook.model.limits import MAX_CONFIG_BYTES
-from rollbook_common.files.text_files import convert_to_utf8
+from rollbook_common.files.text_encoding import convert_to_utf8
 from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.http.configs.zip_exports import describe_gray_releases, pack_configs
 from rollbook_registry.api.nacos.http.configs.zip_uploads import check_may_import, open_archive, read_upload

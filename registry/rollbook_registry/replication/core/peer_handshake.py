@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 
 from rollbook.errors import Problem, bad_value
-from rollbook_common.files.text_files import decode_text
+from rollbook_common.files.text_encoding import decode_text
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -20,7 +20,7 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
 from rollbook.errors import Problem, bad_value
-from rollbook_common.files.text_files import BYTE_ORDER_MARK, detect_encoding, explain_decoding_error
+from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, detect_encoding, explain_decoding_error
 from rollbook_common.program.wording import format_count
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES, KeyChange, measure_batch

@@ -6,7 +6,7 @@ import codecs
 
 import pytest
 
-from rollbook_common.files.text_files import (
+from rollbook_common.files.text_encoding import (
     check_pem_encoding,
     convert_to_utf8,
     decode_text,

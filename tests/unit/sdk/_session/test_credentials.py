@@ -7,7 +7,7 @@ import base64
 import pytest
 
 from rollbook.net.registry_address import make_authorization_header
-from rollbook_common.files.text_files import read_token_file
+from rollbook_common.files.text_encoding import read_token_file
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from rollbook_common.files.text_files import BYTE_ORDER_MARK, check_pem_encoding, read_text
+from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, check_pem_encoding, read_text
 from rollbook_common.net.tls import FileReloader
 from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome
 

@@ -79,7 +79,7 @@ def convert_to_utf8(data: bytes) -> bytes:
     encoding = detect_content_encoding(data)
     if encoding == UTF_8:
         return data
-    from rollbook_common.files.declared_encoding import declare_utf8  # noqa: PLC0415  # rarely needed
+    from rollbook_common.files.markup_charset import declare_utf8  # noqa: PLC0415  # rarely needed
 
     if encoding == detect_encoding(data):
         return declare_utf8(decode_text(data)).encode()
@@ -105,7 +105,7 @@ def detect_content_encoding(data: bytes) -> str:
     try:
         data.decode()
     except UnicodeDecodeError:
-        from rollbook_common.files import declared_encoding  # noqa: PLC0415  # rarely needed
+        from rollbook_common.files import markup_charset as declared_encoding  # noqa: PLC0415  # rarely needed
 
         head = data[: declared_encoding.HEAD_LENGTH].decode("latin-1")
         for found in declared_encoding.find_declared_encodings(head)[:1]:
