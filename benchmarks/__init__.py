@@ -1,1 +1,1 @@
-"""Benchmarks: the programs that measured the documented figures, each with its limit."""
+"""The benchmarks that produce the results in the documentation, and their baselines."""

@@ -1,1 +1,1 @@
-"""The start-up time and the memory usage of every program."""
+"""Benchmarks of each program's startup time and memory usage."""

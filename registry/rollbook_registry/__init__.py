@@ -1,7 +1,7 @@
 """The Rollbook registry server, which stores services and configurations and pushes changes to clients.
 
 The packages form layers, from ``app`` down to ``runtime``. They all share one event loop, so the in-memory
-state needs no locks, but long-running work must be split into short steps. See
+state needs no thread locks, but long-running work must be split into short steps. See
 ``docs/development/architecture.md`` for an overview.
 """
 

@@ -1,8 +1,9 @@
 """The client for the remote side, which is Nacos, r-nacos or another Rollbook installation.
 
 :mod:`.listings` is the entry point. It lists services and configurations through :mod:`.http_and_login`,
-because the gRPC API cannot list them, and opens a connection (:mod:`.grpc_requests`) for everything else. A
-connection sends its requests through a :mod:`.grpc_channel`, which connects :mod:`.grpc_framing` to asyncio.
+because the gRPC API can list only the services of a known group, and opens a connection
+(:mod:`.grpc_requests`) for everything else. A connection sends its requests through a :mod:`.grpc_channel`,
+which connects :mod:`.grpc_framing` to asyncio.
 
 Every failure is a :class:`~rollbook.errors.Problem` with one of these codes:
 

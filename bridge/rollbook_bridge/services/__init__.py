@@ -1,6 +1,6 @@
 """Copies the instances of services between the two sides.
 
-``copy_rules`` decides what each side should list, without performing I/O. ``copy_writer`` sends the
-difference for one service, and ``sync`` schedules that work. ``local_sessions`` and
+``copy_rules`` decides which instances should be registered on each side, without performing I/O.
+``copy_writer`` sends the difference for one service, and ``sync`` schedules that work. ``local_sessions`` and
 ``remote_connection_pool`` manage the connections.
 """

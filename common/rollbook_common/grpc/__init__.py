@@ -4,5 +4,5 @@ It is built on h2 rather than grpcio, which added 13 MiB of memory and took 200 
 one-off measurement. grpcio also cannot adopt a connection that other code has accepted, which the registry
 needs in order to serve TLS and plaintext on one port.
 
-The operator image does not include h2, so the operator can import only ``xds_bootstrap``.
+The operator image does not include h2, so the operator cannot import ``framing`` or ``http2``.
 """
