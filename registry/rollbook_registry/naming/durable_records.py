@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from rollbook.model import EntryRef
 from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing
 from rollbook_registry.naming.merge import ListedInstance
+from rollbook_registry.naming.overrides import apply_override, instance_ref
 from rollbook_registry.naming.record_kinds import (
     NAMESPACES,
     OVERRIDES,
@@ -21,7 +21,7 @@ from rollbook_registry.naming.record_kinds import (
 )
 
 if TYPE_CHECKING:
-    from rollbook.model import Instance
+    from rollbook.model import EntryRef, Instance
     from rollbook.model.identifiers import ServiceKey
     from rollbook.model.records import ServiceSettings
     from rollbook_registry.naming.merge import ListedInstances
@@ -36,18 +36,6 @@ class SubscriberSettings(NamedTuple):
 
 
 DEFAULT_SUBSCRIBER_SETTINGS: Final = SubscriberSettings()
-
-
-def instance_ref(service: ServiceKey, instance: Instance) -> EntryRef:
-    return EntryRef(
-        service=service.name,
-        namespace=service.namespace,
-        group=service.group,
-        ip=instance.ip,
-        port=instance.port,
-        cluster=instance.cluster,
-        owner=instance.owner,
-    )
 
 
 class DurableRecords:
@@ -82,14 +70,7 @@ class DurableRecords:
 
     def override_instance(self, service: ServiceKey, instance: Instance) -> Instance:
         override = self.overrides.get(instance_ref(service, instance))
-        if override is None:
-            return instance
-        return msgspec.structs.replace(
-            instance,
-            enabled=instance.enabled if override.enabled is None else override.enabled,
-            weight=instance.weight if override.weight is None else override.weight,
-            metadata=instance.metadata | override.metadata if override.metadata else instance.metadata,
-        )
+        return instance if override is None else apply_override(instance, override)
 
     def settings_for_instance(self, ref: EntryRef) -> ServiceSettings | None:
         """Return the service's settings, using the instance cluster's health check if it defines one."""

@@ -12,11 +12,11 @@ from rollbook_registry.console.views.publishers import describe_publisher
 from rollbook_registry.console.views.service_list import paginate
 from rollbook_registry.console.views.subscribers import combine_reports
 from rollbook_registry.console.views.traffic_shares import compute_request_shares
-from rollbook_registry.naming.durable_records import instance_ref
 from rollbook_registry.naming.event_history import REMOVAL_REASONS
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.explanations import explain_instance
 from rollbook_registry.naming.merge import group_key
+from rollbook_registry.naming.overrides import instance_ref
 from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.runtime.pausable_computations import finish_steps
 

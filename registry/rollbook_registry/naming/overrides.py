@@ -1,0 +1,38 @@
+"""Applies an override, which takes precedence over the values that an instance was registered with.
+
+An override is keyed by the instance's address rather than its lease, so it survives a new registration.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from rollbook.model import EntryRef
+
+if TYPE_CHECKING:
+    from rollbook.model import Instance
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook.model.records import Override
+
+
+def instance_ref(service: ServiceKey, instance: Instance) -> EntryRef:
+    return EntryRef(
+        service=service.name,
+        namespace=service.namespace,
+        group=service.group,
+        ip=instance.ip,
+        port=instance.port,
+        cluster=instance.cluster,
+        owner=instance.owner,
+    )
+
+
+def apply_override(instance: Instance, override: Override) -> Instance:
+    return msgspec.structs.replace(
+        instance,
+        enabled=instance.enabled if override.enabled is None else override.enabled,
+        weight=instance.weight if override.weight is None else override.weight,
+        metadata=instance.metadata | override.metadata if override.metadata else instance.metadata,
+    )
