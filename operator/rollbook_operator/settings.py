@@ -13,7 +13,7 @@ from rollbook.errors import bad_value, missing_value
 from rollbook.model import identifiers
 from rollbook.model.identifiers import MAX_PORT
 from rollbook.net.registry_address import DEFAULT_HTTP_PORT, check_registry_addresses
-from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_common.kubernetes.service_account import SERVICE_ACCOUNT_DIR
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable
 
     from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
     from rollbook_operator.configs.config_map_sync import ConfigPublisher
     from rollbook_operator.configs.core.config_map_parser import MapSummary, ParsedMap
     from rollbook_operator.core.resource_kinds import ResourceName

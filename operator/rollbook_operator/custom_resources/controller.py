@@ -22,7 +22,7 @@ import structlog
 from rollbook import events
 from rollbook.model.identifiers import format_url_host
 from rollbook_common.kubernetes.kubernetes_api import APPLY_PATCH, KubeError
-from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
+from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_operator import retry
 from rollbook_operator.concurrency import run_concurrently
 from rollbook_operator.core.registry_errors import EPOCH_SUPERSEDED
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from rollbook.model import EntryRef, Instance
     from rollbook.model.identifiers import ServiceKey
     from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
     from rollbook_operator.core.resource_kinds import CustomResource, ResourceName
     from rollbook_operator.core.service_registrations import ServiceRegistrations
     from rollbook_operator.custom_resources.core.conditions import ResourceCondition

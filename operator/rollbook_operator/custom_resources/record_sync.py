@@ -17,7 +17,7 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook.model.records import RESOURCE_METADATA_KEY
-from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
+from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_operator.concurrency import run_concurrently
 from rollbook_operator.core.registry_errors import TRANSIENT_CODES
 from rollbook_operator.core.resource_kinds import (
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from rollbook.model import EntryRef
     from rollbook.model.identifiers import ServiceKey
     from rollbook.model.records import PersistentInstance, ServiceSettings
-    from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
     from rollbook_operator.core.resource_kinds import CustomResource, ResourceGeneration
     from rollbook_operator.custom_resources.core.conditions import ResourceCondition
     from rollbook_operator.registry_client import RegistryClient

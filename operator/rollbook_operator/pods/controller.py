@@ -22,7 +22,7 @@ from rollbook import events
 from rollbook.model import check_local_entry
 from rollbook.protocol import GonePod
 from rollbook_common.kubernetes.debug_pods import has_no_owner_or_labels
-from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
+from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_operator import retry
 from rollbook_operator.core import desired_state, pod_annotations
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
     from rollbook.errors import Problem
     from rollbook.model import Entry, EntryRef
-    from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
     from rollbook_operator.core.desired_state import DesiredState
     from rollbook_operator.core.service_registrations import SelectedPod, Selection, ServiceRegistrations
     from rollbook_operator.kube_clients.event_recorder import EventRecorder

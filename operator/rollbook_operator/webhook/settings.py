@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from rollbook.errors import Problem, bad_value, missing_value
 from rollbook.model.identifiers import MAX_PORT
 from rollbook.net.registry_address import parse_session_url
-from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_common.net import tls
 from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
 from rollbook_common.settings.declarations import setting

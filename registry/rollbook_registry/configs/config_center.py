@@ -21,7 +21,7 @@ from rollbook_registry.configs.core.records import FORMAL, ConfigTextChange, fin
 from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
 from rollbook_registry.configs.counts_per_namespace import ReadableCounts
 from rollbook_registry.configs.metrics import ConfigCollector, make_rollout_histogram
-from rollbook_registry.configs.writer import ConfigWriter
+from rollbook_registry.configs.publish_and_rollback import ConfigWriter
 from rollbook_registry.runtime.pacing import select_paced
 
 if TYPE_CHECKING:

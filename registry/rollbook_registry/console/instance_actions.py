@@ -31,7 +31,7 @@ from rollbook_registry.naming.record_kinds import Override
 if TYPE_CHECKING:
     from rollbook.model import EntryRef, Instance
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.auth.core.service_access import ServiceAccess
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.console.action_form import ActionPages
     from rollbook_registry.console.api_calls import ApiCall
     from rollbook_registry.console.page_types import Page, PageRequest

@@ -10,7 +10,7 @@ from rollbook_registry.console.api_calls import make_service_call
 from rollbook_registry.console.service_pages import SERVICE_PATH, parse_service_path
 
 if TYPE_CHECKING:
-    from rollbook_registry.auth.core.service_access import ServiceAccess
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.console.action_form import ActionPages
     from rollbook_registry.console.page_types import Page, PageRequest
     from rollbook_registry.discovery.outage_detection import OutageTracker

@@ -24,7 +24,7 @@ from rollbook_registry.console.rendering import make_service_url
 
 if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.auth.core.service_access import ServiceAccess
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.console.action_form import ActionPages
     from rollbook_registry.console.api_calls import ApiCall
     from rollbook_registry.console.page_types import Page, PageRequest

@@ -31,7 +31,7 @@ from rollbook.model import ServiceList
 from rollbook_bridge.cli import main as bridge
 from rollbook_cli.commands import main as rollbook
 from rollbook_common.api.responses import ExplainedInstance
-from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_operator.cli import main as operator
 from rollbook_operator.configs.core.config_map_parser import parse_config_map
 from rollbook_operator.core import pod_annotations

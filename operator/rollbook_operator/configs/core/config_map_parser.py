@@ -23,7 +23,7 @@ from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.configs import CONFIG_TYPES, ConfigKey, compute_md5, guess_config_type, make_config_key
 from rollbook.model.identifiers import DEFAULT_GROUP, check_config_group, check_namespace
 from rollbook_common.kubernetes import pod_service_and_ports
-from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
+from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_common.settings.parsing import ACCEPTED_BOOLEAN, parse_boolean
 from rollbook_operator.core.config_source_field import SOURCE_PREFIX, PublishedConfig
 from rollbook_operator.core.resource_kinds import ResourceName, precedence_key, resource_name
@@ -31,7 +31,7 @@ from rollbook_operator.core.resource_kinds import ResourceName, precedence_key, 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 
 PREFIX: Final = "rollbook.io/"
 PUBLISH_LABEL: Final = f"{PREFIX}publish"

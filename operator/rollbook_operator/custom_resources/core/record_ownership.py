@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
-from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
+from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_operator.core.resource_kinds import (
     ResourceName,
     precedence_key,
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from rollbook.model import EntryRef
     from rollbook.model.records import PersistentInstance
-    from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
     from rollbook_operator.core.resource_kinds import CustomResource, ResourceGeneration
     from rollbook_operator.custom_resources.core.conditions import RecordOwner
 

@@ -17,7 +17,7 @@ from rollbook_operator.core.pod_annotations import CLUSTER, GROUP, KNOWN_ANNOTAT
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-    from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 
 ENDPOINTS_FROM: Final = f"{PREFIX}endpoints-from"
 SERVICE_ANNOTATIONS: Final = (NAMESPACE, GROUP, ENDPOINTS_FROM, CLUSTER)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_NAMESPACE
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
-from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES, NamespaceRules
+from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
 from rollbook_common.kubernetes.pod_service_and_ports import declared_ports
 from rollbook_common.kubernetes.pods import REGISTERED_CONDITION
 from rollbook_operator.core import pod_annotations

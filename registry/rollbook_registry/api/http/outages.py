@@ -15,7 +15,7 @@ from rollbook_registry.api.http.service_access import find_service_filter
 
 if TYPE_CHECKING:
     from rollbook_registry.api.http.route_types import ParameterValues
-    from rollbook_registry.auth.core.service_access import ServiceAccess
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.discovery.outage_persistence import OutageFile
     from rollbook_registry.discovery.registry import Registry
 

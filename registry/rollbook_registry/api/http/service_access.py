@@ -15,7 +15,7 @@ from aiohttp import web
 from rollbook_registry.api.http.middleware import authenticate_request
 from rollbook_registry.api.http.parameters import build_service_key
 from rollbook_registry.auth.core.config_access import READ, WRITE
-from rollbook_registry.auth.core.service_access import ServiceAccess
+from rollbook_registry.auth.core.service_roles import ServiceAccess
 from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.runtime.pacing import paced
 

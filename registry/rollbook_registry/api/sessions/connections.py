@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.core.service_access import ServiceAccess
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
     from rollbook_registry.runtime.pausable_computations import Steps

@@ -22,7 +22,7 @@ from rollbook_registry.auth.core.grant_evaluation import (
 )
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, ClientIdentity, Role
 from rollbook_registry.auth.core.role_records import READ, WRITE, Grant
-from rollbook_registry.auth.core.service_access import ServiceAccess
+from rollbook_registry.auth.core.service_roles import ServiceAccess
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, Generic, NamedTuple, NoReturn, TypeVar
 import msgspec
 
 from rollbook.patterns import WILDCARD, compile_wildcards, matches_wildcards
-from rollbook_common.kubernetes.namespace_rules import SAME_NAMESPACE
+from rollbook_common.kubernetes.namespace_registration_rules import SAME_NAMESPACE
 from rollbook_registry.auth.core import role_records
 from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.auth.core.role_records import READ, WRITE, Grant, RoleChange

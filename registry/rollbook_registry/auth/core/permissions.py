@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
-from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
+from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.record_creators import is_administrator_record
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from rollbook.model import Entry
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+    from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.naming.record_creators import CreatedRecord
 

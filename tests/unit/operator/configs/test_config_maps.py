@@ -17,7 +17,7 @@ from rollbook.model.configs import ConfigKey, compute_md5, make_config_key
 from rollbook.model.identifiers import check_data_id
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_common.kubernetes.kubernetes_api import KubeError
-from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_operator import retry
 from rollbook_operator.configs import config_map_sync
 from rollbook_operator.configs.config_map_sync import NOT_PUBLISHED, PUBLISHED, ConfigPublisher

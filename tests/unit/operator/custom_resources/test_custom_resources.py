@@ -20,7 +20,7 @@ from rollbook.model.records import (
     PersistentInstance,
     ServiceSettings,
 )
-from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_operator.core import desired_state
 from rollbook_operator.core.resource_kinds import ResourceKind, ResourceName
 from rollbook_operator.core.service_registrations import (

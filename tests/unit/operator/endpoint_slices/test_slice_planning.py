@@ -9,7 +9,7 @@ import pytest
 from tests.support.kubernetes.fake_endpoint_slices import list_endpoints, make_service
 
 from rollbook.model import Instance
-from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_operator.core.resource_kinds import resource_name
 from rollbook_operator.endpoint_slices.core.endpoints import EndpointBuilder
 from rollbook_operator.endpoint_slices.core.planner import plan_writes

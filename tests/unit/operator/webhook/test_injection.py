@@ -6,7 +6,7 @@ import json
 import pytest
 from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, fresh, sidecar_of
 
-from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_operator.core.pod_entries import sidecar_ports
 from rollbook_operator.webhook.core.injection import inject_sidecar
 from rollbook_operator.webhook.core.sidecar_resources import ResourcePolicies

@@ -7,7 +7,7 @@ from tests.support.registry.catalog import an_entry
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import ServiceKey
-from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import (

@@ -9,7 +9,7 @@ from tests.support.registry.catalog import ORDERS, a_ref, an_entry
 from tests.support.registry.servers import until
 
 from rollbook import protocol
-from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_registry.auth.api_server_client import ApiServerClient
 
 INSTANCES = "/services/orders/instances"

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.core.service_access import ServiceAccess
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
 
 
 class RecordAuthorizer:

@@ -11,7 +11,7 @@ import msgspec
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model.records import PersistentInstance
-from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
+from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_common.nacos import messages
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.context import page_slice

@@ -21,7 +21,7 @@ from aiohttp import web
 from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
 from rollbook.model.limits import MAX_BODY_BYTES
-from rollbook_common.kubernetes.namespace_rules import NO_NAMESPACE_RULES
+from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_registry.api.http.middleware import CONTEXT_KEY, read_request_body, record_http_rejection
 from rollbook_registry.api.http.multipart_forms import MULTIPART, read_multipart_form
 from rollbook_registry.api.http.route_types import JSON, HttpReply

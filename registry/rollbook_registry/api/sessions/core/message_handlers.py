@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.sessions.core.config_subscriptions import ConfigServices
     from rollbook_registry.api.sessions.core.transport import SessionTransport, Timer
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.core.service_access import ServiceAccess
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.leases import Lease
     from rollbook_registry.runtime.pausable_computations import Steps

@@ -20,7 +20,7 @@ from rollbook.model.records import (
     PersistentInstance,
     ServiceSettings,
 )
-from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.discovery.checks.persistent_instances import effective_health_check
 from rollbook_registry.discovery.metrics import MAX_NAMESPACES

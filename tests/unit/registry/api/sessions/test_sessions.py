@@ -16,7 +16,7 @@ from tests.support.registry.servers import until
 from rollbook import protocol
 from rollbook.model.digest import compute_list_digest, format_digest
 from rollbook.model.limits import MAX_ENTRIES_PER_FRAME, MAX_FRAME_BYTES, MAX_HELD_PER_FRAME
-from rollbook_common.kubernetes.namespace_rules import NamespaceRules
+from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_registry.api.sessions import connections
 from rollbook_registry.api.sessions.connections import SessionConnection
 from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
