@@ -50,8 +50,6 @@ log = structlog.get_logger("rollbook.sidecar")
 OUTAGE_WARNING_DELAY: Final = 5.0
 """Seconds before an outage is logged. Shorter outages are usually just a registry restart."""
 
-ADDRESS_RETRY_INTERVAL: Final = 5.0
-
 
 class Sidecar:
     def __init__(self, settings: SidecarSettings) -> None:
@@ -301,13 +299,17 @@ class Sidecar:
     async def _keep_registered(self) -> None:
         settings = self.settings
         while True:
-            ip = settings.ip or await self._wait_for_local_address()
+            ip = settings.ip or await own_address.wait_for_local_address(
+                settings.registry, settings.preferred_networks
+            )
             entries = settings.make_entries(ip=ip, host=socket.gethostname())
             self.registrar.register_application(entries)
             async with asyncio.TaskGroup() as tasks:
                 monitor_task = tasks.create_task(self._monitor_application(entries), name="rollbook-health")
                 if not settings.ip:
-                    await self._wait_until_address_lost(ip)
+                    await own_address.wait_until_address_lost(
+                        ip, self.client, interval=settings.reread_interval
+                    )
                     monitor_task.cancel()
             if settings.ip:
                 return
@@ -335,39 +337,6 @@ class Sidecar:
                 )
                 monitors.append(monitor)
                 tasks.create_task(monitor.monitor_health())
-
-    async def _wait_for_local_address(self) -> str:
-        warned = False
-        while True:
-            try:
-                ip = await own_address.choose_local_address(
-                    self.settings.registry, self.settings.preferred_networks
-                )
-            except OSError as error:
-                if not warned:
-                    warned = True
-                    log.warning(
-                        "no_address",
-                        reason=str(error),
-                        accepted="an explicit address in --ip",
-                        again_in=ADDRESS_RETRY_INTERVAL,
-                    )
-                await asyncio.sleep(ADDRESS_RETRY_INTERVAL)
-            else:
-                log.info("address_chosen", ip=ip)
-                return ip
-
-    async def _wait_until_address_lost(self, ip: str) -> None:
-        while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self.settings.reread_interval):
-                    await self.client.wait_disconnected()
-            await self.client.wait_connected()
-            # The check can fail if systemd's RestrictAddressFamilies blocks netlink sockets.
-            with contextlib.suppress(OSError):
-                if not own_address.is_local_address(ip):
-                    log.info("address_lost", ip=ip, then="choosing a new address")
-                    return
 
     async def _warn_of_outages(self) -> None:
         while True:

@@ -17,7 +17,7 @@ import structlog
 
 from rollbook.model.identifiers import format_url_host
 from rollbook_common.net import http_probe
-from rollbook_sidecar.configs.core.signal_targets import STARTUP_TIME, Process, plan_signal
+from rollbook_sidecar.configs.core.signal_targets import STARTUP_TIME, Process, is_pid_file_stale, plan_signal
 from rollbook_sidecar.configs.process_table import PAUSE_PROCESS, PROCESS_DIRECTORY, ProcessTable, get_uptime
 
 if TYPE_CHECKING:
@@ -42,8 +42,6 @@ MAX_RETRY_DELAY: Final = 30.0
 DEFAULT_HTTP_PORT: Final = 80
 
 _RESPONSE_READ_TIMEOUT: Final = 1.0
-
-_FILE_TIME_PRECISION: Final = 1.0
 
 _SUCCESS: Final = range(200, 300)
 
@@ -274,8 +272,7 @@ def _find_applications(target: ReloadTarget, directory: Path) -> list[Process]:
     if target.pid_file:
         pid, written_at = _read_pid_file(Path(target.pid_file))
         process = ProcessTable().read_process(pid)
-        # A process that is younger than the file has merely reused the PID.
-        if process is None or process.start > written_at + _FILE_TIME_PRECISION:
+        if process is None or is_pid_file_stale(process, written_at):
             raise NotReadyError(
                 f"{target.pid_file} is stale: the process that had PID {pid} when the file was written is no "
                 "longer running; start the application, or correct the path",

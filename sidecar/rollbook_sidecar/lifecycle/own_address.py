@@ -1,4 +1,4 @@
-"""Chooses the IP address to register when ``--ip`` is not set.
+"""Chooses the IP address to register when ``--ip`` is not set, and detects when that address disappears.
 
 The sidecar uses an address in one of the preferred networks if any are configured. Otherwise, it uses the
 address from which it reaches the registry.
@@ -6,6 +6,7 @@ address from which it reaches the registry.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import ipaddress
@@ -13,6 +14,8 @@ import os
 import socket
 import sys
 from typing import TYPE_CHECKING, Final, TypeAlias
+
+import structlog
 
 from rollbook.model.identifiers import strip_zone
 from rollbook_common.net.local_address import find_address_facing_registry
@@ -22,12 +25,51 @@ if TYPE_CHECKING:
     import ctypes
     from collections.abc import Sequence
 
+    from rollbook.client import Client
+
+log = structlog.get_logger("rollbook.sidecar")
+
 IpAddress: TypeAlias = "ipaddress.IPv4Address | ipaddress.IPv6Address"
+
+ADDRESS_RETRY_INTERVAL: Final = 5.0
 
 _INTERFACE_UP: Final = 1
 _IPV4_BYTES: Final = slice(4, 8)
 _IPV6_BYTES: Final = slice(8, 24)
 """Byte offsets of the address within a ``sockaddr``, which are the same on all platforms."""
+
+
+async def wait_for_local_address(registries: Sequence[str], preferred_networks: Sequence[str]) -> str:
+    warned = False
+    while True:
+        try:
+            ip = await choose_local_address(registries, preferred_networks)
+        except OSError as error:
+            if not warned:
+                warned = True
+                log.warning(
+                    "no_address",
+                    reason=str(error),
+                    accepted="an explicit address in --ip",
+                    again_in=ADDRESS_RETRY_INTERVAL,
+                )
+            await asyncio.sleep(ADDRESS_RETRY_INTERVAL)
+        else:
+            log.info("address_chosen", ip=ip)
+            return ip
+
+
+async def wait_until_address_lost(ip: str, client: Client, *, interval: float) -> None:
+    while True:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(interval):
+                await client.wait_disconnected()
+        await client.wait_connected()
+        # The check can fail if systemd's RestrictAddressFamilies blocks netlink sockets.
+        with contextlib.suppress(OSError):
+            if not is_local_address(ip):
+                log.info("address_lost", ip=ip, then="choosing a new address")
+                return
 
 
 async def choose_local_address(registries: Sequence[str], preferred_networks: Sequence[str] = ()) -> str:

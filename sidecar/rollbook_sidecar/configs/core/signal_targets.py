@@ -24,6 +24,8 @@ STARTUP_TIME: Final = 30.0
 SETTLING_TIME: Final = 10.0
 """Minimum age in seconds of a process whose handler may be a fatal default that it has yet to replace."""
 
+_FILE_TIME_PRECISION: Final = 1.0
+
 _SHELLS: Final = frozenset({"sh", "ash", "bash", "busybox", "dash", "ksh", "mksh", "zsh"})
 _WRAPPERS: Final = _SHELLS | {
     *("tini", "tini-static", "docker-init", "dumb-init", "catatonit"),
@@ -63,6 +65,11 @@ class SignalPlan(NamedTuple):
     targets: tuple[Process, ...] = ()
     is_starting: bool = False
     unhandled: Process | None = None
+
+
+def is_pid_file_stale(process: Process, written_at: float) -> bool:
+    """Return whether the process is younger than its PID file, and so has merely reused the PID."""
+    return process.start > written_at + _FILE_TIME_PRECISION
 
 
 def plan_signal(main: Process, number: int, *, changed_at: float, now: float) -> SignalPlan:
