@@ -339,11 +339,10 @@ class ConfigPublisher:
             owners.remember_owner(key, source)
         if claims.find_conflict(key):
             return
-        before = owners.published.get(key)
-        if before is not None or overwrite:
-            await self._registry_client.publish_config(key, config.content, config.published)
+        if preconditions := owners.list_preconditions(key, config.published.md5, overwrite=overwrite):
+            await self._take_over(key, config, preconditions)
         else:
-            await self._take_over(key, config)
+            await self._registry_client.publish_config(key, config.content, config.published)
         previous_owner = owners.find_owner(key)
         owners.record_publication(key, config.published)
         if previous_owner not in {"", config.published.source}:
@@ -353,9 +352,9 @@ class ConfigPublisher:
             self._needs_full_pass = True  # the other claimants have a new owner to report
             self._changed.set()
 
-    async def _take_over(self, key: ConfigKey, config: DesiredConfig) -> None:
+    async def _take_over(self, key: ConfigKey, config: DesiredConfig, preconditions: Iterable[str]) -> None:
         """Publish a configuration that no ConfigMap manages, unless it already exists with other content."""
-        for replaced_md5 in ("", config.published.md5):
+        for replaced_md5 in preconditions:
             try:
                 await self._registry_client.publish_config(
                     key, config.content, config.published, replaced_md5=replaced_md5

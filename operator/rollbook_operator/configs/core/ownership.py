@@ -79,6 +79,14 @@ class ConfigOwners:
         config = self.published.get(key)
         return config.source if config is not None else self._last_sources.get(key, "")
 
+    def list_preconditions(self, key: ConfigKey, md5: str, *, overwrite: bool) -> tuple[str, ...]:
+        """Return the MD5 digests that a write may replace, or an empty tuple if it may replace anything.
+
+        Without the overwrite annotation, a ConfigMap takes over a configuration that no ConfigMap manages
+        only if it does not exist (an empty digest) or already has the same content.
+        """
+        return () if overwrite or key in self.published else ("", md5)
+
     def digest_published(self, keys: Iterable[ConfigKey]) -> bytes:
         return compute_digest((key, self.published.get(key)) for key in keys)
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from rollbook_operator.core.pod_annotations import PodConfig
 
 HOOKS_PORT: Final = 8850
@@ -34,6 +36,21 @@ def compute_termination_times(config: PodConfig, grace: float) -> TerminationTim
     drain = min(MAX_DRAIN_TIMEOUT, grace / 3) if config.drain_timeout is None else config.drain_timeout
     linger = min(MAX_LINGER, grace / 3) if config.linger is None else config.linger
     return TerminationTimes(grace, drain, linger)
+
+
+def create_drain_hook_patch(spec: Mapping[str, Any], drain_secret: str) -> list[dict[str, Any]]:
+    """Return the patch that adds the drain hook to each container that has no ``preStop`` hook of its own."""
+    patch: list[dict[str, Any]] = []
+    for index, container in enumerate(spec.get("containers") or []):
+        lifecycle = container.get("lifecycle") or {}
+        if not lifecycle.get("preStop"):
+            path = f"/spec/containers/{index}/lifecycle"
+            pre_stop = make_drain_hook("/drain/wait", drain_secret)
+            if lifecycle:
+                patch.append({"op": "add", "path": f"{path}/preStop", "value": pre_stop})
+            else:
+                patch.append({"op": "add", "path": path, "value": {"preStop": pre_stop}})
+    return patch
 
 
 def make_drain_hook(path: str, drain_secret: str) -> dict[str, Any]:

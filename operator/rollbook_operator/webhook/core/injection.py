@@ -33,6 +33,7 @@ from rollbook_operator.webhook.core.drain_hooks import (
     HOOKS_PORT,
     TerminationTimes,
     compute_termination_times,
+    create_drain_hook_patch,
     make_drain_hook,
 )
 from rollbook_operator.webhook.core.security_context import (
@@ -334,15 +335,7 @@ def _create_sidecar_patch(
         if config_volume_name := config_volume.find_config_volume(present):
             patch += config_volume.create_update_patch(metadata, spec, config, config_volume_name)
     if config.register:
-        for index, container in enumerate(spec.get("containers") or []):
-            lifecycle = container.get("lifecycle") or {}
-            if not lifecycle.get("preStop"):
-                path = f"/spec/containers/{index}/lifecycle"
-                pre_stop = make_drain_hook("/drain/wait", drain_secret)
-                if lifecycle:
-                    patch.append({"op": "add", "path": f"{path}/preStop", "value": pre_stop})
-                else:
-                    patch.append({"op": "add", "path": path, "value": {"preStop": pre_stop}})
+        patch += create_drain_hook_patch(spec, drain_secret)
     if config.configs and present is None:
         warnings += config_volume.find_config_warnings(metadata, spec, config)
     return patch, warnings
