@@ -97,8 +97,8 @@ async def test_a_sidecar_registers_a_machine_and_follows_its_address_changes(mac
             stack.push_async_callback(process.wait)
             stack.callback(process.kill)
 
-        def run(name: str, *flags: str):
-            code = f"from rollbook_{name}.cli import main; main()"
+        def run(module: str, *flags: str):
+            code = f"from {module} import main; main()"
             return start(sys.executable, "-c", code, *flags, "--log-level", "error")
 
         async def listed(*addresses: str):
@@ -113,12 +113,12 @@ async def test_a_sidecar_registers_a_machine_and_follows_its_address_changes(mac
 
         await start(sys.executable, "-m", "http.server", str(port))
         await run(
-            "registry",
+            "rollbook_registry.app.cli",
             *("--data-dir", str(tmp_path), "--auth", "none", "--nacos-grpc", "false"),
             *("--http-port", str(http), "--session-port", str(sessions)),
         )
         await run(
-            "sidecar",
+            "rollbook_sidecar.cli",
             *("--registry", f"127.0.0.1:{sessions}", "--service", "orders", "--ports", str(port)),
             *("--preferred-networks", "192.168.1.0/24", "--instance-id", "{service}:{port}"),
             *("--reread-interval", "500ms"),
