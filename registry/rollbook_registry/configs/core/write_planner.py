@@ -15,6 +15,7 @@ from rollbook.errors import Problem
 from rollbook.model.configs import DEFAULT_CONFIG_TYPE, guess_config_type
 from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.gray_releases import MAX_GRAY_VERSIONS
+from rollbook_registry.configs.core.managed_configs import check_managing_source
 from rollbook_registry.configs.core.records import (
     FORMAL,
     ConfigChange,
@@ -190,12 +191,7 @@ class ConfigPlanner:
         author: Author,
         condition: Condition | None,
     ) -> None:
-        if current is not None and current.record.source and not author.can_replace(current.record.source):
-            raise Problem(
-                "forbidden",
-                f"{current.key.config} is managed by {current.record.source}; make the change there instead",
-                field="dataId",
-            )
+        check_managing_source(current, author)
         if condition is not None:
             condition(current)
 

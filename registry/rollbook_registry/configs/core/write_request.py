@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from rollbook.model.configs import BRIDGE_SOURCE_PREFIX
 from rollbook.model.identifiers import unmap_ipv4
 from rollbook_registry.auth.core.identity import Role, format_record_creator
 from rollbook_registry.configs.core.records import Annotation
@@ -16,10 +15,6 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.configs.core.write_preconditions import Condition
-
-
-FORCED: Final = "an administrator"
-"""A placeholder source that lets a forced deletion pass the check for managed configurations."""
 
 
 class Author(NamedTuple):
@@ -54,13 +49,6 @@ class Author(NamedTuple):
         if not (self.note or self.restored_version):
             return None
         return Annotation(version=version, note=self.note, restored_version=self.restored_version)
-
-    def can_replace(self, source: str) -> bool:
-        """Return whether the author can change or delete a configuration that ``source`` manages."""
-        if source.startswith(BRIDGE_SOURCE_PREFIX):
-            return self.detaches_copy or self.source in {source, FORCED}
-        # The operator resolves conflicts between ConfigMaps itself.
-        return bool(self.source) and not self.source.startswith(BRIDGE_SOURCE_PREFIX)
 
 
 class ConfigDetails(msgspec.Struct, frozen=True, kw_only=True):

@@ -64,10 +64,11 @@ from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.configs.core.gray_releases import ConfigClient
 from rollbook_registry.configs.core.listener import ConfigListener
+from rollbook_registry.configs.core.managed_configs import FORCED
 from rollbook_registry.configs.core.records import MAX_ENCRYPTED_DATA_KEY
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
 from rollbook_registry.configs.core.write_preconditions import require_md5
-from rollbook_registry.configs.core.write_request import FORCED, Author, ConfigDetails, ConfigWrite
+from rollbook_registry.configs.core.write_request import Author, ConfigDetails, ConfigWrite
 from rollbook_registry.configs.core.write_validation import MAX_SEARCH_TAG_LENGTH, MAX_TAGS, MAX_WRITES
 from rollbook_registry.configs.gray_and_corrupted_search import check_not_corrupted, search_gray_releases
 from rollbook_registry.runtime.pacing import run_paced
