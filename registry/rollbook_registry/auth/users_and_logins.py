@@ -1,10 +1,7 @@
 """User management, logins, and login tokens.
 
-Users and the token signing key are durable records, so every replica can verify every token. A token embeds
-its user's ``series``, which changes with the password. Changing a password or deleting a user therefore
-revokes that user's tokens without the need for a revocation list. Only a logout from the console, which ends
-a single session, is recorded (see `core.logout_records`).
-
+Users and the token signing key are durable records, so every replica can verify every token. For the rules
+about tokens, see `core.login_tokens`, and for the creation of the first user, see `first_administrator`.
 Password verification and rate limiting are in `password_verification`.
 """
 
@@ -19,7 +16,6 @@ import msgspec
 import structlog
 
 from rollbook.errors import Problem
-from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, decode_text
 from rollbook_registry.auth.core import password_rules, permissions
 from rollbook_registry.auth.core.identity import ANONYMOUS_NACOS_CLIENT, ClientIdentity, make_user_identity
 from rollbook_registry.auth.core.logout_records import (
@@ -41,6 +37,7 @@ from rollbook_registry.auth.core.user_records import (
     UserChange,
     check_username,
 )
+from rollbook_registry.auth.first_administrator import FirstAdministrator
 from rollbook_registry.auth.password_verification import PasswordChecker
 from rollbook_registry.auth.role_management import remove_user_from_roles
 
@@ -56,14 +53,9 @@ log = structlog.get_logger("rollbook.logins")
 
 T = TypeVar("T")
 
-FIRST_ADMINISTRATOR: Final = "nacos"
-
 SIGNING_KEY_NAME: Final = "nacos-token"
 
 SIGNING_KEY_BYTES: Final = 32
-
-GENERATED_PASSWORD_BYTES: Final = 18
-"""The number of random bytes in a generated password."""
 
 MAX_USERS: Final = 1000
 
@@ -118,7 +110,6 @@ class LoginService:
         has_configs: Callable[[], bool] = lambda: False,
     ) -> None:
         self.login_required = login_required
-        self._has_configs = has_configs
         self._records = records
         self._record_service = record_service
         self.password_checker = PasswordChecker(
@@ -131,6 +122,20 @@ class LoginService:
         self._token_cache: OrderedDict[bytes, _VerifiedToken] = OrderedDict()
         self._user_lock = asyncio.Lock()
         self._tasks: set[asyncio.Task[Any]] = set()
+        self.first_administrator = FirstAdministrator(
+            records,
+            self.password_checker,
+            random=random,
+            login_required=login_required,
+            has_configs=has_configs,
+            has_no_users=self.has_no_users,
+            create_first_user=lambda name, password: self._run_user_change(
+                lambda: self._create_first_user(name, password)
+            ),
+            set_password=lambda name, password: self._run_user_change(
+                lambda: self._update_user_record(name, password, admin=None)
+            ),
+        )
 
     async def prepare_first_administrator(self, password_file: Path | None = None) -> None:
         """Create the first administrator from a password file, if there are no users.
@@ -138,78 +143,8 @@ class LoginService:
         If the store is unavailable, this is deferred until it becomes available.
         """
         await self._record_service.run_when_store_current(
-            lambda: self._prepare_first_administrator(password_file), "first administrator"
+            lambda: self.first_administrator.apply_password_file(password_file), "first administrator"
         )
-
-    async def _prepare_first_administrator(self, password_file: Path | None) -> None:
-        if password_file is not None and self.has_no_users():
-            try:
-                password = await asyncio.to_thread(_read_password_file, password_file)
-                await self._run_user_change(lambda: self._create_first_administrator(password))
-            except (OSError, ValueError, Problem) as error:
-                if isinstance(error, Problem) and error.code == "conflict" and not self.has_no_users():
-                    return  # another replica created the user first, from the same file
-                # Prefer strerror, because str(error) would repeat the path.
-                text = getattr(error, "strerror", None) or str(error)
-                raise OSError(f"{password_file} (--nacos-admin-password-file): {text}") from None
-            log.info("first_administrator", username=FIRST_ADMINISTRATOR, by="--nacos-admin-password-file")
-            if password != password.strip():
-                log.warning(
-                    "password_with_spaces",
-                    username=FIRST_ADMINISTRATOR,
-                    effect=f"leading and trailing whitespace in {password_file} is part of the password",
-                )
-        elif password_file is not None and not await self._uses_password_of_file(password_file):
-            log.warning(
-                "password_file_unused",
-                setting="--nacos-admin-password-file",
-                effect=(
-                    "the file is ignored because users already exist, and its password does not match an "
-                    f"administrator named {FIRST_ADMINISTRATOR!r}"
-                ),
-                remedy="if you do not recognize the existing users, delete them from rulings.db",
-            )
-        if self.login_required and self.has_no_users():
-            log.warning(
-                "no_users",
-                effect="no client can log in",
-                remedy=(
-                    "create the first administrator with --nacos-admin-password-file, or with a one-time "
-                    "call to POST /nacos/v1/auth/users/admin?password=..."
-                ),
-            )
-
-    async def _uses_password_of_file(self, password_file: Path) -> bool:
-        first = self._records.users.get(FIRST_ADMINISTRATOR)
-        if first is None or not first.admin:
-            return False
-        try:
-            password = password_rules.normalize_password(
-                await asyncio.to_thread(_read_password_file, password_file)
-            )
-        except (OSError, ValueError, Problem):
-            # The file is only needed for the first start, so it may have been deleted since.
-            return False
-        async with self.password_checker.hasher.acquire_hashing_slot():
-            if await self.password_checker.hasher.verify_password(password, first.password):
-                return True
-            # A hash stored by version 0.1.0 may include the file's byte order mark in the password.
-            marked = await self.password_checker.hasher.verify_password(
-                BYTE_ORDER_MARK.encode() + password, first.password
-            )
-        if marked:
-            try:
-                await self._run_user_change(
-                    lambda: self._update_user_record(FIRST_ADMINISTRATOR, password, admin=None)
-                )
-            except Problem:
-                return False  # retried at the next start
-            log.warning(
-                "password_corrected",
-                username=FIRST_ADMINISTRATOR,
-                reason="the stored password included the byte order mark of the password file",
-            )
-        return marked
 
     # --- authentication ----------------------------------------------------------------------------------
 
@@ -282,31 +217,6 @@ class LoginService:
         )
 
     # --- users -------------------------------------------------------------------------------------------
-
-    async def create_first_administrator(self, password: str = "", *, peer: str) -> str:
-        if not self.login_required:
-            raise Problem(
-                "conflict",
-                "cannot create an administrator while authentication is off, because any client could do "
-                "so; start the registry with --nacos-auth true",
-                field="--nacos-auth",
-                accepted="true",
-            )
-        if self._has_configs() and self.has_no_users():
-            raise Problem(
-                "forbidden",
-                "cannot create the first administrator through the API, because that would expose the "
-                "existing configurations to any client; use --nacos-admin-password-file instead",
-                field="--nacos-admin-password-file",
-                accepted="a file that contains the administrator's password (requires a restart)",
-            )
-        password = password or self._random(GENERATED_PASSWORD_BYTES).hex()
-        password_rules.check_new_password(password)
-        await self._run_user_change(lambda: self._create_first_administrator(password))
-        log.warning(
-            "first_administrator", username=FIRST_ADMINISTRATOR, by="POST /v1/auth/users/admin", peer=peer
-        )
-        return password
 
     async def create_user(
         self, username: str, password: str, *, by: ClientIdentity, admin: bool = False
@@ -394,18 +304,17 @@ class LoginService:
         from rollbook_registry.auth.core import login_tokens  # noqa: PLC0415  # loads cryptography
 
         key = await self._get_or_create_signing_key()
-        claims = login_tokens.LoginClaims(name, user.series, int(self._wall()) + self._ttl, session)
-        return LoginResult(login_tokens.sign_login_token(claims, key.secret), self._ttl, user.admin, name)
+        token = login_tokens.issue_login_token(
+            name, user, key.secret, now=self._wall(), ttl=self._ttl, session=session
+        )
+        return LoginResult(token, self._ttl, user.admin, name)
 
     def _verify_token(self, token: str) -> _VerifiedToken:
         from rollbook_registry.auth.core import login_tokens  # noqa: PLC0415  # loads cryptography
 
         if self._signing_key is None:
             raise make_invalid_token_error("this registry has not issued any tokens yet")
-        claims = login_tokens.decode_login_token(token, self._signing_key.secret)
-        record = self._records.users.get(claims.username)
-        if record is None or record.series != claims.series:
-            raise make_invalid_token_error("the user was deleted or the password has changed; log in again")
+        claims, record = login_tokens.verify_login_token(token, self._signing_key.secret, self._records.users)
         identity = make_user_identity(claims.username, admin=record.admin, expires=claims.expires)
         return _VerifiedToken(record, NacosUser(claims.username, record.admin, identity, claims.session))
 
@@ -427,14 +336,12 @@ class LoginService:
 
     # --- user changes, serialized by a lock ----------------------------------------------------------------
 
-    async def _create_first_administrator(self, password: str) -> None:
+    async def _create_first_user(self, username: str, password: str) -> None:
         if not self.has_no_users():
             raise Problem(
                 "conflict", "users already exist; ask an administrator to create an account", field="username"
             )
-        await self._create_user_record(
-            FIRST_ADMINISTRATOR, password_rules.check_new_password(password), admin=True
-        )
+        await self._create_user_record(username, password_rules.check_new_password(password), admin=True)
 
     async def _create_user_record(self, username: str, password: bytes, *, admin: bool) -> None:
         if username in self._records.users:  # fail early, before the expensive hash
@@ -553,12 +460,3 @@ def _matches_wildcard(name: str, parts: list[str]) -> bool:
             return False
         at += len(part)
     return True
-
-
-def _read_password_file(path: Path) -> str:
-    """Read a password file, dropping the final line ending and any blank lines after it."""
-    with path.open("rb") as file:
-        # Read enough for the longest password in UTF-32, which uses four bytes per character.
-        text = decode_text(file.read(4 * (password_rules.MAX_PASSWORD_BYTES + 3)))
-    first, _, rest = text.partition("\n")
-    return text if rest.strip() else first.removesuffix("\r")

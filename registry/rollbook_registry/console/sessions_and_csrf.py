@@ -30,7 +30,7 @@ from rollbook_registry.api.http.middleware import AUTHENTICATOR_KEY
 from rollbook_registry.auth.core import password_rules
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.auth.core.logout_records import SESSION_ID
-from rollbook_registry.auth.users_and_logins import FIRST_ADMINISTRATOR
+from rollbook_registry.auth.first_administrator import FIRST_ADMINISTRATOR
 
 if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
@@ -154,7 +154,7 @@ class BrowserSessions:
         """Create the first user as an administrator and start a session. Raises `Problem` on failure."""
         # Validate here, because the login service would replace an empty password with a random one.
         password_rules.check_new_password(password)
-        await self._logins.create_first_administrator(password, peer=request.remote or "")
+        await self._logins.first_administrator.claim(password, peer=request.remote or "")
         response = self.redirect_with_notice(
             request,
             COOKIE_PATH,

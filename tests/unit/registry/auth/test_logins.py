@@ -608,17 +608,17 @@ async def test_a_damaged_key_is_replaced_at_the_next_login(rig, start):
 async def test_the_first_administrator_is_created_once(start):
     rig = await start()
     with capture_logs() as logs:
-        assert await rig.logins.create_first_administrator(SECRET, peer=HERE) == SECRET
+        assert await rig.logins.first_administrator.claim(SECRET, peer=HERE) == SECRET
     assert {"event": "first_administrator", "peer": HERE, "username": "nacos"}.items() <= logs[-1].items()
     assert (await rig.login("nacos")).global_admin
-    problem = await refusal(rig.logins.create_first_administrator("another password", peer=HERE))
+    problem = await refusal(rig.logins.first_administrator.claim("another password", peer=HERE))
     assert (problem.code, problem.status) == ("conflict", 409)
     await rig.login("nacos")
 
 
 async def test_its_password_is_generated_if_none_is_given(start):
     rig = await start()
-    password = await rig.logins.create_first_administrator(peer=HERE)
+    password = await rig.logins.first_administrator.claim(peer=HERE)
     assert len(password) >= 24
     await rig.login("nacos", password)
 
@@ -626,7 +626,7 @@ async def test_its_password_is_generated_if_none_is_given(start):
 async def test_one_of_many_concurrent_requests_creates_it(start):
     rig = await start()
     results = await asyncio.gather(
-        *(rig.logins.create_first_administrator(f"password of {n}", peer=HERE) for n in range(10)),
+        *(rig.logins.first_administrator.claim(f"password of {n}", peer=HERE) for n in range(10)),
         return_exceptions=True,
     )
     (first,) = [result for result in results if isinstance(result, str)]
@@ -636,18 +636,18 @@ async def test_one_of_many_concurrent_requests_creates_it(start):
 
 async def test_it_is_not_created_while_a_users_record_is_unreadable(start):
     rig = await start()
-    await rig.logins.create_first_administrator(SECRET, peer=HERE)
+    await rig.logins.first_administrator.claim(SECRET, peer=HERE)
     await rig.store.write_batch([KeyChange("user/nacos", b"{}")])
     again = await start()
     assert (
-        await refusal(again.logins.create_first_administrator("another password", peer=HERE))
+        await refusal(again.logins.first_administrator.claim("another password", peer=HERE))
     ).code == "conflict"
 
 
 async def test_an_unacceptable_password_creates_no_user(start):
     rig = await start()
-    assert (await refusal(rig.logins.create_first_administrator("short", peer=HERE))).code == "bad_value"
-    await rig.logins.create_first_administrator(SECRET, peer=HERE)
+    assert (await refusal(rig.logins.first_administrator.claim("short", peer=HERE))).code == "bad_value"
+    await rig.logins.first_administrator.claim(SECRET, peer=HERE)
 
 
 async def test_a_lost_password_is_reset_as_documented(rig, start, tmp_path):
@@ -657,7 +657,7 @@ async def test_a_lost_password_is_reset_as_documented(rig, start, tmp_path):
         file.execute("delete from records where key like 'user/%'")
         file.commit()
     again = await start()
-    await again.logins.create_first_administrator(SECRET, peer=HERE)
+    await again.logins.first_administrator.claim(SECRET, peer=HERE)
     await again.login("nacos")
     assert no(again, token).code == "unauthenticated"
 
@@ -686,7 +686,7 @@ def unused(logs):
 @pytest.mark.parametrize("content", [SECRET + "\n", None])
 async def test_a_file_that_is_ignored_because_of_an_earlier_administrator_is_logged(start, tmp_path, content):
     rig = await start()
-    await rig.logins.create_first_administrator("somebody else's", peer=HERE)
+    await rig.logins.first_administrator.claim("somebody else's", peer=HERE)
     file = tmp_path / "password"
     if content is not None:
         file.write_text(content)
@@ -870,10 +870,10 @@ async def test_without_logins_all_clients_are_equal(start, hashes):
 
 async def test_without_logins_no_administrator_can_be_created_for_later(start):
     rig = await start(login_required=False)
-    problem = await refusal(rig.logins.create_first_administrator(SECRET, peer=HERE))
+    problem = await refusal(rig.logins.first_administrator.claim(SECRET, peer=HERE))
     assert (problem.status, problem.field) == (409, "--nacos-auth")
     again = await start()
-    await again.logins.create_first_administrator("whose it is", peer=HERE)
+    await again.logins.first_administrator.claim("whose it is", peer=HERE)
 
 
 # --- in a registry --------------------------------------------------------------------------------------
@@ -940,7 +940,7 @@ async def test_a_password_stored_with_a_byte_order_mark_is_corrected(start, tmp_
     file = tmp_path / "password"
     file.write_text(SECRET, encoding="utf-8-sig")
     rig = await start()
-    await rig.logins.create_first_administrator("\ufeff" + SECRET, peer=HERE)
+    await rig.logins.first_administrator.claim("\ufeff" + SECRET, peer=HERE)
     with capture_logs() as logs:
         again = await start(file)
     assert "password_corrected" in [entry["event"] for entry in logs]

@@ -210,7 +210,7 @@ async def logins(rig, turn):
         lambda: rig.logins.update_user("root", admin=False, by=UNRESTRICTED_CLIENT),
         lambda: rig.logins.delete_user(f"u{turn}", by=UNRESTRICTED_CLIENT),
         lambda: rig.logins.delete_user("root", by=UNRESTRICTED_CLIENT),
-        lambda: rig.logins.create_first_administrator(SECRET, peer="10.0.0.1"),
+        lambda: rig.logins.first_administrator.claim(SECRET, peer="10.0.0.1"),
     ):
         with contextlib.suppress(Problem):
             await work()

@@ -50,7 +50,7 @@ class UserHandlers:
 
     async def create_first_admin(self, request: RequestContext) -> Any:
         try:
-            password = await self._logins.create_first_administrator(
+            password = await self._logins.first_administrator.claim(
                 request.parameters.get_untrimmed("password"), peer=request.client_ip
             )
         except Problem as problem:
