@@ -178,7 +178,7 @@ class RegistryServer:
             if settings.tls_certificate_file is not None and settings.tls_key_file is not None
             else None
         )
-        self.registry.on_initial_sync = self.sessions.announce_initial_sync
+        self.registry.initial_sync.on_complete = self.sessions.announce_initial_sync
         self.availability = Availability()
         self.time = HybridClock(time.time)
         self.replication: Replication | None = None

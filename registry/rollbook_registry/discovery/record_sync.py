@@ -40,7 +40,7 @@ class RecordSync:
         self._is_started = True
         # Hold back initial sync until the records are loaded. Otherwise, instance lists that lack their
         # persistent instances would be reported as settled.
-        self._registry.initial_sync_conditions.append(
+        self._registry.initial_sync.conditions.append(
             lambda: self._record_service.store_state is not StoreState.UNKNOWN
         )
         self._registry.listeners[PodsEnded].append(self._on_pods_ended)

@@ -18,6 +18,7 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook_common.program.wording import format_count
+from rollbook_registry.discovery.initial_sync import InitialSync
 from rollbook_registry.discovery.metrics import DiscoveryMetrics, add_catalog_metrics
 from rollbook_registry.discovery.outage_detection import LOSS_REASONS, OutageTracker
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
@@ -67,11 +68,6 @@ log = structlog.get_logger("rollbook.registry")
 
 T = TypeVar("T")
 
-MAX_ENDED_POD_AGE: Final = 600.0
-"""Maximum age, in seconds, of the terminated pods reported to subscribers during initial sync.
-
-Subscribers may still have these pods in lists that they cached before the registry restarted.
-"""
 CLEANUP_INTERVAL: Final = 5.0
 CLOCK_STEP: Final = 0.001
 """Resolution of :meth:`Registry.now`, in seconds.
@@ -162,6 +158,10 @@ class Registry:
             outages=self.outages,
             count_drift=self.count_drift,
         )
+        self.initial_sync = InitialSync(
+            self.catalog, self.subscriptions, started=self._started, duration=settings.remove_after
+        )
+        self.complete_initial_sync = self.initial_sync.complete
         self._cleaned_up_at = self._started
         self._deferred_commands: deque[tuple[Callable[[Catalog, float], object], int]] = deque()
         self._deferred_entries = 0
@@ -184,14 +184,9 @@ class Registry:
             EntryEvent: [self._record_entry_event],
             LeaseChanged: [self.expiry.cancel_lease_check, self._log_lease_change],
             LeaseWritten: [],
-            PodsEnded: [self._remember_ended_pods],
+            PodsEnded: [self.initial_sync.remember_ended_pods],
         }
-        self.on_initial_sync: Callable[[], None] = lambda: None
-        self.initial_sync_by_time = True
-        """Whether the initial sync ends after ``remove_after``. If false, replication decides when."""
         self.other_replicas: OtherReplicas | None = None
-        self.initial_sync_conditions: list[Callable[[], bool]] = []
-        self.recently_ended_pods: dict[str, None] = {}
         self.commit_listeners: list[Callable[[], None]] = []
         """Callbacks that run after a command's events are dispatched and before its response is sent."""
 
@@ -310,18 +305,7 @@ class Registry:
             self._cleaned_up_at = now
             self.catalog.clean_up(now)
         self._dispatch_events()
-        if self.initial_sync_by_time and now - self._started >= self.settings.remove_after:
-            self.complete_initial_sync()
-
-    def complete_initial_sync(self) -> None:
-        if self.subscriptions.initial_sync_complete or not all(
-            condition() for condition in self.initial_sync_conditions
-        ):
-            return
-        self.subscriptions.end_initial_sync()
-        self.recently_ended_pods.clear()
-        log.info("settled", services=len(self.catalog.services), leases=self.catalog.lease_count)
-        self.on_initial_sync()
+        self.initial_sync.complete_if_due(now)
 
     def _read_clock(self) -> float:
         stalled_before = self._stall_free_clock.stalled_seconds
@@ -375,12 +359,6 @@ class Registry:
     def _notify_service_listeners(self, event: InstanceRegistered) -> None:
         for listener in self.listeners[ServiceChanged]:
             listener(event)
-
-    def _remember_ended_pods(self, event: PodsEnded) -> None:
-        if not self.subscriptions.initial_sync_complete:
-            self.recently_ended_pods.update(
-                dict.fromkeys(p.uid for p in event.pods if p.age <= MAX_ENDED_POD_AGE)
-            )
 
     def _log_lease_change(self, event: LeaseChanged) -> None:
         if self._logs_debug:

@@ -159,7 +159,7 @@ class Replication:
         for collector in (self._event_counter, self._sent_bytes, self._mismatches, ClusterCollector(self)):
             metrics.register(collector)
         self._protocol.barriers.wait_for_subscribers = registry.subscriptions.add_subscriber_barrier
-        registry.initial_sync_by_time = False
+        registry.initial_sync.ends_by_time = False
         registry.other_replicas = self
         self._schedule_send()
 

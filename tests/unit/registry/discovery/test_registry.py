@@ -96,7 +96,7 @@ def test_time_of_a_stall_does_not_count_as_silence(make, time):
 def test_initial_sync_completes_when_all_publishers_had_time_to_reconnect(make, time):
     registry = make()
     sync_times = []
-    registry.on_initial_sync = lambda: sync_times.append(time.now)
+    registry.initial_sync.on_complete = lambda: sync_times.append(time.now)
     run(registry, time, 29.75)
     assert not registry.subscriptions.initial_sync_complete
     run(registry, time, 10.0)

@@ -654,9 +654,11 @@ class RegistrySession:
         Subscribers keep instances that are merely missing from an unsettled list, so they must be told
         explicitly.
         """
-        if not self._ended_pods_sent and self._registry.recently_ended_pods:
+        if not self._ended_pods_sent and self._registry.initial_sync.recently_ended_pods:
             self._ended_pods_sent = True
-            self._transport.send_response(protocol.Gone(owners=list(self._registry.recently_ended_pods)))
+            self._transport.send_response(
+                protocol.Gone(owners=list(self._registry.initial_sync.recently_ended_pods))
+            )
 
     def _send_unchanged_lists(self, keys: Iterable[ServiceKey]) -> None:
         for key in keys:

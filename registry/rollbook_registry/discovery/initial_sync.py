@@ -1,0 +1,59 @@
+"""The initial sync, which is the period after a restart in which clients may not have registered again yet.
+
+During this period, instance lists say ``settled: false``, so subscribers keep the instances that are missing
+from them. It ends after ``--remove-after``, or when a replica has copied the data of a settled peer.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
+    from rollbook_registry.naming.catalog import Catalog
+    from rollbook_registry.naming.events import PodsEnded
+
+log = structlog.get_logger("rollbook.registry")
+
+MAX_ENDED_POD_AGE: Final = 600.0
+"""Maximum age, in seconds, of the terminated pods reported to subscribers during initial sync.
+
+Subscribers may still have these pods in lists that they cached before the registry restarted.
+"""
+
+
+class InitialSync:
+    def __init__(
+        self, catalog: Catalog, subscriptions: Subscriptions, *, started: float, duration: float
+    ) -> None:
+        self._catalog = catalog
+        self._subscriptions = subscriptions
+        self._started = started
+        self._duration = duration
+        self.on_complete: Callable[[], None] = lambda: None
+        self.ends_by_time = True
+        """Whether the initial sync ends after ``duration``. If false, replication decides when."""
+        self.conditions: list[Callable[[], bool]] = []
+        self.recently_ended_pods: dict[str, None] = {}
+
+    def complete_if_due(self, now: float) -> None:
+        if self.ends_by_time and now - self._started >= self._duration:
+            self.complete()
+
+    def complete(self) -> None:
+        if self._subscriptions.initial_sync_complete or not all(condition() for condition in self.conditions):
+            return
+        self._subscriptions.end_initial_sync()
+        self.recently_ended_pods.clear()
+        log.info("settled", services=len(self._catalog.services), leases=self._catalog.lease_count)
+        self.on_complete()
+
+    def remember_ended_pods(self, event: PodsEnded) -> None:
+        if not self._subscriptions.initial_sync_complete:
+            self.recently_ended_pods.update(
+                dict.fromkeys(p.uid for p in event.pods if p.age <= MAX_ENDED_POD_AGE)
+            )
