@@ -15,7 +15,7 @@ from rollbook_common.program.heap import trim_heap
 from rollbook_registry.auth.core.config_access import READ, ConfigAccess
 from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
 from rollbook_registry.configs.core.delivery_status import Deliveries
-from rollbook_registry.configs.core.gray_releases import ANY_CLIENT
+from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
 from rollbook_registry.configs.core.listener_reports import describe_listeners, list_client_configs
 from rollbook_registry.configs.core.records import FORMAL, ConfigTextChange, find_unreadable_configs
 from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.configs.core.gray_releases import ConfigClient
+    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
     from rollbook_registry.configs.core.listener_reports import ListenedConfig, ListeningReport
     from rollbook_registry.configs.core.search import ConfigFilter
     from rollbook_registry.configs.settings import ConfigSettings

@@ -18,7 +18,7 @@ from rollbook.model.configs import (
 )
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_ip, unmap_ipv4
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES
-from rollbook_registry.configs.core.gray_releases import ConfigClient
+from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 from rollbook_registry.configs.core.records import FORMAL, GrayRule
 from rollbook_registry.configs.core.write_request import Author, ConfigDetails
 

@@ -17,7 +17,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
-from rollbook_registry.configs.core.gray_releases import ANY_CLIENT, select_gray_release, sort_by_precedence
+from rollbook_registry.configs.core.gray_release_matching import (
+    ANY_CLIENT,
+    select_gray_release,
+    sort_by_precedence,
+)
 from rollbook_registry.configs.core.history_retention import find_expired_entries, select_deleted_to_purge
 from rollbook_registry.configs.core.records import (
     FORMAL,
@@ -35,7 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.core.gray_releases import ConfigClient
+    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
     from rollbook_registry.configs.core.records import HistoryRecord
     from rollbook_registry.storage.core.record_kind import RecordChange
 

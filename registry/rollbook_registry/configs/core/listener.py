@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.configs.core.gray_releases import ANY_CLIENT
+from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.core.gray_releases import ConfigClient
+    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 
 
 class ConfigListener:

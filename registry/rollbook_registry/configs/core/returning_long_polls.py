@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.configs.core.gray_releases import ConfigClient
+    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
     from rollbook_registry.configs.core.listener import ConfigListener, ListenerState
 
 RETURN_TIME: Final = 30.0

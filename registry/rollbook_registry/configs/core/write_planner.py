@@ -14,7 +14,7 @@ import msgspec
 from rollbook.errors import Problem
 from rollbook.model.configs import DEFAULT_CONFIG_TYPE, guess_config_type
 from rollbook_registry.configs.core.catalog import StoredConfig
-from rollbook_registry.configs.core.gray_releases import MAX_GRAY_VERSIONS
+from rollbook_registry.configs.core.gray_release_matching import MAX_GRAY_VERSIONS
 from rollbook_registry.configs.core.managed_configs import check_managing_source
 from rollbook_registry.configs.core.records import (
     FORMAL,

@@ -1,6 +1,6 @@
 """Commands that freeze, resume, take over, or hide leases when replicas lose contact with each other.
 
-``replication/core/lost_replicas.py`` decides when to run them.
+``replication/core/quorum_and_lost_replicas.py`` decides when to run them.
 """
 
 from __future__ import annotations

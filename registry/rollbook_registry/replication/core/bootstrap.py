@@ -30,10 +30,10 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.leases import LeaseWrite, PodRecord
     from rollbook_registry.replication.core.anti_entropy import AntiEntropy
     from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
-    from rollbook_registry.replication.core.lost_replicas import OrphanedLeases
     from rollbook_registry.replication.core.membership import Membership, ReplicaPeer
     from rollbook_registry.replication.core.messages import PullPart
     from rollbook_registry.replication.core.outbox import Outbox
+    from rollbook_registry.replication.core.quorum_and_lost_replicas import OrphanedLeases
     from rollbook_registry.replication.core.write_stream import ReplicationStream
 
 

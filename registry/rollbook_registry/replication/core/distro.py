@@ -16,7 +16,6 @@ from rollbook_registry.replication.core.bootstrap import Bootstrap, Readiness, R
 from rollbook_registry.replication.core.client_queries import ClientQueries
 from rollbook_registry.replication.core.divergence_repair import ContentComparison
 from rollbook_registry.replication.core.heartbeat_forwarding import HeartbeatForwarder
-from rollbook_registry.replication.core.lost_replicas import OrphanedLeases
 from rollbook_registry.replication.core.membership import Membership
 from rollbook_registry.replication.core.messages import (
     MERGE_RULES_VERSION,
@@ -47,6 +46,7 @@ from rollbook_registry.replication.core.messages import (
     SubscribersRequest,
 )
 from rollbook_registry.replication.core.outbox import ClusterEvent, Outbox
+from rollbook_registry.replication.core.quorum_and_lost_replicas import OrphanedLeases
 
 if TYPE_CHECKING:
     import random

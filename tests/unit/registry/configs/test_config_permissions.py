@@ -12,7 +12,7 @@ from tests.support.registry.logins import start_with_users
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_registry.api.nacos.http.configs.call_table import make_config_calls
 from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id, get_history_id
-from rollbook_registry.configs.core.gray_releases import ConfigClient
+from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 from rollbook_registry.configs.core.records import GrayRule, HistoryKey
 
 PASSWORD = "correct horse"

@@ -17,7 +17,7 @@ from rollbook.model.configs import compute_md5
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_registry.api.http.configs.parameters_and_etags import make_config_reply
 from rollbook_registry.configs.core import history_retention
-from rollbook_registry.configs.core.gray_releases import ConfigClient
+from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 from rollbook_registry.configs.core.history_retention import MIN_HISTORY_AGE
 from rollbook_registry.configs.core.records import (
     BETA,

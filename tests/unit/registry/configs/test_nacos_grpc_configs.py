@@ -17,7 +17,7 @@ from rollbook_registry.api.nacos.grpc import config_pushes
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord
 from rollbook_registry.auth.password_verification import PasswordHasher
-from rollbook_registry.configs.core.gray_releases import ANY_CLIENT
+from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
 from rollbook_registry.configs.core.write_request import Author, ConfigDetails
 from rollbook_registry.storage.core.interface import KeyChange
 

@@ -62,7 +62,7 @@ from rollbook_registry.api.http.route_types import HttpReply, RequestBody, Respo
 from rollbook_registry.api.json_size import MAX_UNCHECKED_BYTES, check_json_size
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
-from rollbook_registry.configs.core.gray_releases import ConfigClient
+from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 from rollbook_registry.configs.core.listener import ConfigListener
 from rollbook_registry.configs.core.managed_configs import FORCED
 from rollbook_registry.configs.core.records import MAX_ENCRYPTED_DATA_KEY

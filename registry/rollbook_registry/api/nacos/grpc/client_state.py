@@ -28,7 +28,7 @@ from rollbook_registry.api.nacos.context import NacosSubscription
 from rollbook_registry.api.nacos.grpc.config_pushes import GrpcConfigListener
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.api.nacos.service_names import check_cluster_filter
-from rollbook_registry.configs.core.gray_releases import ANY_CLIENT
+from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
 from rollbook_registry.discovery.bulk_writes import (
     MAX_ENTRIES_AT_ONCE,
     deregister_in_steps,
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.grpc.fuzzy_config_watches import ConfigWatcher
     from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher
     from rollbook_registry.api.nacos.service_info import ServiceInfoCache
-    from rollbook_registry.configs.core.gray_releases import ConfigClient
+    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.runtime.pausable_computations import Steps
 

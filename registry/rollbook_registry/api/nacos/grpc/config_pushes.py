@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.core.gray_releases import ConfigClient
+    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 
 PUSH_TIMEOUT: Final = 10.0
 """Seconds to wait for an acknowledgment before dropping the subscription.

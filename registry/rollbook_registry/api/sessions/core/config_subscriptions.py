@@ -18,7 +18,7 @@ from rollbook_common.api.config_delivery import REPORTED_STATES, clean_reason
 from rollbook_common.configs.mount_options import MAX_CONFIG_FILES
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.auth.core.identity import Role
-from rollbook_registry.configs.core.gray_releases import ConfigClient
+from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 from rollbook_registry.configs.core.listener import ConfigListener, FileStatus
 from rollbook_registry.configs.core.records import FORMAL
 

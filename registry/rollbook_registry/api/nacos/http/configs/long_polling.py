@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.core.gray_releases import ConfigClient
+    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 
 LISTENED_CONFIGS: Final = "Listening-Configs"
 TIMEOUT_HEADER: Final = "Long-Pulling-Timeout"

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.core.gray_releases import ConfigClient
+    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
     from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.configs.core.write_request import Author, ConfigDetails
 
