@@ -43,15 +43,16 @@ from rollbook_registry.storage.sqlite.store import MOVED_SUFFIX, RECORDS_FILE, S
 from rollbook_registry.storage.store_factory import make_etcd_store_without_copy
 from rollbook_registry.storage.wrong_store_guard import find_other_place
 from rollbook_registry.tools.records.digests import IndexedStore, find_equivalent_keys, list_differing_keys
-from rollbook_registry.tools.records.export_format import ExportEncoder, plan_import
+from rollbook_registry.tools.records.export_format import ExportEncoder
 from rollbook_registry.tools.records.import_input import ImportInput
+from rollbook_registry.tools.records.import_plan import plan_import
 from rollbook_registry.tools.records.move import Mover, check_copy_complete
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 
     from rollbook_registry.storage.core.interface import RecordStore
-    from rollbook_registry.tools.records.export_format import ImportPlan
+    from rollbook_registry.tools.records.import_plan import ImportPlan
     from rollbook_registry.tools.records.move_plan import Side
 
 ETCD_PLACE: Final = "etcd"

@@ -1,4 +1,4 @@
-"""The export file format, and the planning of imports.
+"""The export file format.
 
 An export is an ASCII file with one JSON object per line. Each object holds a record's ``key`` and either its
 JSON ``value`` or, if the value cannot be embedded as JSON, its ``base64`` encoding.
@@ -22,12 +22,11 @@ from msgspec import UNSET, Raw, UnsetType
 from rollbook.errors import Problem, bad_value
 from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, detect_encoding, explain_decoding_error
 from rollbook_common.program.wording import format_count
-from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES, KeyChange, measure_batch
 from rollbook_registry.tools.records.record_validation import check_imported_record
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Iterator, Mapping
 
 EXPORT_FORMAT: Final = 1
 """Increment this only if older versions would misinterpret an export."""
@@ -51,11 +50,6 @@ class ParsedExport(NamedTuple):
 
     records: dict[str, bytes]
     notes: list[str]
-
-
-class ImportPlan(NamedTuple):
-    changes: list[KeyChange]
-    unchanged: int
 
 
 class ExportEncoder:
@@ -222,42 +216,6 @@ def _check_export_complete(found: int, count: int | None, *, is_export: bool) ->
         f'a complete export (if no records are missing, end the file with the line {{"records":{found}}})'
     )
     raise Problem("bad_value", f"{error}; the input must be {accepted}", field="records", accepted=accepted)
-
-
-def plan_import(
-    wanted: Mapping[str, bytes],
-    existing: Mapping[str, bytes],
-    *,
-    overwrite: bool = False,
-    replace: bool = False,
-    is_same: Callable[[str, bytes, bytes], bool] = RECORD_CODEC.is_same_record,
-) -> ImportPlan:
-    """Compute the changes needed to import records into a store. The values can also be digests.
-
-    Args:
-        wanted: The records to import.
-        existing: The records currently in the store.
-        overwrite: Overwrite existing records that have the same key.
-        replace: Overwrite existing records, and delete all records that are not in ``wanted``.
-        is_same: Returns whether two different values of a key are equivalent.
-
-    Raises:
-        Problem: 409 ``conflict`` if a record exists with a different value and neither option is set.
-    """
-    other = {key for key, value in wanted.items() if existing.get(key) != value}
-    if not (overwrite or replace):
-        other -= {key for key in other & existing.keys() if is_same(key, existing[key], wanted[key])}
-    differing = sorted(other & existing.keys())
-    if differing and not (overwrite or replace):
-        more = f" and {len(differing) - 1} more already exist" if len(differing) > 1 else " already exists"
-        raise Problem(
-            "conflict",
-            f"{differing[0]}{more} with a different value; use --overwrite to overwrite existing records",
-        )
-    changes = [KeyChange(key, wanted[key]) for key in sorted(other)]
-    if replace:
-        changes += [KeyChange(key, None) for key in sorted(existing) if key not in wanted]
-    return ImportPlan(changes, len(wanted) - len(other))
 
 
 # --- writing a line --------------------------------------------------------------------------------------

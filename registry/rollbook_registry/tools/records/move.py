@@ -42,7 +42,8 @@ from rollbook_registry.tools.records.digests import (
     list_differing_keys,
     make_changed_problem,
 )
-from rollbook_registry.tools.records.export_format import ExportEncoder, ImportPlan
+from rollbook_registry.tools.records.export_format import ExportEncoder
+from rollbook_registry.tools.records.import_plan import ImportPlan
 from rollbook_registry.tools.records.move_plan import (
     Ancestry,
     infer_ancestry,

@@ -25,6 +25,7 @@ from rollbook_registry.storage.sqlite.local_socket import SocketStore, serve_sto
 from rollbook_registry.storage.sqlite.store import SqliteStore
 from rollbook_registry.tools.records import export_format
 from rollbook_registry.tools.records.cli import main
+from rollbook_registry.tools.records.import_plan import plan_import
 
 MIXED = {
     "instance/public/g/s/1.2.3.4:80:C": b'{"entry":{"ip":"1.2.3.4"}}',
@@ -245,7 +246,7 @@ def test_a_record_in_a_later_format_is_refused_or_kept():
 def test_another_unknown_field_makes_another_value():
     key = "service/public/DEFAULT_GROUP/orders"
     with pytest.raises(Problem, match="already exists with a different value"):
-        export_format.plan_import({key: b'{"later":1}'}, {key: b"{}"})
+        plan_import({key: b'{"later":1}'}, {key: b"{}"})
 
 
 def test_fields_of_later_versions_are_kept_and_named():
@@ -261,11 +262,11 @@ def test_fields_of_later_versions_are_kept_and_named():
 def test_an_existing_record_is_only_replaced_if_requested():
     wanted, there = {"a": b"1", "b": b"1", "c": b"1"}, {"b": b"1", "c": b"2", "d": b"1"}
     with pytest.raises(Problem, match="c already exists"):
-        export_format.plan_import(wanted, there)
-    assert export_format.plan_import(wanted, there, overwrite=True) == (
+        plan_import(wanted, there)
+    assert plan_import(wanted, there, overwrite=True) == (
         [KeyChange("a", b"1"), KeyChange("c", b"1")], 1,
     )  # fmt: skip
-    assert export_format.plan_import(wanted, there, replace=True).changes == [
+    assert plan_import(wanted, there, replace=True).changes == [
         KeyChange("a", b"1"), KeyChange("c", b"1"), KeyChange("d", None),
     ]  # fmt: skip
 
@@ -274,10 +275,10 @@ def test_an_equivalent_value_is_no_conflict():
     key = "instance/public/DEFAULT_GROUP/db/10.0.0.7:5432:DEFAULT"
     short = b'{"entry":{"service":"db","ip":"10.0.0.7","port":5432,"ephemeral":false}}'
     long = short.replace(b'"port"', b'"group":"DEFAULT_GROUP","port"')
-    assert export_format.plan_import({key: long}, {key: short}) == ([], 1)
-    assert export_format.plan_import({key: long}, {key: short}, overwrite=True) == ([KeyChange(key, long)], 0)
+    assert plan_import({key: long}, {key: short}) == ([], 1)
+    assert plan_import({key: long}, {key: short}, overwrite=True) == ([KeyChange(key, long)], 0)
     with pytest.raises(Problem, match="already exists with a different value"):
-        export_format.plan_import({key: long}, {key: short.replace(b"}}", b',"weight":2}}')})
+        plan_import({key: long}, {key: short.replace(b"}}", b',"weight":2}}')})
 
 
 # --- the command -----------------------------------------------------------------------------------------
