@@ -29,7 +29,7 @@ from rollbook.model import Entry, EntryRef
 from rollbook.model.records import Check
 from rollbook_registry.auth.core.user_records import UserChange
 from rollbook_registry.configs.core.catalog import ConfigCatalog
-from rollbook_registry.configs.core.gray_releases import ConfigClient
+from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 from rollbook_registry.configs.core.records import FORMAL, ConfigRecord, HistoryKey
 from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_format
 from rollbook_registry.discovery.snapshots.core.snapshot_format import UnusableFileError

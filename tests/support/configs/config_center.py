@@ -8,7 +8,7 @@ import time
 from rollbook.model.configs import make_config_key
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.configs.config_center import ConfigCenter
-from rollbook_registry.configs.core.gray_releases import ANY_CLIENT
+from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
 from rollbook_registry.configs.core.listener import ConfigListener
 from rollbook_registry.configs.core.write_request import Author
 from rollbook_registry.record_kinds import RECORD_CODEC
