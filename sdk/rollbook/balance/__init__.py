@@ -11,8 +11,6 @@ change.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from rollbook.balance.balancer import Balancer
 from rollbook.balance.consistent_hash import ConsistentHash
 from rollbook.balance.feedback import Feedback
@@ -29,13 +27,7 @@ from rollbook.balance.strategies import (
     strategy,
 )
 from rollbook.balance.weights import Weighed
-from rollbook.model import is_protected
-from rollbook.model.identifiers import NO_PORT
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook.model import Instance
+from rollbook.model.protect_threshold import eligible
 
 __all__ = [
     "DEFAULT_STRATEGY",
@@ -59,19 +51,3 @@ __all__ = [
     "eligible",
     "strategy",
 ]
-
-
-def eligible(instances: Sequence[Instance], protect_threshold: float | None = None) -> tuple[Instance, ...]:
-    """Return the instances that are healthy and enabled and have a nonzero weight and port.
-
-    If the protect threshold has been reached, unhealthy instances are included too. They may still work, and
-    sending all traffic to the few healthy instances would overload them.
-    """
-    protected = is_protected(instances, protect_threshold)
-    return tuple(
-        [
-            i
-            for i in instances
-            if (i.healthy or protected) and i.enabled and i.weight > 0 and i.port != NO_PORT
-        ]
-    )

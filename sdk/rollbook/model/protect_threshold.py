@@ -1,4 +1,7 @@
-"""The protect threshold, at which so few instances are healthy that callers also use the unhealthy ones."""
+"""Decides which instances can receive traffic.
+
+At the protect threshold, so few instances are healthy that callers also use the unhealthy ones.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from typing import TYPE_CHECKING
 from rollbook.model.identifiers import NO_PORT
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from rollbook.model.instances import Instance
 
@@ -22,3 +25,19 @@ def is_protected(instances: Iterable[Instance], threshold: float | None) -> bool
         return False
     healthy = [i.healthy for i in instances if i.enabled and i.port != NO_PORT]
     return bool(healthy) and sum(healthy) <= threshold * len(healthy)
+
+
+def eligible(instances: Sequence[Instance], protect_threshold: float | None = None) -> tuple[Instance, ...]:
+    """Return the instances that are healthy and enabled and have a nonzero weight and port.
+
+    If the protect threshold has been reached, unhealthy instances are included too. They may still work, and
+    sending all traffic to the few healthy instances would overload them.
+    """
+    protected = is_protected(instances, protect_threshold)
+    return tuple(
+        [
+            i
+            for i in instances
+            if (i.healthy or protected) and i.enabled and i.weight > 0 and i.port != NO_PORT
+        ]
+    )
