@@ -1,7 +1,4 @@
-"""Wires the synchronizers together, supervises them, and serves the health and status endpoints.
-
-A replica becomes ready after its first complete synchronization.
-"""
+"""Wires the synchronizers together, supervises them, and serves the health and status endpoints."""
 
 from __future__ import annotations
 
@@ -9,7 +6,7 @@ import asyncio
 import contextlib
 import signal
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import msgspec
 import structlog
@@ -21,20 +18,15 @@ from rollbook_bridge.configs.sync import ConfigSync
 from rollbook_bridge.remote.listings import RemoteServer
 from rollbook_bridge.remote_is_self_check import check_sides_differ
 from rollbook_bridge.services.sync import ServiceSync
-from rollbook_bridge.status import BridgeStatus, Planned
+from rollbook_bridge.status import BridgeStatus
 from rollbook_common.files.text_encoding import read_token_file
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_common.program.health_server import create_health_app, serve_app
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from rollbook_bridge.settings import BridgeSettings
 
 log = structlog.get_logger("rollbook.bridge")
-
-DRY_RUN_CONNECT_TIMEOUT: Final = 5.0
-DRY_RUN_TIMEOUT: Final = 300.0
 
 
 class BridgeApp:
@@ -42,15 +34,12 @@ class BridgeApp:
         self._settings = settings
         self._tls = make_tls_context_factory(settings.registry_ca, "--registry-ca")
         self._status = BridgeStatus()
-        self._remote = RemoteServer(settings)
-        parts = (settings, self._make_client, self._remote, self._status)
+        self.remote = RemoteServer(settings)
+        parts = (settings, self._make_client, self.remote, self._status)
         # Dubbo's service name mappings are configurations, so ConfigSync also runs without --configs.
-        self._syncs: list[ServiceSync | ConfigSync] = [ConfigSync(*parts)]
+        self.syncs: list[ServiceSync | ConfigSync] = [ConfigSync(*parts)]
         if settings.direction != "none":
-            self._syncs.append(ServiceSync(*parts))
-        # Readiness only gates rolling updates, so it never reverts. An outage of either side affects all
-        # replicas alike, and replacing one would lose the last known state that it still publishes.
-        self._is_ready = False
+            self.syncs.append(ServiceSync(*parts))
 
     def _make_client(self) -> Client:
         token_file = self._settings.token_file
@@ -85,18 +74,14 @@ class BridgeApp:
                 log.info(
                     "started", version=__version__, port=port, name=settings.name, remote=settings.remote
                 )
-                await self._check_registry(timeout=None)
-                async with self._remote, asyncio.TaskGroup() as tasks:
-                    for sync in self._syncs:
+                await self.check_registry(timeout=None)
+                async with self.remote, asyncio.TaskGroup() as tasks:
+                    for sync in self.syncs:
                         tasks.create_task(_run_forever(sync))
-                    for sync in self._syncs:
-                        await sync.synced.wait()
-                    self._is_ready = True
-                    self._status.metrics.ready.set(1)
-                    log.info("ready")
+                    await self._status.mark_ready_after(sync.synced for sync in self.syncs)
         log.info("stopped")
 
-    async def _check_registry(self, *, timeout: float | None) -> None:
+    async def check_registry(self, timeout: float | None) -> None:
         """Wait for the local registry, and verify that the remote side is a different one."""
         async with self._make_client() as client:
             client.listen(lambda _: self._status.set_connected("registry", client.last_error))
@@ -109,30 +94,16 @@ class BridgeApp:
             peer = client.peer
         await check_sides_differ(self._settings, peer)
 
-    async def plan(self) -> list[Planned]:
-        """Return what would be synchronized. Raise a ``Problem`` if either side cannot be read completely."""
-        settings = self._settings
-        with _explain_failure(f"cannot connect to --registry {','.join(settings.registry)}"):
-            await self._check_registry(timeout=DRY_RUN_CONNECT_TIMEOUT)
-        async with self._remote:
-            with _explain_failure(f"cannot connect to --remote {','.join(settings.remote)}"):
-                await (await self._remote.connect("naming")).aclose()
-            with _explain_failure("cannot read both sides completely"):
-                async with asyncio.timeout(DRY_RUN_TIMEOUT):
-                    plan = [item for sync in self._syncs for item in await sync.plan()]
-        warnings = self._remote.warnings.items()
-        return plan + [Planned("instances", "import", name, "skip", text) for name, text in warnings]
-
     def _create_http_app(self) -> web.Application:
         async def report_status(_: web.Request) -> web.Response:
-            warnings = list(self._remote.warnings.values())
-            report = self._status.build_report(self._settings, ready=self._is_ready, warnings=warnings)
+            warnings = list(self.remote.warnings.values())
+            report = self._status.build_report(self._settings, warnings=warnings)
             return web.Response(body=msgspec.json.encode(report), content_type="application/json")
 
         app = create_health_app(
             self._status.metrics.collector,
             health_details=lambda: {"component": "bridge", "version": __version__},
-            readiness_conditions=lambda: {"synchronized": self._is_ready},
+            readiness_conditions=lambda: {"synchronized": self._status.is_ready},
         )
         app.router.add_get("/status", report_status)
         return app
@@ -141,15 +112,3 @@ class BridgeApp:
 async def _run_forever(sync: ServiceSync | ConfigSync) -> None:
     await sync.run()
     raise RuntimeError(f"{type(sync).__name__} stopped unexpectedly")
-
-
-@contextlib.contextmanager
-def _explain_failure(summary: str) -> Iterator[None]:
-    try:
-        yield
-    except TimeoutError:
-        raise Problem("registry_unreachable", f"{summary}: timed out") from None
-    except Problem as problem:
-        if problem.field.startswith("--"):
-            raise
-        raise Problem(problem.code, f"{summary}: {problem.detail}") from None

@@ -13,7 +13,7 @@ import uvloop
 from rollbook import __version__
 from rollbook.errors import Problem
 from rollbook_bridge.app import BridgeApp
-from rollbook_bridge.dry_run import format_plan
+from rollbook_bridge.dry_run import format_plan, make_plan
 from rollbook_bridge.settings import BridgeSettings
 from rollbook_common.program.logs import configure_logging
 from rollbook_common.settings.declarations import OptionGroup, settings_command
@@ -53,10 +53,12 @@ def main(settings: BridgeSettings) -> None:
     configure_logging("error" if is_quiet else settings.log_level, settings.log_format)
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            app = BridgeApp(settings)
             if settings.dry_run:
-                click.echo(format_plan(runner.run(BridgeApp(settings).plan())))
+                plan = runner.run(make_plan(settings, app.check_registry, app.remote, app.syncs))
+                click.echo(format_plan(plan))
             else:
-                runner.run(BridgeApp(settings).run_until_stopped())
+                runner.run(app.run_until_stopped())
     except Problem as problem:
         if settings.dry_run:
             click.echo(f"Error: {problem.detail}", err=True)

@@ -11,13 +11,13 @@ from urllib.parse import urlsplit
 
 from rollbook.errors import Problem, bad_value, missing_value
 from rollbook.model import identifiers
-from rollbook.model.identifiers import DEFAULT_NAMESPACE, MAX_HOST_LENGTH, MAX_PORT, ServiceKey
+from rollbook.model.identifiers import DEFAULT_NAMESPACE, MAX_HOST_LENGTH, MAX_PORT
 from rollbook.net.registry_address import (
     DEFAULT_HTTP_PORT,
     DEFAULT_SESSION_PORT,
     check_registry_addresses,
 )
-from rollbook.patterns import WILDCARD, check_group_pattern, check_service_pattern, matches_wildcards
+from rollbook.patterns import WILDCARD, check_group_pattern, check_service_pattern
 from rollbook_common.files.text_encoding import read_text, read_token_file
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
@@ -239,13 +239,6 @@ class BridgeSettings:
             )
             for group, name in map(identifiers.split_grouped_name, self.services or (WILDCARD,))
         ]
-
-    def selects(self, service: ServiceKey) -> bool:
-        """Return whether ``--services`` matches the group and name of a service, in any namespace."""
-        return any(
-            matches_wildcards(group, service.group) and matches_wildcards(name, service.name)
-            for group, name in self.service_patterns
-        )
 
 
 def parse_remote_address(text: str, grpc_port: int = 0) -> RemoteAddress:

@@ -1,4 +1,4 @@
-"""Collects what the synchronizers report, for the log, the metrics, and ``/status``."""
+"""Collects what the synchronizers report, for the log, the metrics, ``/status``, and ``/readyz``."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from rollbook_common.api.bridge_report import NOT_ATTEMPTED, BridgeReport, LinkR
 from rollbook_common.program.log_throttle import LogThrottle
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Sequence
+    import asyncio
+    from collections.abc import Callable, Hashable, Iterable, Sequence
 
     from rollbook_bridge.settings import BridgeSettings
 
@@ -50,6 +51,7 @@ class BridgeStatus:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.metrics = BridgeMetrics()
+        self.is_ready = False
         self._clock = clock
         self._links: dict[str, tuple[str, float]] = {}
         self._skipped: dict[Hashable, Sequence[Skipped]] = {}
@@ -60,6 +62,18 @@ class BridgeStatus:
         self._logged_as_down: set[str] = set()
         for kind in ("instances", "configs"):
             self.metrics.pending.labels(kind).set_function(partial(self._measure_pending, kind))
+
+    async def mark_ready_after(self, synced: Iterable[asyncio.Event]) -> None:
+        """Become ready once every synchronizer has read both sides and published its copies.
+
+        Readiness only gates rolling updates, so it never reverts. An outage of either side affects all
+        replicas alike, and replacing one would lose the last known state that it still publishes.
+        """
+        for event in synced:
+            await event.wait()
+        self.is_ready = True
+        self.metrics.ready.set(1)
+        log.info("ready")
 
     def expect_link(self, link: str) -> None:
         """Report a link as down until its first connection attempt has finished."""
@@ -113,13 +127,13 @@ class BridgeStatus:
         since = self._pending.get(kind)
         return 0.0 if since is None else self._clock() - since
 
-    def build_report(self, settings: BridgeSettings, *, ready: bool, warnings: list[str]) -> BridgeReport:
+    def build_report(self, settings: BridgeSettings, *, warnings: list[str]) -> BridgeReport:
         skipped = itertools.chain.from_iterable(self._skipped.values())
         return BridgeReport(
             name=settings.name,
             remote_name=settings.remote_name,
             remote=[address.url for address in settings.remote_addresses],
-            ready=ready,
+            ready=self.is_ready,
             warnings=warnings,
             links={
                 link: LinkReport(connected=not error, error=error, seconds=round(self._clock() - since, 1))

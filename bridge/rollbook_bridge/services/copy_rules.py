@@ -1,4 +1,4 @@
-"""Turns both sides' instances of one service into the copies that each side should list, without I/O.
+"""Decides which services are copied, and which copies of their instances each side should list, without I/O.
 
 A copy names its origin in the metadata key ``sourceClusterId``, and a bridge never copies another bridge's
 copy. Every instance therefore crosses at most one bridge, which rules out loops in any topology, however the
@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from rollbook.model import TIMING_KEYS, Instance
-from rollbook.model.identifiers import NO_PORT, InstanceKey, format_instance_key
+from rollbook.model.identifiers import NO_PORT, InstanceKey, ServiceKey, format_instance_key
+from rollbook.patterns import matches_wildcards
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 
 if TYPE_CHECKING:
@@ -31,6 +32,18 @@ _NACOS_SYNC_KEYS: Final = frozenset({"destClusterId", "syncSource", "sync.instan
 _MARKS: Final = _NACOS_SYNC_KEYS | {ORIGIN_KEY}
 # The timeouts would apply to the bridge's heartbeats, and generated IDs would differ between replicas.
 _DROPPED_KEYS: Final = _MARKS | {*TIMING_KEYS, "preserved.instance.id.generator"}
+
+
+def is_service_selected(service: ServiceKey, patterns: Iterable[tuple[str, str]]) -> bool:
+    """Return whether a group and name pattern from ``--services`` matches a service, in any namespace.
+
+    The patterns limit both imports and exports. The bridge also subscribes to them in Rollbook, so the
+    registry applies them to the local services.
+    """
+    return any(
+        matches_wildcards(group, service.group) and matches_wildcards(name, service.name)
+        for group, name in patterns
+    )
 
 
 class RemoteList:

@@ -15,6 +15,7 @@ from rollbook.errors import Problem
 from rollbook.model import Entry, check_local_entry
 from rollbook.model.identifiers import DEFAULT_GROUP, ServiceKey
 from rollbook.patterns import Pattern
+from rollbook_bridge.services.copy_rules import is_service_selected
 from rollbook_bridge.services.session_limits import SessionLimits
 from rollbook_common.api.rejections import PROBE_SERVICE
 
@@ -147,7 +148,7 @@ class LocalSide:
         self._listings_due[namespace] = time.monotonic() + OVERFLOW_LISTING_INTERVAL
         for key in (ServiceKey(namespace, s.group, s.service) for s in found):
             obsolete.discard(key)
-            if key not in watcher.session.views and self._settings.selects(key):
+            if key not in watcher.session.views and is_service_selected(key, self._settings.service_patterns):
                 self._follow_by_name(key)
         for key in obsolete:
             if not self.get_instances(key):

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
 from rollbook_bridge.services.copy_repair import name_reason
-from rollbook_bridge.services.copy_rules import RemoteList
+from rollbook_bridge.services.copy_rules import RemoteList, is_service_selected
 from rollbook_bridge.services.copy_writer import BridgedService
 from rollbook_bridge.services.drain_acks import HeldAcks
 from rollbook_bridge.services.local_sessions import LocalSide, find_invalid_value
@@ -302,9 +302,10 @@ class ServiceSync:
             else:
                 changed = names ^ (self._remote_names or set())
                 self._remote_names, self._listing_problem = names, None
-                for key in filter(self._settings.selects, changed):
-                    self._track(key)
-                    self._enqueue(key)
+                for key in changed:
+                    if is_service_selected(key, self._settings.service_patterns):
+                        self._track(key)
+                        self._enqueue(key)
             await asyncio.sleep(self._settings.poll_interval)
 
     async def _compare_remote_lists(self) -> None:

@@ -3,6 +3,7 @@ from click.testing import CliRunner
 
 from rollbook.model.identifiers import ServiceKey
 from rollbook_bridge.cli import main
+from rollbook_bridge.services.copy_rules import is_service_selected
 from rollbook_bridge.settings import BridgeSettings, parse_remote_address, read_credentials
 
 REQUIRED = {"registry": ("rollbook.invalid",), "remote": ("nacos.invalid",), "name": "east"}
@@ -18,7 +19,8 @@ def test_the_defaults_synchronize_every_service_of_public_in_both_directions():
     settings = BridgeSettings(**REQUIRED)
     assert (settings.direction, settings.namespace_map) == ("both", {"public": "public"})
     assert (settings.remote_name, settings.config_directions) == ("nacos.invalid", {})
-    assert settings.selects(ServiceKey("public", "any-group", "providers:com.example.Greeter::"))
+    service = ServiceKey("public", "any-group", "providers:com.example.Greeter::")
+    assert is_service_selected(service, settings.service_patterns)
 
 
 @pytest.mark.parametrize(
@@ -84,7 +86,8 @@ def test_an_invalid_setting_names_the_flag_and_the_accepted_form(flags, message)
 def test_a_service_pattern_without_a_group_matches_in_every_group():
     settings = BridgeSettings(**REQUIRED, services=("order*", "pay*@@api"))
     keys = [("a", "orders"), ("payments", "api"), ("a", "api")]
-    assert [settings.selects(ServiceKey("public", *key)) for key in keys] == [True, True, False]
+    selected = [is_service_selected(ServiceKey("public", *key), settings.service_patterns) for key in keys]
+    assert selected == [True, True, False]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

@@ -23,7 +23,8 @@ def skip(name):
 
 
 def diagnose(status):
-    return list(check_bridge("bridge", status.build_report(SETTINGS, ready=True, warnings=[])))
+    status.is_ready = True
+    return list(check_bridge("bridge", status.build_report(SETTINGS, warnings=[])))
 
 
 def test_many_skipped_items_share_one_series_and_do_not_flood_the_log(logged):
@@ -34,7 +35,7 @@ def test_many_skipped_items_share_one_series_and_do_not_flood_the_log(logged):
             status.set_skipped(number, [skip(f"service-{number}")])
     assert status.metrics.collector.get_sample_value("rollbook_bridge_skipped", labels) == 1000
     assert len(logged) == MAX_MESSAGES_PER_INTERVAL
-    assert len(status.build_report(SETTINGS, ready=True, warnings=[]).skipped) == MAX_REPORTED_ITEMS
+    assert len(status.build_report(SETTINGS, warnings=[]).skipped) == MAX_REPORTED_ITEMS
     level, _, detail, _ = diagnose(status)[-1]
     assert level == "warning"
     assert detail.startswith("1,000 items skipped")

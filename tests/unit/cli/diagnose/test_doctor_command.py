@@ -217,9 +217,10 @@ async def test_each_running_bridge_pod_is_checked(registry, cluster):
         for name, phase in (("a", "Running"), ("b", "Running"), ("c", "Pending"))
     ]
     state = BridgeStatus()
+    state.is_ready = True
     state.set_connected("remote", "connection refused")
     settings = BridgeSettings(registry=("rollbook.invalid",), remote=("nacos.invalid",), name="east")
-    objects["reports"] = {"a": msgspec.to_builtins(state.build_report(settings, ready=True, warnings=[]))}
+    objects["reports"] = {"a": msgspec.to_builtins(state.build_report(settings, warnings=[]))}
     at = "--at", registry.url, "--session-port", str(registry.server.session_port)
     status, found = await doctor(*at, "--grpc-port", str(free_port()), *arguments)
     assert status == 1
