@@ -96,11 +96,11 @@ FROM base AS sidecar
 LABEL org.opencontainers.image.title="rollbook-sidecar" \
       org.opencontainers.image.description="Rollbook sidecar, which sends heartbeats and serves cached lookups"
 COPY --from=sidecar-build /opt/rollbook /opt/rollbook
-# Also skip the modules that need PyYAML or protobuf, which this image does not include.
+# Also skip the modules that need protobuf, which this image does not include.
 RUN PYTHONDONTWRITEBYTECODE= python -c "import importlib, pkgutil; \
 [importlib.import_module(m.name) for p in ('rollbook', 'rollbook_common', 'rollbook_cli', 'rollbook_sidecar') \
 for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') \
-if not m.name.endswith(('__main__', 'kubernetes_api', 'kubeconfig')) and '.yaml_' not in m.name \
+if not m.name.endswith(('__main__', 'kubernetes_api', 'kubeconfig')) \
 and not m.name.startswith('rollbook_common.nacos')]"
 USER 65532:65532
 EXPOSE 8849 8850

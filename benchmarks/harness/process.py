@@ -28,6 +28,8 @@ BYTECODE: Final = {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(ROO
 profile_directory: Path | None = None
 """Where the processes under test write their profiles; ``None`` disables profiling."""
 
+_AS_IN_IMAGE = (sys.executable, "-m", "benchmarks.harness.lean_program")
+
 
 class Skipped(Exception):  # noqa: N818  # no error: what it needs is not there
     """This benchmark can't run here. The text has the reason."""
@@ -193,7 +195,7 @@ class Registry(Process):
 
     Args:
         environment: settings other than the defaults.
-        command: what runs it; by default ``rollbook-registry``.
+        command: The command that runs the registry. Defaults to :mod:`benchmarks.harness.lean_program`.
         session_port: for sessions and other replicas; 0: a free one.
         name: for errors and profiles.
     """
@@ -210,7 +212,7 @@ class Registry(Process):
         self.session_port = session_port or free_port()
         port = free_port()
         super().__init__(
-            *(command or (machine.script("rollbook-registry"),)),
+            *(command or (*_AS_IN_IMAGE, "rollbook_registry.app.cli")),
             name=name,
             port=port,
             ready="/readyz",
@@ -252,9 +254,7 @@ class Sidecar(Process):
     def __init__(self, session_port: int, environment: Mapping[str, str] | None = None) -> None:
         port = free_port()
         super().__init__(
-            sys.executable,
-            "-m",
-            "benchmarks.harness.lean_program",
+            *_AS_IN_IMAGE,
             "rollbook_sidecar.cli",
             name="sidecar",
             port=port,

@@ -16,7 +16,7 @@ from rollbook_cli.processes.children import is_port_free
 from rollbook_cli.server_choice import is_on_command_line, load_client_settings
 from rollbook_cli.subcommand_base import LocalCommand
 from rollbook_cli.watch_hook import check_command
-from rollbook_common.program.extras import find_package_faults
+from rollbook_common.program.extras import find_missing_modules
 from rollbook_common.settings.declarations import VARIABLE_PREFIX, option_type
 
 if TYPE_CHECKING:
@@ -114,11 +114,10 @@ def _check_options(options: DevOptions) -> None:
 def _check_packages() -> None:
     if sys.platform == "win32":
         raise click.ClickException("rollbook dev requires Linux or macOS")
-    faults = [fault for extra in ("registry", "sidecar") for fault in find_package_faults(extra)]
-    if faults:
+    if missing := sorted({*find_missing_modules("registry"), *find_missing_modules("sidecar")}):
         raise click.ClickException(
             "rollbook dev requires the registry and sidecar dependencies: "
-            f"{'; '.join(dict.fromkeys(faults))}.\n"
+            f"{', '.join(missing)} cannot be imported.\n"
             "Install them with pip install 'rollbook[registry,sidecar]', or from a source checkout with "
             "pip install '.[registry,sidecar]'"
         )

@@ -14,21 +14,18 @@ import signal
 import sys
 from typing import TYPE_CHECKING, Final
 
-from rollbook_registry.runtime.lean_imports import lean_imports
+import structlog
 
-with lean_imports():
-    import structlog
-
-    from rollbook import __version__
-    from rollbook.errors import Problem
-    from rollbook_common.program import logs
-    from rollbook_common.settings.declarations import OptionGroup, settings_command
-    from rollbook_registry.app.server import RegistryServer
-    from rollbook_registry.app.settings import RegistrySettings
-    from rollbook_registry.runtime.essential_tasks import TaskSupervisor
-    from rollbook_registry.runtime.garbage_collection import GarbageCollector
-    from rollbook_registry.runtime.loop_monitor import EventLoopMonitor
-    from rollbook_registry.runtime.memory_compaction import MemoryCompaction
+from rollbook import __version__
+from rollbook.errors import Problem
+from rollbook_common.program import logs
+from rollbook_common.settings.declarations import OptionGroup, settings_command
+from rollbook_registry.app.server import RegistryServer
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.runtime.essential_tasks import TaskSupervisor
+from rollbook_registry.runtime.garbage_collection import GarbageCollector
+from rollbook_registry.runtime.loop_monitor import EventLoopMonitor
+from rollbook_registry.runtime.memory_compaction import MemoryCompaction
 
 if TYPE_CHECKING:
     from rollbook_registry.discovery.registry import Registry

@@ -151,6 +151,6 @@ def test_bad_options_are_refused_before_anything_starts(monkeypatch):
     assert (status, "requires a command" in error) == (2, True)
     status, error = run("--name", "a b", "--", "true")
     assert (status, "--name" in error) == (2, True)
-    monkeypatch.setattr(dev, "find_package_faults", lambda _: ["grpc cannot be imported"])
+    monkeypatch.setattr(dev, "find_missing_modules", lambda _: ["grpc"])
     status, error = run("--", "true")
     assert (status, "pip install 'rollbook[registry,sidecar]'" in error) == (1, True)

@@ -1,23 +1,19 @@
-"""Programs with missing or unsupported packages end with a message that says what to install."""
+"""Tests that a program whose extra is missing explains what to install."""
 
 from __future__ import annotations
 
 import importlib.metadata
+import os
 import re
 import subprocess
 import sys
 import tomllib
 from pathlib import Path
 
+import aiohttp
 import pytest
 
-from rollbook_common.program import extras
-from rollbook_common.program.extras import (
-    REQUIRED_MODULES,
-    SUPPORTED_VERSIONS,
-    check_extra_packages,
-    find_installed_version,
-)
+from rollbook_common.program.extras import REQUIRED_MODULES
 
 PROJECT = tomllib.loads((Path(__file__).parents[4] / "pyproject.toml").read_text())["project"]
 PROGRAMS = {name: target for name, target in PROJECT["scripts"].items() if name != "rollbook"}
@@ -74,56 +70,24 @@ def test_diff_without_its_package_says_what_to_install():
     )
 
 
-def requirements(extra):
-    """What an extra asks for, by the names under which it is imported."""
-    modules = {}
-    for module, distributions in importlib.metadata.packages_distributions().items():
-        for name in distributions:
-            modules.setdefault(re.sub(r"[-_.]+", "-", name).lower(), set()).add(module)
-    for line in PROJECT["optional-dependencies"][extra]:
-        name, bounds = re.match(r"([A-Za-z0-9-]+)([^;]*)", line).groups()
-        yield modules[name.lower()], bounds
-
-
 @pytest.mark.parametrize("extra", REQUIRED_MODULES)
-def test_required_modules_and_versions_match_pyproject(extra):
-    checked = {name.partition(".")[0] for name in (*REQUIRED_MODULES[extra], *SUPPORTED_VERSIONS[extra])}
-    optional = {"sidecar": {"uvloop"}, "registry": {"jinja2", "pygments", "yaml"}}.get(extra, set())
-    bounds = {}
-    for modules, bound in requirements(extra):
-        (module,) = modules & (checked | optional)
-        if "<" in bound:
-            least, limit = re.findall(r"[<>]=?([\d.]+)", bound)
-            bounds[module] = tuple(tuple(map(int, version.split("."))) for version in (least, limit))
-    assert bounds == SUPPORTED_VERSIONS[extra]
+def test_every_dependency_of_an_extra_is_checked(extra):
+    distributions = importlib.metadata.packages_distributions()
+    checked = {
+        re.sub(r"[-_.]+", "-", name).lower()
+        for module in REQUIRED_MODULES[extra]
+        for name in distributions[module.partition(".")[0]]
+    }
+    declared = {re.match(r"[a-z0-9-]+", line)[0] for line in PROJECT["optional-dependencies"][extra]}
+    optional = {"sidecar": {"uvloop"}, "registry": {"jinja2"}}.get(extra, set())
+    assert declared - checked - optional <= {"aiohttp"}  # the SDK depends on aiohttp
 
 
-@pytest.mark.parametrize("module", ["aiohttp", "kopf", "click"])
-def test_version_is_found_without_an_import(module):
-    text = ".".join(map(str, find_installed_version(module)))
-    assert importlib.metadata.version(module).startswith(text)
-    assert text
-    assert find_installed_version("no_such_module") == ()
-
-
-@pytest.mark.parametrize(
-    ("extra", "module", "version", "accepted"),
-    [
-        ("registry", "aiohttp", (3, 15, 0), ">=3.14.4,<3.15"),
-        ("sidecar", "aiohttp", (4, 0), ">=3.14.4,<3.15"),
-        ("operator", "kopf", (1, 44, 9), ">=1.45.2,<1.46"),
-    ],
-)
-def test_unsupported_version_is_reported_with_the_supported_ones(
-    monkeypatch, extra, module, version, accepted
-):
-    check_extra_packages(extra)
-    monkeypatch.setattr(extras, "find_installed_version", lambda name: version if name == module else ())
-    with pytest.raises(SystemExit) as ended:
-        check_extra_packages(extra)
-    text = ".".join(map(str, version))
-    assert (
-        f"Cannot start the Rollbook {extra}: {module} {text} is not supported (requires {accepted})."
-        in ended.value.code
-    )
-    assert f"pip install 'rollbook[{extra}]'" in ended.value.code
+def test_a_newer_aiohttp_does_not_prevent_startup(tmp_path):
+    # Make the installed package look like a later release.
+    (tmp_path / "aiohttp").symlink_to(Path(aiohttp.__file__).parent)
+    (tmp_path / "aiohttp-3.99.0.dist-info").mkdir()
+    command = [sys.executable, "-c", "import rollbook_registry, rollbook_sidecar"]
+    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
+    ended = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert (ended.returncode, ended.stderr) == (0, "")
