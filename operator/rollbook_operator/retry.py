@@ -1,4 +1,4 @@
-"""Exponential backoff for failed requests."""
+"""Decides which failed requests the operator retries, and how long it waits."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Final
 
 import aiohttp
 
+from rollbook.backoff import compute_backoff
 from rollbook_common.kubernetes.kubernetes_api import KubeError
 
 FIRST_DELAY: Final = 0.2
@@ -22,7 +23,7 @@ def retry_delay(failures: int) -> float:
 
     The delay uses full jitter, so that requests that failed together are not retried together.
     """
-    return random.uniform(0, min(MAX_DELAY, FIRST_DELAY * 2 ** min(failures, 10)))  # noqa: S311
+    return random.uniform(0, compute_backoff(failures, FIRST_DELAY, MAX_DELAY))  # noqa: S311
 
 
 async def wait_before_retry(failures: int) -> None:

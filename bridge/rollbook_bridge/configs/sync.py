@@ -315,7 +315,7 @@ class ConfigSync:
             is_stuck = config.failures >= MAX_SILENT_FAILURES and not self._namespaces[key.namespace].error
             skipped = [] if is_transient and not is_stuck else [self._make_skip(key, problem)]
             delay = compute_retry_delay(config.failures, is_transient=is_transient)
-            config.failures = min(config.failures + 1, 10)
+            config.failures += 1
         items = [Skipped(KIND, step.direction, str(key), step.reason, step.detail) for step in skipped]
         self._status.set_skipped((KIND, key), items)
         if skipped or not delay:

@@ -8,6 +8,7 @@ import sys
 import time
 from typing import TYPE_CHECKING, Final
 
+from rollbook.backoff import compute_backoff
 from rollbook.errors import Problem
 from rollbook.model import Instance
 from rollbook.model.identifiers import DEFAULT_CLUSTER, check_ip, format_instance_key
@@ -55,7 +56,7 @@ class Link:
         on_service: Callable[[RemoteService], None],
         on_connected: Callable[[Link], None],
     ) -> None:
-        backoff = MIN_BACKOFF
+        retries = 0
         while True:
             try:
                 connection = await server.connect("naming", on_service=on_service)
@@ -72,10 +73,10 @@ class Link:
                     await connection.aclose()
                 if time.monotonic() - since > MAX_BACKOFF:
                     # Nacos hides a very short gap from its subscribers, so the first attempt is immediate.
-                    backoff = MIN_BACKOFF
+                    retries = 0
                     continue
-            await asyncio.sleep(backoff)
-            backoff = min(2 * backoff, MAX_BACKOFF)
+            await asyncio.sleep(compute_backoff(retries, MIN_BACKOFF, MAX_BACKOFF))
+            retries += 1
 
 
 class RemoteSide:

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from rollbook import events
+from rollbook.backoff import compute_backoff
 from rollbook_common.kubernetes.kubernetes_api import WATCH_READ_TIMEOUT, KubeError
 from rollbook_operator import retry
 from rollbook_operator.core.resource_kinds import ResourceName, resource_name
@@ -206,17 +207,16 @@ class SliceController:
             self._request_sync(owner)
 
     async def _sync_until_idle(self, name: ResourceName) -> None:
-        pause, failures = 0.0, 0
+        bursts, failures = -1, 0
         while name in self._pending_changes:
-            is_burst = self._pending_changes.pop(name) > 1
-            pause = min(max(2 * pause, MIN_PAUSE), MAX_PAUSE) if is_burst else MIN_PAUSE
+            bursts = bursts + 1 if self._pending_changes.pop(name) > 1 else 0
             if await self._apply_writes(name, self._plan_writes(name)):
                 failures = 0
             else:
                 self._request_sync(name)
                 await retry.wait_before_retry(failures)
                 failures += 1
-            await asyncio.sleep(pause)
+            await asyncio.sleep(compute_backoff(bursts, MIN_PAUSE, MAX_PAUSE))
         self._running.remove(name)
 
     def _plan_writes(self, name: ResourceName) -> list[SliceWrite]:

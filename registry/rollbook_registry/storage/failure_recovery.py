@@ -9,10 +9,12 @@ read or a deletion can succeed on a store that still rejects other writes.
 from __future__ import annotations
 
 import asyncio
+import itertools
 from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from rollbook.backoff import compute_backoff
 from rollbook_registry.runtime.essential_tasks import start_essential_task
 
 if TYPE_CHECKING:
@@ -52,11 +54,9 @@ class StoreHealth:
             await asyncio.gather(self._probe_task, return_exceptions=True)
 
     async def _probe_until_healthy(self) -> None:
-        interval = MIN_PROBE_INTERVAL
-        while True:
-            await asyncio.sleep(interval)
+        for retries in itertools.count():
+            await asyncio.sleep(compute_backoff(retries, MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL))
             if await self._probe():
                 break
-            interval = min(2 * interval, MAX_PROBE_INTERVAL)
         self.failure = self._probe_task = None
         log.info("store_available", **self._log_fields)

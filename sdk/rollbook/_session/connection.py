@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from rollbook import timeouts
 from rollbook._waiters_and_coalescing import ChangeNotifier
+from rollbook.backoff import compute_backoff
 from rollbook.clock import StallAwareClock
 from rollbook.events import Connected, Disconnected, Event, Unreachable
 from rollbook.model.limits import MAX_FRAME_BYTES
@@ -46,8 +47,7 @@ FAST_RECONNECT_INTERVAL: Final = 0.25
 
 def draw_backoff(attempt: int, rng: random.Random) -> float:
     """Return a random delay in seconds to wait after ``attempt + 1`` consecutive failures."""
-    # Cap the exponent, or the product would overflow a float during a long outage.
-    return rng.uniform(0, min(timeouts.MAX_BACKOFF, timeouts.MIN_BACKOFF * 2 ** min(attempt, 16)))
+    return rng.uniform(0, compute_backoff(attempt, timeouts.MIN_BACKOFF, timeouts.MAX_BACKOFF))
 
 
 class RegistryConnection:

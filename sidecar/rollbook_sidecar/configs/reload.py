@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 
 import structlog
 
+from rollbook.backoff import compute_backoff
 from rollbook.model.identifiers import format_url_host
 from rollbook_common.net import http_probe
 from rollbook_sidecar.configs.core.signal_targets import STARTUP_TIME, Process, is_pid_file_stale, plan_signal
@@ -120,12 +121,12 @@ class ApplicationReloader:
             listener()
 
     async def run(self) -> None:
-        delay = MIN_RETRY_DELAY
+        retries = 0
         while True:
             if self.state != "due":
                 await self._requested.wait()
             if self._requested.is_set():
-                delay = MIN_RETRY_DELAY
+                retries = 0
             self._requested.clear()
             error = await self._try_to_reload(self._change)
             if error is None:
@@ -133,7 +134,7 @@ class ApplicationReloader:
             if isinstance(error, NotReadyError):
                 pause = MIN_RETRY_DELAY if self.last_error else POLL_INTERVAL
             else:
-                pause, delay = delay, min(2 * delay, MAX_RETRY_DELAY)
+                pause, retries = compute_backoff(retries, MIN_RETRY_DELAY, MAX_RETRY_DELAY), retries + 1
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause):
                     await self._requested.wait()

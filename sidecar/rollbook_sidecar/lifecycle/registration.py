@@ -14,6 +14,7 @@ import msgspec
 import structlog
 
 from rollbook import events
+from rollbook.backoff import compute_backoff
 from rollbook.model.identifiers import ServiceKey
 
 if TYPE_CHECKING:
@@ -145,7 +146,7 @@ class Registrar:
         self._rejected_refs.update(known)
         if self._retry_timer is not None:
             return
-        max_delay = min(MAX_REGISTRATION_DELAY, MIN_REGISTRATION_DELAY * 2 ** min(self._rejection_count, 10))
+        max_delay = compute_backoff(self._rejection_count, MIN_REGISTRATION_DELAY, MAX_REGISTRATION_DELAY)
         delay = self._rng.uniform(max_delay / 2, max_delay)
         self._rejection_count += 1
         log.warning(

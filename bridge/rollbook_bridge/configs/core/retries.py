@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from rollbook.backoff import compute_backoff
+
 MAX_SILENT_FAILURES: Final = 7
 MAX_TRANSIENT_DELAY: Final = 5.0
 MAX_REJECTED_DELAY: Final = 120.0
@@ -14,4 +16,4 @@ TRANSIENT_CODES: Final = {"registry_unreachable", "store_unavailable", *_RACE_CO
 
 def compute_retry_delay(failures: int, *, is_transient: bool) -> float:
     first, longest = (0.05, MAX_TRANSIENT_DELAY) if is_transient else (1, MAX_REJECTED_DELAY)
-    return float(min(first * 2**failures, longest))
+    return compute_backoff(failures, first, longest)

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from rollbook.backoff import compute_backoff
 from rollbook.errors import Problem
 from rollbook_common.files.durable_files import find_numbered_files, rename_damaged_file
 from rollbook_registry.storage.core.interface import (
@@ -91,7 +92,7 @@ class EtcdCopy:
         self._needs_rebuild = False
         self._needs_origin = False
         self._is_incomplete = False
-        self._retry_interval = COPY_RETRY_INTERVAL
+        self._retries = 0
 
     @property
     def failure(self) -> StoreOutcome | None:
@@ -279,12 +280,12 @@ class EtcdCopy:
             self._failure = _classify_error(error)
         if is_complete:
             log.info("store_copy_rebuilt", file=str(path))
-            self._failure, self._retry_interval = None, COPY_RETRY_INTERVAL
+            self._failure, self._retries = None, 0
             return
         self.request_rebuild()
         if has_started:
-            await asyncio.sleep(self._retry_interval)
-            self._retry_interval = min(2 * self._retry_interval, MAX_RETRY_INTERVAL)
+            await asyncio.sleep(compute_backoff(self._retries, COPY_RETRY_INTERVAL, MAX_RETRY_INTERVAL))
+            self._retries += 1
         elif self._file is None:
             await asyncio.sleep(COPY_RETRY_INTERVAL)
 

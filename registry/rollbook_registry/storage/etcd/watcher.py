@@ -25,6 +25,7 @@ import aiohttp
 import msgspec
 import structlog
 
+from rollbook.backoff import compute_backoff
 from rollbook_registry.storage.core.interface import StoreOutcome
 from rollbook_registry.storage.etcd.client import EtcdError
 from rollbook_registry.storage.etcd.core import json_codec
@@ -128,15 +129,15 @@ class EtcdWatcher:
 
     async def wait_for_foreign_revision(self, revision: int) -> None:
         """Wait for a revision that the watch may never report, because another application created it."""
-        pause = min(CATCH_UP_TIMEOUT, 0.005 + SECTION_SCAN_TIME * len(self.synced_records.section_keys))
+        scan_time, retries = 0.005 + SECTION_SCAN_TIME * len(self.synced_records.section_keys), 0
         while self.synced_revision < revision:
             # Give the watch a chance first. It usually delivers the revision promptly, whereas the fallback
             # makes etcd scan every record.
-            if await self.wait_for_progress(pause):
+            if await self.wait_for_progress(compute_backoff(retries, scan_time, CATCH_UP_TIMEOUT)):
                 continue
             if await self._confirm_unchanged(revision):
                 return
-            pause = min(CATCH_UP_TIMEOUT, 2 * pause)
+            retries += 1
 
     async def wait_until_current(self, *, member_timeout: float) -> None:
         """Wait until the sink has every change that any replica committed before this call.
@@ -178,8 +179,7 @@ class EtcdWatcher:
     # --- running ---------------------------------------------------------------------------------------
 
     async def watch_etcd(self) -> None:
-        pause = MIN_RETRY_DELAY
-        failures = 0
+        failures = retries = 0
         while True:
             urls = self._client.endpoints.list_by_preference()
             self._has_watched = False
@@ -202,10 +202,10 @@ class EtcdWatcher:
                 self.is_watching = False
                 self.synced_records.discard_partial_commit()
             if self._has_watched:
-                failures, pause = 0, MIN_RETRY_DELAY
+                failures = retries = 0
             elif failures >= len(urls):
-                await asyncio.sleep(pause)
-                pause = min(MAX_RETRY_DELAY, 2 * pause)
+                await asyncio.sleep(compute_backoff(retries, MIN_RETRY_DELAY, MAX_RETRY_DELAY))
+                retries += 1
 
     def _on_member_failed(self, url: str, error: EtcdError, *, every: bool) -> None:
         self._client.endpoints.mark_endpoint_failed(url)

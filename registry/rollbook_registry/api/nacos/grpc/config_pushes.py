@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
+from rollbook.backoff import compute_backoff
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
@@ -56,7 +57,7 @@ class _Push(NamedTuple):
 
 class _Repeat(NamedTuple):
     due_at: float
-    delay: float
+    retries: int
 
 
 class GrpcConfigListener(ConfigListener):
@@ -114,7 +115,7 @@ class GrpcConfigListener(ConfigListener):
             self._repeats.pop(key, None)
             return False
         self._fetching.add(key)
-        self._schedule_repeat(key, MIN_REPEAT_DELAY)
+        self._schedule_repeat(key, 0)
         return True
 
     def note_fetch(self, key: ConfigKey, md5: str) -> None:
@@ -154,11 +155,12 @@ class GrpcConfigListener(ConfigListener):
     # --- pushes ----------------------------------------------------------------------------------------
 
     def notify_config(self, key: ConfigKey, config: StoredConfig | None) -> None:
-        self._schedule_repeat(key, MIN_REPEAT_DELAY)
+        self._schedule_repeat(key, 0)
         self._queue_push(key, config.record.md5 if config is not None else "")
 
-    def _schedule_repeat(self, key: ConfigKey, delay: float) -> None:
-        self._repeats[key] = _Repeat(self._clock() + delay, delay)
+    def _schedule_repeat(self, key: ConfigKey, retries: int) -> None:
+        delay = compute_backoff(retries, MIN_REPEAT_DELAY, MAX_REPEAT_DELAY)
+        self._repeats[key] = _Repeat(self._clock() + delay, retries)
 
     def _queue_push(self, key: ConfigKey, md5: str) -> None:
         if key in self._pushes:
@@ -214,5 +216,5 @@ class GrpcConfigListener(ConfigListener):
             if state.confirmed == state.notified:
                 del self._repeats[key]
             else:
-                self._schedule_repeat(key, min(2 * repeat.delay, MAX_REPEAT_DELAY))
+                self._schedule_repeat(key, repeat.retries + 1)
                 self._queue_push(key, state.notified)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from rollbook.backoff import compute_backoff
 from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, check_pem_encoding, read_text
 from rollbook_common.net.tls import FileReloader
 from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome
@@ -103,7 +104,7 @@ class EtcdEndpoints:
         first = int(rng() * len(urls))
         self._urls = [*urls[first:], *urls[:first]]
         self._clock = clock
-        self._backoffs: dict[str, float] = {}
+        self._failures: dict[str, int] = {}
         self._retry_times: dict[str, float] = {}
 
     def list_by_preference(self) -> list[str]:
@@ -112,16 +113,16 @@ class EtcdEndpoints:
         return sorted(self._urls, key=lambda url: max(0.0, self._retry_times.get(url, 0.0) - now))
 
     def mark_endpoint_available(self, url: str) -> None:
-        if self._backoffs.pop(url, None) is not None:
+        if self._failures.pop(url, None) is not None:
             self._retry_times.pop(url, None)
         if self._urls[0] != url:
             self._urls.remove(url)
             self._urls.insert(0, url)
 
     def mark_endpoint_failed(self, url: str) -> None:
-        backoff = self._backoffs[url] = min(
-            MAX_ENDPOINT_BACKOFF, 2 * self._backoffs.get(url, MIN_ENDPOINT_BACKOFF / 2)
-        )
+        failures = self._failures.get(url, 0)
+        self._failures[url] = failures + 1
+        backoff = compute_backoff(failures, MIN_ENDPOINT_BACKOFF, MAX_ENDPOINT_BACKOFF)
         self._retry_times[url] = self._clock() + backoff
         self._urls.remove(url)
         self._urls.append(url)

@@ -20,6 +20,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook.backoff import compute_backoff
 from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES
 
 if TYPE_CHECKING:
@@ -121,7 +122,7 @@ class SpacePlanner:
         self._compacted = 0
         self._next_full_compaction = -math.inf
         self._next_disarm = -math.inf
-        self._failure_pause = FAILURE_PAUSE
+        self._failures = 0
         self._next_defragmentation: dict[int, float] = {}
         self._defragmented_in_alarm: dict[int, int] = {}
         """The revision at which each member was last defragmented during the current alarm."""
@@ -145,8 +146,9 @@ class SpacePlanner:
 
     def record_result(self, action: SpaceAction, *, succeeded: bool, duration: float, now: float) -> None:
         if isinstance(action, Defragment):
-            pause = max(MIN_PAUSE if succeeded else self._failure_pause, PAUSE_FACTOR * duration)
-            self._failure_pause = FAILURE_PAUSE if succeeded else min(2 * pause, MAX_FAILURE_PAUSE)
+            backoff = compute_backoff(self._failures, FAILURE_PAUSE, MAX_FAILURE_PAUSE)
+            pause = max(MIN_PAUSE if succeeded else backoff, PAUSE_FACTOR * duration)
+            self._failures = 0 if succeeded else self._failures + 1
             self._next_defragmentation[action.member.member_id] = now + pause
             if succeeded and action.member.has_alarm:
                 self._defragmented_in_alarm[action.member.member_id] = action.member.revision
