@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -17,6 +16,7 @@ import click
 import msgspec
 
 from rollbook.net.registry_address import are_valid_credentials
+from rollbook_common.files.durable_files import AtomicFile
 from rollbook_common.files.text_encoding import read_text
 
 if TYPE_CHECKING:
@@ -91,12 +91,7 @@ def edit_contexts() -> Iterator[Contexts]:
                 fcntl.flock(directory, fcntl.LOCK_EX)
             contexts = read_contexts()
             yield contexts
-            descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
-            stack.callback(Path(name).unlink, missing_ok=True)
-            with os.fdopen(descriptor, "wb") as file:
-                file.write(msgspec.json.format(msgspec.json.encode(contexts)) + b"\n")
-                file.flush()
-                os.fsync(descriptor)
-            Path(name).replace(path)
+            with AtomicFile(path) as file:
+                file.write_chunk(msgspec.json.format(msgspec.json.encode(contexts)) + b"\n")
     except OSError as error:
         raise click.ClickException(f"cannot save the contexts in {path}: {error.strerror}") from None

@@ -8,6 +8,7 @@ therefore reads a file again for each step: to plan the changes, to check its sy
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import shutil
 import tempfile
@@ -40,6 +41,7 @@ from rollbook_common.configs.archive import (
     ConfigArchive,
     ZipSource,
 )
+from rollbook_common.files.durable_files import AtomicFile
 from rollbook_common.files.text_encoding import convert_to_utf8
 from rollbook_common.program.tables import format_table
 from rollbook_common.program.wording import format_count
@@ -114,12 +116,12 @@ def _open_writer(target: Path) -> Iterator[ArchiveWriter | DirectoryWriter]:
         if target.suffix.lower() != ".zip":
             yield stack.enter_context(DirectoryWriter(target))
             return
-        temporary = target.with_name(f"{target.name}.tmp")
-        temporary.unlink(missing_ok=True)
-        stack.callback(temporary.unlink, missing_ok=True)
-        with temporary.open("xb") as file, ArchiveWriter(file) as writer:
+        with (
+            AtomicFile(target, sync=False) as file,
+            io.BufferedWriter(file.stream) as stream,
+            ArchiveWriter(stream) as writer,
+        ):
             yield writer
-        temporary.replace(target)
 
 
 async def _warn_of_gray_releases(api: ApiClient, **filters: str) -> None:

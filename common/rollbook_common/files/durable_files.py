@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import io
 import os
-from typing import TYPE_CHECKING, Final
+import sys
+from typing import TYPE_CHECKING, Final, Self
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -21,57 +23,79 @@ MAX_DAMAGED_FILES: Final = 3
 TEMPORARY_SUFFIX: Final = ".tmp"
 PRIVATE_FILE_MODE: Final = 0o600
 
-"""The lock file remains after shutdown. Only an active lock on it means that the directory is in use."""
-
 
 def sync_directory(directory: Path) -> None:
     """Sync a directory to disk. Until then, a rename in it may not survive a power failure."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    if sys.platform == "win32":
+        return  # directories cannot be opened
+    descriptor = os.open(directory, os.O_RDONLY)
     try:
         os.fsync(descriptor)
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # some network file systems cannot sync a directory
+            raise
     finally:
         os.close(descriptor)
 
 
 class AtomicFile:
-    """Writes to a temporary file, which atomically replaces the target on commit.
+    """Writes to a private temporary file, which atomically replaces the target on commit.
 
-    Always call :meth:`discard_file` afterward, whether or not the commit succeeded.
+    As a context manager, it commits unless the block raises an exception. Otherwise, always call
+    :meth:`discard_file` at the end, whether or not the commit succeeded.
+
+    Args:
+        path: The file to replace.
+        sync: Whether the new content must survive a power failure. Caches can save the time that this takes.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, sync: bool = True) -> None:
         self._path = path
-        self._temporary = path.with_name(path.name + TEMPORARY_SUFFIX)
-        self._descriptor = os.open(self._temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, PRIVATE_FILE_MODE)
+        self._sync = sync
         self._committed = False
         self.size = 0
+        self.temporary_path = path.with_name(path.name + TEMPORARY_SUFFIX)
+        # A leftover file could have other permissions, or be a symlink.
+        self.temporary_path.unlink(missing_ok=True)
+        self.stream = io.FileIO(self.temporary_path, "x", opener=_open_private)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        try:
+            if error_type is None:
+                self.commit_file()
+        finally:
+            self.discard_file()
 
     def write_chunk(self, data: bytes | bytearray) -> None:
         view = memoryview(data)
         while view:
-            written = os.write(self._descriptor, view)
+            written = os.write(self.stream.fileno(), view)
             self.size += written
             view = view[written:]
 
     def commit_file(self) -> None:
-        # Sync before renaming, so that a failure leaves the old file intact.
-        os.fsync(self._descriptor)
-        self._close_descriptor()
-        self._temporary.replace(self._path)
+        if self._sync:
+            # Sync before renaming, so that a failure leaves the old file intact.
+            os.fsync(self.stream.fileno())
+        self.stream.close()
+        self.temporary_path.replace(self._path)
         self._committed = True
-        sync_directory(self._path.parent)
+        if self._sync:
+            sync_directory(self._path.parent)
 
     def discard_file(self) -> None:
         with contextlib.suppress(OSError):
-            self._close_descriptor()
+            self.stream.close()
         if not self._committed:
             with contextlib.suppress(OSError):
-                self._temporary.unlink()
+                self.temporary_path.unlink()
 
-    def _close_descriptor(self) -> None:
-        descriptor, self._descriptor = self._descriptor, -1
-        if descriptor >= 0:
-            os.close(descriptor)
+
+def _open_private(path: str, flags: int) -> int:
+    return os.open(path, flags, PRIVATE_FILE_MODE)
 
 
 class ReplaceableFile:
@@ -86,12 +110,8 @@ class ReplaceableFile:
             return None
 
     def save_bytes(self, data: bytes) -> None:
-        file = AtomicFile(self._path)
-        try:
+        with AtomicFile(self._path) as file:
             file.write_chunk(data)
-            file.commit_file()
-        finally:
-            file.discard_file()
 
 
 def remove_temporary_files(directory: Path) -> None:

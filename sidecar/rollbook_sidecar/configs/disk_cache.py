@@ -23,7 +23,8 @@ import xxhash
 
 from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook.model.configs import ConfigKey
-from rollbook_sidecar.discovery.cache_file import CorruptCacheError, describe_os_error, open_private
+from rollbook_common.files.durable_files import AtomicFile, remove_temporary_files
+from rollbook_sidecar.discovery.cache_file import CorruptCacheError, describe_os_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -37,8 +38,6 @@ COPY_VERSION: Final = 1
 
 MAX_COPY_BYTES: Final = 8 * 1024 * 1024
 """Larger files are skipped when loading. The limit is well above the maximum size of a configuration."""
-
-_TEMPORARY_SUFFIX: Final = ".tmp"
 
 _HEADER: Final = struct.Struct(f">{len(COPY_MAGIC)}sH16s")
 
@@ -177,11 +176,8 @@ class ConfigCopies:
         return RestoredConfigs(versions, last_contact)
 
     def _read_files(self, max_configs: int, max_bytes: int) -> Iterator[tuple[ConfigRef, ConfigVersion]]:
-        paths = list(self._directory.iterdir())
-        for path in paths:
-            if path.suffix == _TEMPORARY_SUFFIX:
-                path.unlink()  # left behind by a sidecar that was killed while writing
-        files = [(path.lstat(), path) for path in paths if path.suffix != _TEMPORARY_SUFFIX]
+        remove_temporary_files(self._directory)
+        files = [(path.lstat(), path) for path in self._directory.iterdir()]
         for status, path in sorted(files, key=lambda file: file[0].st_mtime, reverse=True)[:max_configs]:
             max_bytes -= status.st_size
             if status.st_size > MAX_COPY_BYTES or max_bytes < 0:
@@ -254,14 +250,8 @@ class ConfigCopies:
         if self._saved.get(ref) == version and path.exists():
             return
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        temporary = path.with_suffix(_TEMPORARY_SUFFIX)
-        try:
-            with open(temporary, "wb", opener=open_private) as file:
-                file.write(encode_copy(ref, version))
-            temporary.replace(path)
-        except OSError:
-            temporary.unlink(missing_ok=True)
-            raise
+        with AtomicFile(path, sync=False) as file:
+            file.write_chunk(encode_copy(ref, version))
         self._saved[ref] = version
 
     @staticmethod

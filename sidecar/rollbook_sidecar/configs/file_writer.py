@@ -38,6 +38,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from rollbook_common.files.durable_files import AtomicFile, sync_directory
+
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
 
@@ -143,10 +145,9 @@ class ConfigDirectory:
     def set_waiting(self, reason: str) -> None:
         """Record why the application cannot start yet. An empty reason means that it can start."""
         self._prepare()
-        temporary = self.state_path / f"{WAITING_FILE}.tmp"
-        temporary.write_text(reason)
-        temporary.chmod(self._mode)
-        temporary.replace(self.state_path / WAITING_FILE)
+        with AtomicFile(self.state_path / WAITING_FILE, sync=False) as file:
+            file.write_chunk(reason.encode())
+            file.temporary_path.chmod(self._mode)
 
     def is_reload_due(self) -> bool:
         return os.path.lexists(self.state_path / RELOAD_FILE)
@@ -188,14 +189,14 @@ class ConfigDirectory:
             self._create_directory(self.state_path / new)
             record = msgspec.json.encode({path: sources[path] for path in contents})
             self._write_file(self.state_path / new / SOURCES_FILE, record)
-            _flush(self.path / new)
+            sync_directory(self.path / new)
             if _is_real_directory(self.path / DATA_LINK):  # restored from a copy that followed symlinks
                 shutil.rmtree(self.path / DATA_LINK)
             self._replace_link(DATA_LINK, new)
         except OSError:
             self._remove_old_generations()
             raise
-        _flush(self.path)
+        sync_directory(self.path)
 
     def _update_links(self, paths: Collection[str], *, removed: Collection[str]) -> None:
         wanted = {self._locate_link(path) for path in paths}
@@ -325,11 +326,3 @@ def _list_files(directory: Path) -> set[str]:
                 _regain_access(Path(parent, name))
         files |= {str(Path(parent, name).relative_to(directory)) for name in names}
     return files - {SOURCES_FILE}
-
-
-def _flush(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

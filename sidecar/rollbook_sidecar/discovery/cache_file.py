@@ -11,7 +11,6 @@ detects the damage.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import struct
 import threading
@@ -26,6 +25,7 @@ from rollbook.model import Instance
 from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing
 from rollbook.model.identifiers import ServiceKey
 from rollbook.model.unknown_fields import TolerantDecoder
+from rollbook_common.files.durable_files import AtomicFile
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -34,8 +34,6 @@ if TYPE_CHECKING:
 log = structlog.get_logger("rollbook.sidecar")
 
 SAVE_CHECK_INTERVAL: Final = 1.0
-
-CACHE_FILE_MODE: Final = 0o600
 
 CACHE_FILE_MAGIC: Final = b"RLBKLIST"
 CACHE_FILE_VERSION: Final = 1
@@ -180,20 +178,9 @@ class CacheFile:
 
     def _write_cache_file(self, data: bytes, last_contact: float) -> None:
         self._path.parent.mkdir(parents=True, exist_ok=True)
-        temporary = self._path.with_name(f"{self._path.name}.tmp")
-        try:
-            with open(temporary, "wb", opener=open_private) as file:  # Path.open() does not accept an opener
-                file.write(data)
-            os.utime(temporary, (last_contact, last_contact))
-            temporary.replace(self._path)
-        except OSError:
-            with contextlib.suppress(OSError):
-                temporary.unlink()
-            raise
-
-
-def open_private(path: str, flags: int) -> int:
-    return os.open(path, flags, CACHE_FILE_MODE)
+        with AtomicFile(self._path, sync=False) as file:
+            file.write_chunk(data)
+            os.utime(file.temporary_path, (last_contact, last_contact))
 
 
 def describe_os_error(error: Exception) -> str:

@@ -333,14 +333,11 @@ def _free_moved_path(file: Path) -> Path:
 
 async def _export_next_to(file: Path, other: IndexedStore | None, plan: MovePlan) -> Path:
     path = _find_unused_path(file.with_name(file.name + ".replaced"))
-    export, encoder = AtomicFile(path), ExportEncoder()
-    try:
+    encoder = ExportEncoder()
+    with AtomicFile(path) as export:
         if other is not None:
             async for key, value in other.read_values(sorted(key for key, _ in plan.changes)):
                 if value is not None:
                     export.write_chunk(encoder.encode_record(key, value))
         export.write_chunk(encoder.encode_closing_line())
-        export.commit_file()
-    finally:
-        export.discard_file()
     return path
