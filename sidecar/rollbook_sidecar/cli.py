@@ -45,8 +45,7 @@ OPTION_GROUPS: Final = (
     OptionGroup(
         "Lookups",
         common="--lookup-port --subscribe --cache-dir",
-        advanced="--lookup-host --home-namespace --max-services --first-lookup-timeout --reread-interval "
-        "--save-interval",
+        advanced="--lookup-host --home-namespace --max-services --first-lookup-timeout",
     ),
     OptionGroup(
         "Configurations",

@@ -226,6 +226,7 @@ class SidecarSettings:
         unit="s",
         minimum=0.1,
         maximum=3600,
+        hidden=True,
     )
     cache_dir: Path | None = setting(
         None,
@@ -241,6 +242,7 @@ class SidecarSettings:
         minimum=0.1,
         maximum=3600,
         danger="If the sidecar crashes during a registry outage, it loses the changes since the last save.",
+        hidden=True,
     )
     configs: tuple[str, ...] = setting(
         (),
@@ -256,6 +258,7 @@ class SidecarSettings:
         (),
         "Comma-separated, percent-encoded paths to create in --configs-dir, so that other volumes can be "
         "mounted there. A path that ends with a slash is a directory. The webhook sets this option.",
+        hidden=True,
     )
     configs_mode: str = setting(
         "640",

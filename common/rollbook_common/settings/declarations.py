@@ -273,7 +273,8 @@ def _report_settings(
     report.check_files(settings, definitions)
     if prints:
         sources = {item.field: _find_value_source(context, item) for item in definitions}
-        click.echo(report.format_settings(settings, definitions, sources.__getitem__))
+        listed = [item for item in definitions if sources[item.field] or not item.meta.hidden]
+        click.echo(report.format_settings(settings, listed, sources.__getitem__))
     else:
         click.echo("the settings are valid")
 
@@ -337,7 +338,7 @@ def settings_command(
                 raise click.UsageError(_describe_value_source(context, items, problem)) from None
             run(chosen)
 
-        cli.groups, cli.setting_flags = groups, [item.flag for item in items]
+        cli.groups, cli.setting_flags = groups, [item.flag for item in items if not item.meta.hidden]
         for flag, key, text in (
             ("--check-config", _CHECKS_KEY, "Validate the settings and the files they refer to, then exit."),
             (
@@ -386,6 +387,7 @@ def settings_command(
                 show_default=shown,
                 show_envvar=True,
                 help=text,
+                hidden=item.meta.hidden,
                 **given,
             )(cli)
         return cli

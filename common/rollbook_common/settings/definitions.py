@@ -46,6 +46,8 @@ class SettingMetadata:
         formula: Advice on choosing a value, shown under the label "Tuning".
         danger: What a poor choice can break, shown under the label "Warning".
         secret: Whether to hide the value in error messages and in the output of ``--print-config``.
+        hidden: Whether to omit the setting from the help and the manual, because no operator should change
+            it. It is still accepted.
         also: An alias for the flag. It also defines an alias for the environment variable and the file key.
         toml: The TOML types that the settings file accepts in place of the flag's text.
         switch: Whether the flag of a Boolean setting means true when it is given without a value.
@@ -59,6 +61,7 @@ class SettingMetadata:
     minimum: float | None = None
     maximum: float | None = None
     secret: bool = False
+    hidden: bool = False
     also: str = ""
     toml: TomlForm | None = None
     switch: bool = False

@@ -61,7 +61,7 @@ def write_options(
 ) -> None:
     """Write the option sections of the help text. Required options always count as common."""
     options = {p.opts[0]: p for p in context.command.get_params(context) if isinstance(p, click.Option)}
-    general = [flag for flag in options if flag not in setting_flags]
+    general = [flag for flag, option in options.items() if flag not in setting_flags and not option.hidden]
     common = {*general, *(flag for group in groups for flag in group.common.split())}
     for title, flags in (group_flags(setting_flags, groups) | {_GENERAL_TITLE: general}).items():
         shown = [options[flag] for flag in flags if show_all or flag in common or options[flag].required]

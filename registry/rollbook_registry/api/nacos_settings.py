@@ -26,6 +26,7 @@ class NacosSettings(SettingsGroup):
         maximum=3600.0,
         formula="Use more than 5s, which is how often the clients send their own pings, and less than "
         "--unhealthy-after, so that idle clients stay healthy.",
+        hidden=True,
     )
     nacos_detect_timeout: float = setting(
         5.0,
@@ -34,6 +35,7 @@ class NacosSettings(SettingsGroup):
         unit="s",
         minimum=0.1,
         maximum=3600.0,
+        hidden=True,
     )
     nacos_http: bool = setting(
         default=True,
@@ -67,6 +69,7 @@ class NacosSettings(SettingsGroup):
         minimum=1.0,
         maximum=3600.0,
         formula="Use three times the polling interval of the clients, which is 10s for Nacos clients.",
+        hidden=True,
     )
     udp_retry: float = setting(
         1.0,
@@ -77,6 +80,7 @@ class NacosSettings(SettingsGroup):
         maximum=60.0,
         formula="Use more than the garbage collection pauses of your clients.",
         danger="If this is shorter than the typical round-trip time, every list is sent several times.",
+        hidden=True,
     )
     udp_tries: int = setting(
         3,
@@ -84,6 +88,7 @@ class NacosSettings(SettingsGroup):
         "client. Pushes resume when the client requests the instance list again.",
         minimum=1,
         maximum=100,
+        hidden=True,
     )
     max_udp_subscriptions: int = setting(
         20_000,

@@ -40,6 +40,7 @@ class ApiSettings(CheckSettings, ConfigSettings, ReplicationSettings, NacosSetti
         minimum=1,
         maximum=10_000,
         formula="A draining sidecar needs one barrier.",
+        hidden=True,
     )
     max_list_cache: int = setting(
         32 * 1024 * 1024,
@@ -51,6 +52,7 @@ class ApiSettings(CheckSettings, ConfigSettings, ReplicationSettings, NacosSetti
         "filter in use.",
         danger="If the cache is too small, each request has to encode its list again, which blocks the "
         "event loop.",
+        hidden=True,
     )
     max_subscriptions: int = setting(
         10_000,
@@ -81,4 +83,5 @@ class ApiSettings(CheckSettings, ConfigSettings, ReplicationSettings, NacosSetti
         minimum=0.1,
         formula="Use several times the interval at which clients send pings, which is 2s.",
         danger="Clients that do not send pings must send heartbeats more often than this.",
+        hidden=True,
     )

@@ -112,7 +112,7 @@ OPTION_GROUPS: Final = (
     OptionGroup(
         "Storage",
         common="--data-dir --etcd-endpoints",
-        advanced="--snapshot-interval --store-timeout --etcd-* --records-moved-notice",
+        advanced="--snapshot-interval --store-timeout --etcd-*",
     ),
     OptionGroup(
         "Access control",
@@ -124,13 +124,12 @@ OPTION_GROUPS: Final = (
     OptionGroup(
         "High availability",
         common="--peers --peer-secret-file",
-        advanced="--replicas --ordinal --peer-* --orphan-ttl --isolation-timeout --snapshot-after "
-        "--digest-interval --pull-* --replication-* --max-peer-unsent",
+        advanced="--replicas --ordinal --peer-* --orphan-ttl --isolation-timeout",
     ),
     OptionGroup(
         "Heartbeats and expiry",
         common="--heartbeat-interval --unhealthy-after --remove-after",
-        advanced="--operator-remove-after --empty-service-after --expiry-tick --self-preservation-* "
+        advanced="--operator-remove-after --empty-service-after --self-preservation-* "
         "--stuck-after --outage-retention",
     ),
     OptionGroup("Health checks of persistent instances", advanced="--check-*"),
@@ -144,13 +143,11 @@ OPTION_GROUPS: Final = (
     ),
     OptionGroup(
         "Connections and requests",
-        advanced="--max-connections* --request-timeout --keepalive-timeout --write-timeout --tcp-keepalive "
-        "--max-long-polls --max-list-cache",
+        advanced="--max-connections* --request-timeout --keepalive-timeout --write-timeout --max-long-polls",
     ),
     OptionGroup(
         "Sessions",
-        advanced="--max-sessions --idle-timeout --ack-timeout --max-subscriptions --max-patterns "
-        "--max-entries --max-barriers --max-deferred",
+        advanced="--max-sessions --ack-timeout --max-subscriptions --max-patterns --max-entries --max-deferred",
     ),
     OptionGroup("Console and runtime", advanced="--dashboard-links --collect-interval --slow-callback"),
     OptionGroup("Logging", common="--log-level --log-format"),

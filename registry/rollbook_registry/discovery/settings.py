@@ -65,6 +65,7 @@ class DiscoverySettings(SettingsGroup):
         formula="The default allows enough time for nacos-sdk-python. The Java and Go clients need only 3s.",
         danger="Instances that failed at the same time as the registry also stay registered for this extra "
         "time.",
+        hidden=True,
     )
     empty_service_after: float = setting(
         60.0,
@@ -88,6 +89,7 @@ class DiscoverySettings(SettingsGroup):
         minimum=0.01,
         maximum=1.0,
         formula="Use at most one twentieth of --unhealthy-after.",
+        hidden=True,
     )
     self_preservation_share: float = setting(
         0.15,

@@ -98,6 +98,7 @@ class ReplicationSettings(SettingsGroup):
         unit="s",
         minimum=0.1,
         maximum=600.0,
+        hidden=True,
     )
     digest_interval: float = setting(
         5.0,
@@ -105,6 +106,7 @@ class ReplicationSettings(SettingsGroup):
         unit="s",
         minimum=0.5,
         maximum=3600.0,
+        hidden=True,
     )
     pull_retry: float = setting(
         2.0,
@@ -112,6 +114,7 @@ class ReplicationSettings(SettingsGroup):
         unit="s",
         minimum=0.1,
         maximum=60.0,
+        hidden=True,
     )
     pull_tries: int = setting(
         3,
@@ -119,6 +122,7 @@ class ReplicationSettings(SettingsGroup):
         "peer.",
         minimum=1,
         maximum=100,
+        hidden=True,
     )
     replication_log_writes: int = setting(
         8192,
@@ -126,6 +130,7 @@ class ReplicationSettings(SettingsGroup):
         "further behind receives a full copy of the catalog.",
         minimum=16,
         maximum=1_000_000,
+        hidden=True,
     )
     replication_log_bytes: int = setting(
         4 * 1024 * 1024,
@@ -133,6 +138,7 @@ class ReplicationSettings(SettingsGroup):
         unit="bytes",
         minimum=64 * 1024,
         maximum=1024 * 1024 * 1024,
+        hidden=True,
     )
     replication_part_bytes: int = setting(
         256 * 1024,
@@ -140,6 +146,7 @@ class ReplicationSettings(SettingsGroup):
         unit="bytes",
         minimum=4096,
         maximum=4 * 1024 * 1024,
+        hidden=True,
     )
     replication_part_entries: int = setting(
         500,
@@ -148,6 +155,7 @@ class ReplicationSettings(SettingsGroup):
         minimum=10,
         maximum=10_000,
         formula="Each instance blocks the receiver's event loop for about 50 microseconds.",
+        hidden=True,
     )
     max_peer_unsent: int = setting(
         16 * 1024 * 1024,
@@ -158,6 +166,7 @@ class ReplicationSettings(SettingsGroup):
         maximum=1024 * 1024 * 1024,
         formula="Use four times --replication-log-bytes. A peer that is further behind needs a full copy of "
         "the catalog anyway.",
+        hidden=True,
     )
 
     def __post_init__(self) -> None:

@@ -32,6 +32,7 @@ class StorageSettings(SettingsGroup):
         "",
         "If set, a registry without --etcd-endpoints refuses to start and logs this text. The Helm chart "
         "sets it for a registry that has no persistent volume and whose durable records are in etcd.",
+        hidden=True,
     )
     etcd_endpoints: tuple[str, ...] = setting(
         (),
@@ -86,6 +87,7 @@ class StorageSettings(SettingsGroup):
         minimum=0.1,
         maximum=300.0,
         danger="A replica can miss the writes of other replicas for up to this interval plus --etcd-timeout.",
+        hidden=True,
     )
     etcd_start_wait: float = setting(
         10.0,

@@ -144,6 +144,7 @@ class TransportSettings(SettingsGroup):
         maximum=7200.0,
         formula="Use less than the idle timeout of any firewall or load balancer between the clients and "
         "the registry.",
+        hidden=True,
     )
 
     def __post_init__(self) -> None:

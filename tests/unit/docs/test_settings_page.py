@@ -171,13 +171,23 @@ def render():
     for name, settings in PARTS.items():
         paragraphs.append(f"## {name}")
         for item in list_settings(settings):
-            paragraphs += render_setting(item)
+            if not item.meta.hidden:
+                paragraphs += render_setting(item)
     return "\n\n".join(paragraphs) + "\n"
 
 
 def test_the_page_is_current():
     if PAGE.read_text() != render():
         pytest.fail("The page is outdated. Run: .venv/bin/python tests/unit/docs/test_settings_page.py")
+
+
+def test_hidden_settings_appear_in_neither_the_manual_nor_the_help():
+    items = [item for settings in PARTS.values() for item in list_settings(settings)]
+    hidden = {item.flag for item in items if item.meta.hidden}
+    assert hidden >= {"--pull-tries", "--expiry-tick", "--replication-part-entries", "--udp-retry"}
+    # The generated page contains the help text of every other setting.
+    for page in PAGE.parents[1].rglob("*.md"):
+        assert not hidden & set(re.findall(r"--[a-z-]+", page.read_text())), page
 
 
 @pytest.mark.parametrize("settings", PARTS.values(), ids=PARTS)

@@ -72,6 +72,7 @@ class CheckSettings(SettingsGroup):
         "load after a restart or a bulk registration.",
         unit="a second",
         minimum=1.0,
+        hidden=True,
     )
     check_allow: tuple[str, ...] = setting(
         (),

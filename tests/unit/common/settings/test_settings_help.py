@@ -37,6 +37,7 @@ class Sample:
     store_timeout: float = setting(1.0, "Timeout of the store.", unit="s")
     store_log: bool = setting(default=False, help="Whether to log writes.")
     forgotten: int = setting(0, "Not assigned to a group.")
+    store_tries: int = setting(3, "A protocol constant.", hidden=True)
 
 
 GROUPS = (
@@ -113,6 +114,14 @@ def test_a_program_without_groups_lists_everything_in_help():
     text = show(sample(groups=()), "--help")
     assert "--forgotten" in text
     assert "--help-all" not in text
+
+
+def test_a_hidden_setting_is_accepted_but_shown_only_if_it_is_set():
+    for flag in ("--help", "--help-all", "--print-config"):
+        assert "store-tries" not in show(sample(), "--name", "a", flag)
+    assert "store-tries = 5" in show(sample(), "--name", "a", "--store-tries", "5", "--print-config")
+    environment = {"ROLLBOOK_STORE_TRIES": "7"}
+    assert "store-tries = 7" in show(sample(), "--name", "a", "--print-config", env=environment)
 
 
 @each_program
