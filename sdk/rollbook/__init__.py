@@ -19,7 +19,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook._legacy_timeout_aliases import add_released_modules
+from rollbook._old_names import add_released_modules
 from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef, Instance, ServiceCount
 from rollbook.model.balancing_settings import Balancing

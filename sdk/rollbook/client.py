@@ -29,7 +29,7 @@ import time
 from typing import TYPE_CHECKING, Self
 
 from rollbook import balance, events, patterns, protocol, timeouts
-from rollbook._legacy_timeout_aliases import ReleasedModule
+from rollbook._old_names import ReleasedModule
 from rollbook._session.config_event_routing import ConfigTable
 from rollbook._session.connection import RegistryConnection
 from rollbook._session.core.state import SessionState

@@ -13,7 +13,7 @@ import pytest
 
 import rollbook
 from rollbook import balance, events, timeouts
-from rollbook._legacy_timeout_aliases import RELEASED_CONSTANTS
+from rollbook._old_names import RELEASED_CONSTANTS
 
 HERE = Path(__file__).parent
 PUBLIC = [rollbook, balance, events]
