@@ -11,8 +11,8 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from rollbook import balance
+from rollbook._old_names import resolve_alias
 from rollbook._waiters_and_coalescing import ChangeCoalescer
-from rollbook.balance._aliases import resolve_alias
 from rollbook.errors import Problem, copy_problem
 from rollbook.filters import NO_FILTER, InstanceFilter, parse_cluster_names
 from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing, check_balancing

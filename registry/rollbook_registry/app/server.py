@@ -27,6 +27,7 @@ from rollbook_registry.api.http.long_polls import LongPolls
 from rollbook_registry.api.http.metrics_and_probes import MonitoringApi
 from rollbook_registry.api.http.middleware import ERROR_ENCODERS_KEY, Availability, make_application
 from rollbook_registry.api.http.namespace_instances import NamespaceInstancesApi
+from rollbook_registry.api.http.old_names import add_old_paths
 from rollbook_registry.api.http.openapi import add_openapi_route
 from rollbook_registry.api.http.outages import OutagesApi
 from rollbook_registry.api.http.prometheus_targets import PrometheusDiscoveryApi
@@ -307,33 +308,31 @@ class RegistryServer:
         monitoring = MonitoringApi(
             self.metrics, self.availability, self.replication, is_healthy=self.is_healthy
         )
-        routes = add_openapi_route(
-            [
-                *InstancesApi(self.api, persistent, self.long_polls).routes(),
-                *persistent.routes(),
-                *OverridesApi(self.api, authorizer, records, writer).routes(),
-                *ServiceSettingsApi(self.api, authorizer, records, writer).routes(),
-                *NamespacesApi(self.api, authorizer, records, writer, self.configs).routes(),
-                *QuotaCheckApi(self.record_writer).routes(),
-                *RolesApi(
-                    self.roles,
-                    self.configs.access,
-                    self.auth_records,
-                    self.settings.privileged_accounts,
-                ).routes(),
-                *UsersApi(self.logins, self.roles).routes(),
-                *ConfigsApi(self.configs, self.long_polls).routes(),
-                *ConfigVersionsApi(self.configs).routes(),
-                *ConfigClientsApi(self.configs, self.replication).routes(),
-                *DiagnosticsApi(self.api, self.replication, self._record_store).routes(),
-                *OutagesApi(self.registry, self.configs.access.services, self._outage_file).routes(),
-                *PrometheusDiscoveryApi(self.registry).routes(),
-                *NamespaceInstancesApi(self.api).routes(),
-                *self.sessions.routes(),
-                *monitoring.routes(),
-            ]
-        )
-        return protect_routes(routes, self.configs.access.services)
+        routes = [
+            *InstancesApi(self.api, persistent, self.long_polls).routes(),
+            *persistent.routes(),
+            *OverridesApi(self.api, authorizer, records, writer).routes(),
+            *ServiceSettingsApi(self.api, authorizer, records, writer).routes(),
+            *NamespacesApi(self.api, authorizer, records, writer, self.configs).routes(),
+            *QuotaCheckApi(self.record_writer).routes(),
+            *RolesApi(
+                self.roles,
+                self.configs.access,
+                self.auth_records,
+                self.settings.privileged_accounts,
+            ).routes(),
+            *UsersApi(self.logins, self.roles).routes(),
+            *ConfigsApi(self.configs, self.long_polls).routes(),
+            *ConfigVersionsApi(self.configs).routes(),
+            *ConfigClientsApi(self.configs, self.replication).routes(),
+            *DiagnosticsApi(self.api, self.replication, self._record_store).routes(),
+            *OutagesApi(self.registry, self.configs.access.services, self._outage_file).routes(),
+            *PrometheusDiscoveryApi(self.registry).routes(),
+            *NamespaceInstancesApi(self.api).routes(),
+            *self.sessions.routes(),
+            *monitoring.routes(),
+        ]
+        return protect_routes(add_openapi_route([*add_old_paths(routes)]), self.configs.access.services)
 
     async def _restore_snapshot(self) -> None:
         settings, registry = self.settings, self.registry

@@ -11,7 +11,7 @@ import logging
 import math
 from typing import TYPE_CHECKING, Final
 
-from rollbook.balance._aliases import resolve_alias
+from rollbook._old_names import resolve_alias
 from rollbook.balance.random_choice import WeightedRandom
 from rollbook.balance.retries import RetryPicker
 from rollbook.balance.strategies import DEFAULT_STRATEGY, strategy

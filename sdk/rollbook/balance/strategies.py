@@ -10,7 +10,7 @@ import functools
 import importlib
 from typing import TYPE_CHECKING, Final, Protocol
 
-from rollbook.balance._aliases import resolve_alias
+from rollbook._old_names import accept_around, resolve_alias
 from rollbook.balance.consistent_hash import ConsistentHash
 from rollbook.balance.feedback import Feedback
 from rollbook.balance.least_connections import LeastConnections
@@ -79,26 +79,17 @@ class Surroundings:
         self.feedback = Feedback(clock) if feedback is None else feedback
 
 
-def _accept_alias(factory: Callable[[Surroundings], Strategy]) -> Callable[[Surroundings], Strategy]:
-    """Wrap a built-in factory so that it also accepts ``around``, the old name of ``context``."""
-
-    def create(context: Surroundings | None = None, *, around: Surroundings | None = None) -> Strategy:
-        return factory(resolve_alias("context", context, "around", around))
-
-    return create
-
-
 STRATEGIES: Final[dict[str, Callable[[Surroundings], Strategy]]] = {
-    "smooth-weighted-round-robin": _accept_alias(lambda context: SmoothWeightedRoundRobin(context.rng)),
-    "round-robin": _accept_alias(lambda context: RoundRobin(context.rng)),
-    "random": _accept_alias(lambda context: Random(context.rng)),
-    "weighted-random": _accept_alias(lambda context: WeightedRandom(context.rng)),
-    "least-connections": _accept_alias(lambda context: LeastConnections(context.feedback, context.rng)),
-    "response-time": _accept_alias(
+    "smooth-weighted-round-robin": accept_around(lambda context: SmoothWeightedRoundRobin(context.rng)),
+    "round-robin": accept_around(lambda context: RoundRobin(context.rng)),
+    "random": accept_around(lambda context: Random(context.rng)),
+    "weighted-random": accept_around(lambda context: WeightedRandom(context.rng)),
+    "least-connections": accept_around(lambda context: LeastConnections(context.feedback, context.rng)),
+    "response-time": accept_around(
         lambda context: ResponseTime(context.feedback, context.rng, context.clock)
     ),
-    "power-of-two-choices": _accept_alias(lambda context: PowerOfTwoChoices(context.feedback, context.rng)),
-    "consistent-hash": _accept_alias(lambda context: ConsistentHash(context.feedback, context.rng)),
+    "power-of-two-choices": accept_around(lambda context: PowerOfTwoChoices(context.feedback, context.rng)),
+    "consistent-hash": accept_around(lambda context: ConsistentHash(context.feedback, context.rng)),
 }
 """Factories for the built-in strategies, with the default strategy first."""
 

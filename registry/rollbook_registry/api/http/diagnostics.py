@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -70,20 +69,6 @@ class DiagnosticsApi:
         self._store = store
 
     def routes(self) -> list[Route]:
-        drift = Route(
-            "GET",
-            "/drift",
-            operation_id="drift",
-            handler=self.report_drift,
-            responses=(
-                ResponseSpec(
-                    200,
-                    "Pods that are ready but send no heartbeats, are gone but still send heartbeats, or have "
-                    "been terminating for too long.",
-                    type=DriftReport,
-                ),
-            ),
-        )
         return [
             Route(
                 "GET",
@@ -105,8 +90,20 @@ class DiagnosticsApi:
                     ),
                 ),
             ),
-            drift,
-            dataclasses.replace(drift, path="/disagreements", operation_id="disagreements"),
+            Route(
+                "GET",
+                "/drift",
+                operation_id="drift",
+                handler=self.report_drift,
+                responses=(
+                    ResponseSpec(
+                        200,
+                        "Pods that are ready but send no heartbeats, are gone but still send heartbeats, or "
+                        "have been terminating for too long.",
+                        type=DriftReport,
+                    ),
+                ),
+            ),
             Route(
                 "GET",
                 "/rejections",

@@ -16,6 +16,7 @@ from aiohttp import web
 
 import rollbook
 from rollbook.errors import HTTP_STATUS_BY_CODE, PROBLEM_CONTENT_TYPE, Problem, ProblemDetails
+from rollbook_registry.api.http.old_names import RELEASED_OPERATION_IDS, RELEASED_SCHEMA_NAMES
 from rollbook_registry.api.http.route_types import JSON, ResponseSpec, Route
 
 if TYPE_CHECKING:
@@ -30,30 +31,6 @@ _SCHEMA_REF: Final = "#/components/schemas/{name}"
 _PROBLEM_REF: Final = _SCHEMA_REF.format(name="ProblemDetails")
 _NO_AUTHENTICATION: Final[dict[str, list[str]]] = {}
 
-# Types that were renamed in the code keep their original names in the document.
-_RELEASED_SCHEMA_NAMES: Final = {
-    "DriftReport": "Disagreements",
-    "DriftingPod": "Disagreeing",
-    "EntryExplanation": "EntryExplained",
-    "ExplainedInstance": "Explained",
-    "InstanceChange": "Change",
-    "InstanceExplanation": "Explanation",
-    "OverrideExplanation": "OverrideExplained",
-    "PersistentInstance": "Definition",
-    "PersistentInstanceList": "Definitions",
-    "RegistrationResult": "Stored",
-}
-
-# Routes that were renamed in the code keep their original operation IDs in the document.
-_RELEASED_OPERATION_IDS: Final = {
-    "delete_instance_record": "take_back",
-    "delete_namespace": "lift_namespace",
-    "delete_override": "lift_override",
-    "delete_settings": "lift_settings",
-    "set_namespace": "lay_namespace",
-    "set_override": "lay_override",
-    "set_settings": "lay_settings",
-}
 
 JsonSchema = dict[str, Any]
 
@@ -84,7 +61,7 @@ def add_openapi_route(routes: Sequence[Route]) -> list[Route]:
 def build_openapi_document(routes: Sequence[Route]) -> dict[str, Any]:
     types = [ProblemDetails, *_collect_body_types(routes)]
     generated = msgspec.json.encode(msgspec.json.schema_components(types, ref_template=_SCHEMA_REF)).decode()
-    for name, released in _RELEASED_SCHEMA_NAMES.items():
+    for name, released in RELEASED_SCHEMA_NAMES.items():
         generated = generated.replace(f'"{name}"', f'"{released}"').replace(f'/{name}"', f'/{released}"')
     schemas, components = msgspec.json.decode(generated)
     by_type = dict(zip(map(_make_type_key, types), schemas, strict=True))
@@ -135,7 +112,7 @@ def _describe_operation(route: Route, get_schema: Callable[[Any], JsonSchema]) -
     summary, _, more = inspect.cleandoc(route.handler.__doc__ or "").partition("\n")
     operation_id = route.operation_id or route.handler.__name__
     operation: dict[str, Any] = {
-        "operationId": _RELEASED_OPERATION_IDS.get(operation_id, operation_id),
+        "operationId": RELEASED_OPERATION_IDS.get(operation_id, operation_id),
         "summary": summary.rstrip("."),
         "responses": {
             str(answer.status): _describe_response(answer, get_schema) for answer in route.responses

@@ -49,9 +49,6 @@ class PersistentInstancesApi:
         return [
             read_route("/persistent-instances", "persistent_instances", self.list_persistent_instances,
                        PersistentInstanceList, "The persistent instances.", parameters.NAMESPACE_FILTER),
-            read_route("/definitions", "definitions", self.list_persistent_instances,
-                       PersistentInstanceList, "The same response as `/persistent-instances`.",
-                       parameters.NAMESPACE_FILTER),
             write_route("DELETE", f"{instance}/definition", "delete_instance_record",
                         self.delete_instance_record, None, "The persistent instance was deleted.",
                         "unknown_instance"),
