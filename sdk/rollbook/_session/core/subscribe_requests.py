@@ -147,7 +147,8 @@ class ServiceSubscriptions:
                 and pattern.matches(service)
             ):
                 self.on_vanished(service)
-        if request not in self._outbox.pending.values():
+        # Check the type, because a pattern without wildcards is equal to the key of a service.
+        if not any(isinstance(p, PendingFollow) and p == request for p in self._outbox.pending.values()):
             problem = problem_from_details(frame.problem) if frame.problem is not None else None
             self._outbox.events.append(events.PatternAnswered(pattern, problem))
 

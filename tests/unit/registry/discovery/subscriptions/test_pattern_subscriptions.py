@@ -494,6 +494,16 @@ def test_a_pattern_too_many_is_refused_and_named():
     assert len(wire.subscriber.patterns) == 2
 
 
+def test_a_pattern_is_answered_while_a_subscription_to_the_same_name_is_pending(harness):
+    service = key_of("a1")
+    harness.enter(service, 1)
+    wire = Wire(harness, Pattern(*service))
+    wire.client.subscriptions.follow_service(service)
+    wire.send()
+    wire.settle()
+    assert [e.pattern for e in wire.events if isinstance(e, PatternAnswered)] == [Pattern(*service)]
+
+
 def test_services_beyond_the_limit_are_reported_and_subscribed_ones_continue():
     harness = RegistryHarness(max_subscriptions=2)
     harness.subscriptions.end_initial_sync()
