@@ -2,97 +2,84 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import stat
 import unicodedata
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
-from rollbook_common.configs.archive import (
-    METADATA_FILE,
-    METADATA_FILES,
-    ArchivedConfig,
-    Loss,
-    SourceFile,
-    is_clutter,
-    iter_metadata_file,
-)
+from rollbook_common.configs.archive import ArchivedConfig, Loss, iter_metadata_file
+from rollbook_common.configs.archive_files import SourceFile
+from rollbook_common.configs.archive_layout import METADATA_FILE, METADATA_FILES, is_clutter
 from rollbook_common.configs.archive_metadata import parse_metadata
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
     from pathlib import Path
 
-    from rollbook_common.configs.archive import ArchiveLimits
-
 MAX_WATCHED_FILES: Final = 20_000
 
-_CHUNK_BYTES: Final = 65_536
 _BAD_NAME_ERRORS: Final = frozenset({errno.ENAMETOOLONG, errno.EINVAL, errno.EILSEQ})
 
 
-class DirectorySource:
-    """The files below a directory.
+def iter_directory_files(directory: Path) -> Iterator[SourceFile]:
+    """Yield the files below a directory.
 
     Symbolic links to files are followed, and so are top-level links to directories, which act as groups.
     A mounted ConfigMap consists of both kinds.
     """
-
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        self._paths: list[str] = []
-
-    def iter_files(self, limits: ArchiveLimits, notes: set[str]) -> Iterator[SourceFile]:
-        del limits, notes
-        pending = [""]
-        while pending:
-            folder = pending.pop()
-            try:
-                names = sorted(path.name for path in (self._directory / folder).iterdir())
-            except OSError as error:
-                if not folder:
-                    raise
-                yield SourceFile(folder.removesuffix("/"), 0, -1, f"{error.strerror}")
+    pending = [""]
+    while pending:
+        folder = pending.pop()
+        try:
+            names = sorted(path.name for path in (directory / folder).iterdir())
+        except OSError as error:
+            if not folder:
+                raise
+            yield SourceFile(folder.removesuffix("/"), 0, bytes, f"{error.strerror}")
+            continue
+        is_volume = "..data" in names
+        for name in names:
+            # Kubernetes keeps the targets of a volume's links in directories that start with "..".
+            if is_volume and name.startswith(".."):
                 continue
-            is_volume = "..data" in names
-            for name in names:
-                # Kubernetes keeps the targets of a volume's links in directories that start with "..".
-                if is_volume and name.startswith(".."):
-                    continue
-                file = self._examine(folder + name)
-                if file is not None:
-                    yield file
-                elif not is_clutter(f"{name}/"):
-                    pending.append(f"{folder}{name}/")
+            file = _examine(directory, folder + name)
+            if file is not None:
+                yield file
+            elif not is_clutter(f"{name}/"):
+                pending.append(f"{folder}{name}/")
 
-    def _examine(self, name: str) -> SourceFile | None:
-        """Describe a file. Return ``None`` for a directory that has to be searched."""
-        path, fault, size = self._directory / name, "", 0
-        try:
-            status = path.stat()
-        except OSError as error:
-            fault = "it is a broken symbolic link" if os.path.islink(path) else f"{error.strerror}"  # noqa: PTH114  # never raises
+
+def _examine(directory: Path, name: str) -> SourceFile | None:
+    """Describe a file. Return ``None`` for a directory that has to be searched."""
+    path, fault, size = directory / name, "", 0
+    try:
+        status = path.stat()
+    except OSError as error:
+        fault = "it is a broken symbolic link" if os.path.islink(path) else f"{error.strerror}"  # noqa: PTH114  # never raises
+    else:
+        if stat.S_ISREG(status.st_mode):
+            size = status.st_size
+        elif not stat.S_ISDIR(status.st_mode):
+            fault = "it is not a regular file"
+        elif "/" in name and path.is_symlink():
+            fault = "it is a symbolic link to a directory; the path must have the form GROUP/DATAID"
         else:
-            if stat.S_ISREG(status.st_mode):
-                size = status.st_size
-            elif not stat.S_ISDIR(status.st_mode):
-                fault = "it is not a regular file"
-            elif "/" in name and path.is_symlink():
-                fault = "it is a symbolic link to a directory; the path must have the form GROUP/DATAID"
-            else:
-                return None
-        self._paths.append(name)
-        is_hidden = "/." in f"/{name}"
-        return SourceFile(_decode_name(name), size, len(self._paths) - 1, fault, is_hidden)
+            return None
+    read = partial(_read_file, directory, name)
+    return SourceFile(_decode_name(name), size, read, fault, is_hidden="/." in f"/{name}")
 
-    def read_chunks(self, position: int, name: str) -> Iterator[bytes]:
-        try:
-            with (self._directory / self._paths[position]).open("rb") as file:
-                while chunk := file.read(_CHUNK_BYTES):
-                    yield chunk
-        except OSError as error:
-            raise Problem("bad_value", f"cannot read {name}: {error.strerror}", field="file") from None
+
+def _read_file(directory: Path, name: str) -> bytes:
+    try:
+        return (directory / name).read_bytes()
+    except OSError as error:
+        raise Problem(
+            "bad_value", f"cannot read {_decode_name(name)}: {error.strerror}", field="file"
+        ) from None
 
 
 def _decode_name(name: str) -> str:
@@ -157,10 +144,10 @@ class DirectoryWriter:
             parts = (part.encode() for part in iter_metadata_file(self._configs))
             _replace_file(self._directory / METADATA_FILE, parts)
 
-    def list_other_files(self, limits: ArchiveLimits) -> list[str]:
+    def list_other_files(self) -> list[str]:
         """Return the files that are not part of this export, but that an import would publish."""
         exported = {_compose_name(config.name) for config in self._configs}
-        files = DirectorySource(self._directory).iter_files(limits, set())
+        files = iter_directory_files(self._directory)
         names = (file.name for file in files if not file.is_hidden and not is_clutter(file.name))
         return sorted(name for name in names if _compose_name(name) not in exported)
 
@@ -185,8 +172,10 @@ def list_config_files(directory: Path) -> dict[Path, str]:
 
     Hidden files are skipped, except for export metadata and the configurations that it lists.
     """
-    metadata = directory / METADATA_FILE
-    items = parse_metadata(metadata.read_bytes()) if metadata.is_file() else []
+    metadata, items = directory / METADATA_FILE, []
+    if metadata.is_file():
+        with contextlib.suppress(ValueError):  # The file may be in the middle of an edit.
+            items = parse_metadata(metadata.read_bytes(), MAX_WATCHED_FILES)
     exported = {f"{item.get('group')}/{item.get('dataId')}" for item in items}
     files = {}
     for path in directory.rglob("*"):

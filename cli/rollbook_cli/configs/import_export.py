@@ -30,17 +30,17 @@ from rollbook_cli.configs.content import (
     warn_of_syntax_error,
     write_config,
 )
-from rollbook_cli.configs.directories import DirectorySource, DirectoryWriter
+from rollbook_cli.configs.directories import DirectoryWriter, iter_directory_files
 from rollbook_cli.output.formats import no_headers_option
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.configs.archive import (
     DETAIL_FIELDS,
     ArchivedConfig,
-    ArchiveLimits,
     ArchiveWriter,
     ConfigArchive,
-    ZipSource,
 )
+from rollbook_common.configs.archive_files import ArchiveLimits
+from rollbook_common.configs.zip_reader import iter_zip_files
 from rollbook_common.files.durable_files import AtomicFile
 from rollbook_common.files.text_encoding import convert_to_utf8
 from rollbook_common.program.tables import format_table
@@ -99,7 +99,7 @@ async def export_configs(api: ApiClient, target: Path, groups: str, search: str)
     losses = []
     if isinstance(writer, DirectoryWriter):
         losses = writer.losses
-        if others := writer.list_other_files(ArchiveLimits()):
+        if others := writer.list_other_files():
             _warn(f"{target} contains files that are not part of this export: {', '.join(others)}")
     for name, reason in losses:
         _warn(f"skipping {name}: {reason}")
@@ -184,13 +184,13 @@ async def import_configs(
 
 def _open_archive(source: Path, group: str, stack: contextlib.ExitStack) -> ConfigArchive:
     if source.is_dir():
-        return ConfigArchive(DirectorySource(source), group=group, has_loose_files=True)
+        return ConfigArchive(iter_directory_files(source), group=group, has_loose_files=True)
     file: BinaryIO = stack.enter_context(source.open("rb"))
     if not file.seekable():
         # The directory of a zip file is at its end, so a pipe has to be copied first.
         pipe, file = file, stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115  # closed by the stack
         shutil.copyfileobj(pipe, file)
-    return ConfigArchive(ZipSource(file), group=group)
+    return ConfigArchive(iter_zip_files(file, ArchiveLimits()), group=group)
 
 
 def _read_text(archive: ConfigArchive, config: ArchivedConfig) -> bytes:

@@ -12,47 +12,38 @@ from __future__ import annotations
 
 import io
 import itertools
-import re
-import sys
 import unicodedata
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, NoReturn, Protocol
+import zipfile
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, TypeVar
 
 from rollbook.errors import Problem
 from rollbook.model.configs import CONFIG_TYPES, guess_config_type
 from rollbook.model.identifiers import check_config_group, check_data_id
 from rollbook.model.limits import MAX_CONFIG_BYTES
-from rollbook_common.configs.archive_metadata import (
-    MAX_VALUE_LENGTH,
-    iter_lines,
-    iter_metadata,
-    iter_metadata_text,
+from rollbook_common.configs.archive_files import MAX_PATH_LENGTH, ArchiveLimits, SourceFile
+from rollbook_common.configs.archive_layout import (
+    METADATA_FILE,
+    METADATA_FILES,
+    OLD_METADATA_FILE,
+    find_clutter,
+    find_outer_folder,
+    is_clutter,
 )
-from rollbook_common.configs.zip_reader import ZipReader
-from rollbook_common.configs.zip_writer import ZipWriter
+from rollbook_common.configs.archive_metadata import iter_metadata_text, parse_metadata, parse_old_metadata
+from rollbook_common.configs.zip_reader import DIRECTORY_RECORD_BYTES, END_RECORD, iter_zip_files
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
-METADATA_FILE: Final = ".metadata.yml"
-_OLD_METADATA_FILE: Final = ".meta.yml"
-METADATA_FILES: Final = frozenset({METADATA_FILE, _OLD_METADATA_FILE})
+T = TypeVar("T")
 
-_MAX_METADATA_BYTES: Final = 16 * 1024 * 1024
-_MAX_METADATA_LINES: Final = 400_000
+_BASE_METADATA_BYTES: Final = 16 * 1024 * 1024
+_BASE_METADATA_ITEMS: Final = 20_000
+"""The metadata that any archive can have. More is accepted only in proportion to the number of files."""
+_METADATA_BYTES_PER_FILE: Final = 256 * 1024
+
 _MAX_TAGS: Final = 16
 """More tags than any configuration can have. The rest stay in one string, and publishing rejects them all."""
-
-_ENTRIES_PER_FILE: Final = 4
-"""Folders have entries of their own, and macOS adds a second entry for each file and folder."""
-_INDEX_BYTES_PER_ITEM: Final = 450
-"""The approximate memory needed to track a file or a loss, apart from its strings."""
-
-_CLUTTER: Final = re.compile(
-    r"(?:^|/)(?:(?:__MACOSX|\.git|\.hg|\.svn|\.idea|\.vscode)/"
-    r"|(?:\.DS_Store|Thumbs\.db|desktop\.ini|\.git(?:ignore|attributes|keep)?|\.[^/]+\.sw[op])$)",
-    re.IGNORECASE,
-)
-_MACOS_ATTRIBUTES: Final = re.compile(r"__MACOSX/.*/")
 
 
 class ArchivedConfig(NamedTuple):
@@ -123,78 +114,11 @@ class Loss(NamedTuple):
     reason: str
 
 
-class ArchiveLimits(NamedTuple):
-    """The size of the largest archive that a reader accepts.
-
-    Attributes:
-        files: the maximum number of files, excluding metadata, folders and clutter.
-        unpacked_bytes: the maximum total size of those files.
-        index_bytes: the maximum memory for names and metadata, which are held while the archive is open.
-        advice: what to do with an archive that exceeds a limit.
-        spare_bytes: additional memory for names and metadata. The list of losses cannot use it, because it
-            is copied into a report.
-    """
-
-    files: int = 1_000_000
-    unpacked_bytes: int = sys.maxsize
-    index_bytes: int = sys.maxsize
-    advice: str = "split it into smaller archives"
-    spare_bytes: int = 0
-
-    def make_problem(self, excess: str) -> Problem:
-        return Problem("too_large", f"{excess}; {self.advice}", field="file")
-
-
-class SourceFile(NamedTuple):
-    """A file in a zip file or directory.
-
-    Attributes:
-        position: identifies the file within its source.
-        fault: the reason why the file cannot be imported, if the source already knows one.
-        is_hidden: whether the file is imported only if the metadata lists it.
-    """
-
-    name: str
-    size: int
-    position: int
-    fault: str = ""
-    is_hidden: bool = False
-
-
-class FileSource(Protocol):
-    """The files of an archive."""
-
-    def iter_files(self, limits: ArchiveLimits, notes: set[str]) -> Iterator[SourceFile]:
-        """Yield every file, and add anything else that the user should know to ``notes``."""
-
-    def read_chunks(self, position: int, name: str) -> Iterator[bytes]:
-        """Yield a file's content, or raise a `Problem` that names the file."""
-
-
-class ZipSource(ZipReader):
-    def iter_files(self, limits: ArchiveLimits, notes: set[str]) -> Iterator[SourceFile]:
-        max_entries = _ENTRIES_PER_FILE * (limits.files + len(METADATA_FILES))
-        too_many = limits.make_problem(f"the archive exceeds the limit of {limits.files} files")
-        if self.declared_count > max_entries:
-            raise too_many
-        for count, entry in enumerate(self.iter_entries(), 1):
-            if count > max_entries:
-                raise too_many
-            # Some Windows tools use backslashes in paths.
-            name = entry.name.replace("\\", "/").removeprefix("./")
-            if (entry.size == 0 and name[-1:] in {"/", ""}) or _MACOS_ATTRIBUTES.match(name):
-                continue
-            if entry.guessed_encoding:
-                notes.add(f"file names that are not in UTF-8 were read as {entry.guessed_encoding}")
-            fault = "it is a symbolic link; add the file that it points to instead" if entry.is_link else ""
-            yield SourceFile(name, entry.size, entry.position, fault)
-
-
 class ConfigArchive:
     """An archive of configurations, opened for reading.
 
     Args:
-        source: the content of a zip file, or another source of files.
+        source: the content of a zip file, or the files of an archive.
         group: the group for the files of an archive that has no folders. If it is empty, they are losses.
         has_loose_files: whether top-level files belong to ``group`` even if the archive also has folders.
 
@@ -210,30 +134,31 @@ class ConfigArchive:
 
     def __init__(
         self,
-        source: bytes | FileSource,
+        source: bytes | Iterable[SourceFile],
         *,
         limits: ArchiveLimits = ArchiveLimits(),  # noqa: B008  # immutable
         group: str = "",
         has_loose_files: bool = False,
     ) -> None:
-        self._source = ZipSource(io.BytesIO(source)) if isinstance(source, bytes) else source
         self._limits = limits
-        self._index_bytes = self._loss_bytes = 0
         self.losses: list[Loss] = []
         self.notes: set[str] = set()
 
-        files = self._list_files()
+        listed = self._list_files(
+            iter_zip_files(io.BytesIO(source), limits) if isinstance(source, bytes) else source
+        )
+        folder = find_outer_folder(listed, has_loose_files=has_loose_files)
+        files = self._index_files(listed, folder)
         clutter = find_clutter(files)
         is_flat = not any("/" in name for name in files if name not in clutter)
-        self._group = group if is_flat or has_loose_files else ""
-        metadata, old_metadata = files.pop(METADATA_FILE, None), files.pop(_OLD_METADATA_FILE, None)
+        self._group = group if is_flat or (has_loose_files and not folder) else ""
+        metadata, old_metadata = files.pop(METADATA_FILE, None), files.pop(OLD_METADATA_FILE, None)
         self._file_count = len(files)
         found: _Found = {}
         if metadata is not None:
             self._add_listed_files(found, files, metadata)
         # Also import files that someone added to the archive by hand without updating the metadata.
-        for name in list(files):
-            file = files.pop(name)
+        for name, file in files.items():
             if name not in clutter:
                 self._add_unlisted_file(found, name, file, has_metadata=metadata is not None)
         if old_metadata is not None:
@@ -261,53 +186,35 @@ class ConfigArchive:
                 field="file",
                 accepted=f"at most {MAX_CONFIG_BYTES} bytes",
             )
-        return b"".join(self._source.read_chunks(file.position, file.name))
-
-    def _reserve(self, *texts: str, overhead: int = 0) -> None:
-        """Account for memory that the archive holds until it is closed."""
-        self._index_bytes += overhead + sum(sys.getsizeof(text) for text in texts if text)
-        self._check_memory(self._index_bytes, self._limits.index_bytes + self._limits.spare_bytes)
-
-    def _check_memory(self, used: int, limit: int) -> None:
-        if used > limit:
-            raise self._limits.make_problem(
-                f"the file names and metadata exceed the limit of {limit} bytes of memory"
-            )
+        return file.read()
 
     def _lose(self, name: str, reason: str) -> None:
-        before = self._index_bytes
-        self._reserve(name, reason, overhead=_INDEX_BYTES_PER_ITEM)
-        self._loss_bytes += self._index_bytes - before
-        self._check_memory(self._loss_bytes, self._limits.index_bytes)
         self.losses.append(Loss(name, reason))
 
     # --- files -----------------------------------------------------------------------------------------
 
-    def _list_files(self) -> dict[str, SourceFile]:
-        """Return the files by name, relative to the folder that contains the groups."""
+    def _list_files(self, source: Iterable[SourceFile]) -> list[SourceFile]:
         files, count, size = [], 0, 0
         uncounted = set(METADATA_FILES)
-        for file in self._source.iter_files(self._limits, self.notes):
-            self._reserve(file.name, file.name, overhead=_INDEX_BYTES_PER_ITEM)
+        for file in source:
             files.append(file)
+            if file.note:
+                self.notes.add(file.note)
             if (base_name := file.name.rpartition("/")[2]) in uncounted:
                 uncounted.remove(base_name)
             else:
                 count, size = count + (not is_clutter(file.name)), size + file.size
             if count > self._limits.files:
-                raise self._limits.make_problem(
-                    f"the archive exceeds the limit of {self._limits.files} files"
-                )
-        if size > self._limits.unpacked_bytes:
-            raise self._limits.make_problem(
-                f"the archive expands to {size} bytes, which exceeds the limit of "
-                f"{self._limits.unpacked_bytes} bytes"
-            )
-        folder = _find_outer_folder([file.name for file in files])
+                break
+        self._limits.check(files=count, unpacked_bytes=size)
+        return files
+
+    def _index_files(self, files: Iterable[SourceFile], folder: str) -> dict[str, SourceFile]:
+        """Return the files by name, relative to the folder that contains the groups."""
         by_name: dict[str, SourceFile] = {}
         for file in files:
-            name = file.name.removeprefix(folder)
-            if folder and "/" not in file.name and not is_clutter(name):
+            name, parent = file.name.removeprefix(folder), file.name[: file.name.rfind("/") + 1]
+            if parent != folder and folder.startswith(parent) and not is_clutter(name):
                 self._lose(name, f"it is outside the folder {folder}, which contains the export")
             else:
                 by_name[name] = self._merge(by_name[name], file) if name in by_name else file
@@ -348,7 +255,7 @@ class ConfigArchive:
         elif file.is_hidden:
             self._lose(file.name, f"hidden files are imported only if {METADATA_FILE} lists them")
         elif len(parts) == 1:
-            self._lose(file.name, "it is not in a folder; move it to a folder that is named after its group")
+            self._lose(file.name, "it is not in a group; move it to a folder that is named after its group")
         elif len(parts) > 2:  # noqa: PLR2004  # a group and a data ID
             self._lose(file.name, "it is in a nested folder; the path must have the form GROUP/DATAID")
         else:
@@ -359,42 +266,34 @@ class ConfigArchive:
 
     # --- metadata --------------------------------------------------------------------------------------
 
-    def _read_lines(self, file: SourceFile) -> Iterator[str]:
-        reject = _make_rejection(file.name)
+    def _parse_metadata(self, file: SourceFile, parse: Callable[[bytes, int], T]) -> T:
         if file.fault:
-            reject(file.fault)
-        # The allowance grows with the number of files, so a small archive can never take long to parse.
-        allowance = max(_MAX_METADATA_BYTES, self._file_count * MAX_VALUE_LENGTH)
-        max_bytes = min(allowance, max(_MAX_METADATA_BYTES, self._limits.index_bytes))
-        max_lines = _MAX_METADATA_LINES * max_bytes // _MAX_METADATA_BYTES
-        limits = self._limits
-        if max_bytes == allowance:
-            limits = limits._replace(advice="shorten it, or remove it to import without metadata")
-        if file.size > max_bytes:
-            raise limits.make_problem(
-                f"{file.name} is {file.size} bytes, which exceeds the limit of {max_bytes} bytes"
-            )
-        chunks = self._source.read_chunks(file.position, file.name)
-        for number, line in enumerate(iter_lines(chunks, reject), 1):
-            if number > max_lines:
-                raise limits.make_problem(f"{file.name} exceeds the limit of {max_lines} lines")
-            yield line
+            raise _make_metadata_problem(file, file.fault)
+        self._limits.check(metadata_bytes=file.size)
+        ArchiveLimits(
+            metadata_bytes=max(_BASE_METADATA_BYTES, self._file_count * _METADATA_BYTES_PER_FILE),
+            advice="shorten it, or remove it to import without metadata",
+        ).check(metadata_bytes=file.size)
+        try:
+            return parse(file.read(), max(_BASE_METADATA_ITEMS, self._file_count))
+        except ValueError as error:
+            raise _make_metadata_problem(file, str(error)) from None
 
     def _add_listed_files(self, found: _Found, files: dict[str, SourceFile], metadata: SourceFile) -> None:
         """Move the files that the metadata lists from ``files`` to ``found``."""
         # macOS decomposes accented letters in file names, so the spelling in the metadata takes precedence.
-        spellings = {unicodedata.normalize("NFC", name): name for name in files if not name.isascii()}
-        reject = _make_rejection(metadata.name)
-        for number, item in enumerate(iter_metadata(self._read_lines(metadata), reject), 1):
+        spellings = {_normalize(name): name for name in files if not name.isascii()}
+        for number, item in enumerate(self._parse_metadata(metadata, parse_metadata), 1):
             if not (item.get("group") and item.get("dataId")):
-                reject(f"item {number} must have both a group and a dataId")
+                raise _make_metadata_problem(metadata, f"item {number} must have both a group and a dataId")
             config = self._parse_item(item)
             names = [config.name, config.data_id]
-            names += [spellings.get(unicodedata.normalize("NFC", name), name) for name in names]
+            names += [spellings.get(_normalize(name), name) for name in names]
             listed = found.get((config.group, config.data_id))
             if listed is not None:
                 if listed[0] != config:
-                    reject(f"it lists {config.name} more than once, with different values")
+                    reason = f"it lists {config.name} more than once, with different values"
+                    raise _make_metadata_problem(metadata, reason)
             elif name := next((name for name in names if name in files), None):
                 self._add(found, config, files.pop(name))
             else:
@@ -403,35 +302,22 @@ class ConfigArchive:
     def _parse_item(self, item: dict[str, str]) -> ArchivedConfig:
         known: dict[str, Any] = {field: item.pop(key, "") for field, key in _METADATA_NAMES.items()}
         name = f"{known['group']}/{known['data_id']}"
-        for key, value in item.items():
-            if value:
-                self._lose(name, f"{METADATA_FILE} has the unknown key {key}, whose value is not imported")
+        if unknown := ", ".join(key for key, value in item.items() if value):
+            self._lose(name, f"{METADATA_FILE} has the unknown key {unknown}, whose value is not imported")
         type_, tags = known.pop("type").strip().lower(), known.pop("tags").split(",", _MAX_TAGS)
         type_ = {"yml": "yaml", "htm": "html"}.get(type_, type_)
         is_known = type_ in CONFIG_TYPES
         if type_ and not is_known:
             self._lose(name, f"its type {type_[:32]!r} is not imported; use one of {', '.join(CONFIG_TYPES)}")
-        config = ArchivedConfig(
+        return ArchivedConfig(
             **known,
-            type=sys.intern(type_) if is_known else guess_config_type(known["data_id"]),
+            type=type_ if is_known else guess_config_type(known["data_id"]),
             tags=tuple(tag.strip() for tag in tags if tag.strip()),
             is_type_inferred=not is_known,
         )
-        self._reserve(*config.tags, *(known.get(field, "") for field in DETAIL_FIELDS))
-        return config
 
     def _add_old_metadata(self, found: _Found, metadata: SourceFile) -> None:
-        apps: dict[str, str] = {}
-        reject = _make_rejection(metadata.name)
-        for number, line in enumerate(self._read_lines(metadata), 1):
-            key, equals, app = (part.strip() for part in line.partition("="))
-            if (not key and not equals) or key.startswith("#"):
-                continue
-            if not (equals and key.endswith(".app")):
-                reject(f"line {number} does not have the form GROUP.DATAID.app=NAME")
-            self._reserve(key, app, overhead=100)
-            if apps.setdefault(key, app) != app:
-                reject(f"line {number} repeats a key with a different value")
+        apps = self._parse_metadata(metadata, parse_old_metadata)
         unused = dict.fromkeys(apps)
         for name, (config, file) in found.items():
             key = _format_old_key(config)
@@ -439,128 +325,108 @@ class ConfigArchive:
                 found[name] = config._replace(app=apps[key]), file
                 unused.pop(key, None)
         for key in unused:
-            self._lose(key, f"this application name in {_OLD_METADATA_FILE} matches no imported file")
+            self._lose(key, f"this application name in {OLD_METADATA_FILE} matches no imported file")
 
 
 _Found = dict[tuple[str, str], tuple[ArchivedConfig, SourceFile]]
 
 
-def _make_rejection(name: str) -> Callable[[str], NoReturn]:
+def _make_metadata_problem(file: SourceFile, reason: str) -> Problem:
     # Importing without the metadata is not an option, because encrypted content is useless without its key.
-    def reject(reason: str) -> NoReturn:
-        raise Problem(
-            "bad_value",
-            f"cannot read {name}: {reason}. Correct the file, or remove it to import without metadata",
-            field="file",
-        )
+    detail = f"cannot read {file.name}: {reason}. Correct the file, or remove it to import without metadata"
+    return Problem("bad_value", detail, field="file")
 
-    return reject
+
+def _normalize(name: str) -> str:
+    # Normalizing a run of combining marks takes quadratic time.
+    return unicodedata.normalize("NFC", name) if len(name) <= MAX_PATH_LENGTH else name
 
 
 def _compose(name: str) -> str:
     """Restore a name that macOS has decomposed. Other names are kept, because NFC also replaces letters."""
     is_decomposed = unicodedata.is_normalized("NFD", name) or any(map(unicodedata.combining, name))
-    return unicodedata.normalize("NFC", name) if is_decomposed else name
-
-
-def is_clutter(name: str) -> bool:
-    """Return whether a file was created by an operating system, an editor, or a version control system."""
-    return _CLUTTER.search(name) is not None
-
-
-def find_clutter(names: Collection[str]) -> set[str]:
-    """Return the names that an import ignores unless the metadata lists them."""
-    groups = {name.partition("/")[0] for name in names}
-
-    def holds_attributes(name: str) -> bool:
-        # macOS stores the attributes of the file or folder NAME in ._NAME.
-        folder, slash, file = name.rpartition("/")
-        original = folder + slash + file[2:]
-        return file.startswith("._") and (original in names or original in groups)
-
-    return {name for name in names if is_clutter(name) or holds_attributes(name)}
-
-
-def _find_outer_folder(names: list[str]) -> str:
-    """Return the top-level directory that results from extracting an export and zipping it again, if any."""
-    names = [name for name in names if not is_clutter(name)]
-    metadata = [name for name in names if name.rpartition("/")[2] in METADATA_FILES]
-    if metadata:
-        # A deeper file with the same name is a configuration.
-        folder, slash, _ = min(metadata, key=lambda name: name.count("/")).rpartition("/")
-        return folder + slash
-    first = {name.partition("/")[0] for name in names}
-    is_nested = all(name.count("/") >= 2 for name in names)  # noqa: PLR2004  # directory/group/file
-    return f"{first.pop()}/" if is_nested and len(first) == 1 else ""
+    return _normalize(name) if is_decomposed else name
 
 
 # --- writing ---------------------------------------------------------------------------------------------
 
 
 class ArchiveWriter:
-    """Writes configurations to a zip file, one at a time. Use it as a context manager."""
+    """Writes configurations to a zip file, one at a time. Use it as a context manager.
+
+    ``output`` does not have to be seekable. The same input always produces the same bytes.
+    """
 
     def __init__(self, output: BinaryIO, *, old_format: bool = False) -> None:
-        self._output = output
-        self._zip = ZipWriter()
+        self._zip = zipfile.ZipFile(output, "w")
         self._old_format = old_format
         self._configs: list[ArchivedConfig] = []
+        self._has_metadata = False
 
     def __enter__(self) -> ArchiveWriter:  # noqa: PYI034
         return self
 
     def add(self, config: ArchivedConfig, content: bytes) -> None:
-        self._output.writelines(self._zip.encode_file(config.name, [content]))
+        self._zip.writestr(_make_entry(config.name), content)
         self._configs.append(config)
 
+    def write_metadata(self) -> Iterator[None]:
+        """Write the metadata file in small steps. Otherwise, closing the writer does so in one step."""
+        self._has_metadata = True
+        if self._old_format:
+            name = OLD_METADATA_FILE
+            parts = (f"{_format_old_key(config)}={config.app}\r\n" for config in self._configs if config.app)
+        else:
+            name, parts = METADATA_FILE, iter_metadata_file(self._configs)
+        if first := next(parts, ""):
+            with self._zip.open(_make_entry(name), "w") as file:
+                for part in itertools.chain([first], parts):
+                    file.write(part.encode())
+                    yield
+
+    def measure_end(self) -> int:
+        """Return the number of bytes that closing the writer appends, apart from metadata and the comment."""
+        return sum(map(_measure_directory_record, self._zip.namelist())) + END_RECORD.size
+
+    def set_comment(self, comment: str) -> None:
+        """Set a comment, which tools such as ``unzip`` display."""
+        self._zip.comment = comment.encode()
+
     def __exit__(self, error_type: object, *_: object) -> None:
-        if error_type is None:
-            self._output.writelines(encode_archive_end(self._zip, self._configs, old_format=self._old_format))
+        with self._zip:
+            if error_type is not None:
+                self._zip.infolist().clear()  # An incomplete archive must not get a usable directory.
+            elif not self._has_metadata:
+                list(self.write_metadata())
 
 
-def encode_archive_end(
-    writer: ZipWriter, configs: Iterable[ArchivedConfig], *, old_format: bool, comment: str = ""
-) -> Iterator[bytes]:
-    """Yield what follows the content of the configurations: the metadata file and the central directory."""
-    name, parts = _encode_metadata(configs, old_format=old_format)
-    if first := next(parts, None):
-        yield from writer.encode_file(name, itertools.chain([first], parts))
-    yield from writer.encode_directory(comment)
+def _make_entry(name: str) -> zipfile.ZipInfo:
+    entry = zipfile.ZipInfo(name)
+    # Nacos reads archives with Java's ZipInputStream, which rejects streamed entries that are not deflated.
+    entry.compress_type = zipfile.ZIP_DEFLATED
+    entry.create_system, entry.external_attr = 3, 0o100644 << 16  # a regular Unix file
+    return entry
 
 
-def _encode_metadata(configs: Iterable[ArchivedConfig], *, old_format: bool) -> tuple[str, Iterator[bytes]]:
-    """Return the name and content of the metadata file. In the legacy format, the content can be empty."""
-    if old_format:
-        lines = (f"{_format_old_key(config)}={config.app}\r\n" for config in configs if config.app)
-        return _OLD_METADATA_FILE, map(str.encode, lines)
-    return METADATA_FILE, map(str.encode, iter_metadata_file(configs))
+def _measure_directory_record(name: str) -> int:
+    return DIRECTORY_RECORD_BYTES + len(name.encode())
 
 
-class PlannedArchive:
-    """A `FileSource` that describes an archive before it is written, so that limits can be checked.
+def check_planned_archive(
+    configs: Iterable[tuple[ArchivedConfig, int]], limits: ArchiveLimits, *, old_format: bool
+) -> int:
+    """Raise the `Problem` that an import would raise for configurations with the given content sizes.
 
-    Args:
-        iter_configs: yields each configuration with the size of its content.
+    Return the size that the zip file would have without compression. The size of the metadata is estimated.
     """
-
-    def __init__(
-        self, iter_configs: Callable[[], Iterator[tuple[ArchivedConfig, int]]], *, old_format: bool
-    ) -> None:
-        self._iter_configs = iter_configs
-        self._old_format = old_format
-
-    def iter_files(self, limits: ArchiveLimits, notes: set[str]) -> Iterator[SourceFile]:  # noqa: ARG002
-        for config, size in self._iter_configs():
-            yield SourceFile(config.name, size, position=0)
-        name, parts = self._encode_metadata()
-        yield SourceFile(name, sum(map(len, parts)), position=0)
-
-    def read_chunks(self, position: int, name: str) -> Iterator[bytes]:  # noqa: ARG002
-        """Yield the metadata, which is the only file that is read when an archive is opened."""
-        return self._encode_metadata()[1]
-
-    def _encode_metadata(self) -> tuple[str, Iterator[bytes]]:
-        return _encode_metadata((config for config, _ in self._iter_configs()), old_format=self._old_format)
+    files = unpacked = metadata = 0
+    directory = _measure_directory_record(METADATA_FILE)
+    for config, size in configs:
+        files, unpacked = files + 1, unpacked + size
+        directory += _measure_directory_record(config.name)
+        metadata += 0 if old_format else len(repr(_describe_config(config)).encode())
+    limits.check(files=files, unpacked_bytes=unpacked, directory_bytes=directory, metadata_bytes=metadata)
+    return unpacked + metadata + 2 * directory  # Each file also has a header of its own.
 
 
 def write_config_archive(

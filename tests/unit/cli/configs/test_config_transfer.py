@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import pathlib
+import shutil
 import tracemalloc
 import unicodedata
 
@@ -92,6 +93,15 @@ async def test_skipped_files_fail_the_import_even_if_nothing_else_has_changed(re
         assert (status, list(stored(registry))) == (1, ["G/a"])
         assert "skipping G/deep/b: it is in a nested folder" in errors
         assert "\x1b" not in errors
+
+
+@pytest.mark.parametrize("source", ["all.zip", "all"])
+@pytest.mark.parametrize("readme", ["export/README.md", "README.md"])
+async def test_a_readme_beside_the_exported_folders_is_skipped(registry, run, tmp_path, source, readme):
+    (tmp_path / "all.zip").write_bytes(make_zip({readme: "# Export", "export/G/a.yaml": "a: 1"}))
+    shutil.unpack_archive(tmp_path / "all.zip", tmp_path / "all")
+    status, errors = await run("import", tmp_path / source, "--yes")
+    assert (status, list(stored(registry)), f"skipping {readme}: " in errors) == (1, ["G/a.yaml"], True)
 
 
 async def test_every_file_in_a_directory_is_imported_or_named(registry, run, tmp_path):

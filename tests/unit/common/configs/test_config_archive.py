@@ -17,12 +17,8 @@ from tests.support.configs.zip_files import make_zip
 from rollbook.errors import Problem
 from rollbook.model.configs import CONFIG_TYPES
 from rollbook.model.limits import MAX_CONFIG_BYTES
-from rollbook_common.configs.archive import (
-    ArchivedConfig,
-    ArchiveLimits,
-    ConfigArchive,
-    write_config_archive,
-)
+from rollbook_common.configs.archive import ArchivedConfig, ArchiveWriter, ConfigArchive, write_config_archive
+from rollbook_common.configs.archive_files import ArchiveLimits
 
 NAMES = st.text("abcXYZ019_.:-é订", min_size=1, max_size=12).filter(lambda name: name not in {".", ".."})
 CONFIGS = st.builds(
@@ -100,8 +96,6 @@ def test_files_that_were_unpacked_and_packed_again_by_another_system(folder, has
     files |= {".metadata.yml": METADATA} if has_metadata else {}
     packed = {folder + unicodedata.normalize("NFD", name): text for name, text in files.items()}
     packed |= {f"__MACOSX/{folder}G/._a.conf": "x", f"{folder}G/": "", f"{folder}Thumbs.db": ""}
-    if folder == "a/b/" and not has_metadata:
-        return  # nothing says which folder is a group
     archive = ConfigArchive(zip_of(packed))
     assert {config.data_id: archive.read_content(config) for config in archive.configs} == {
         "a.conf": b"a=1",
@@ -109,6 +103,51 @@ def test_files_that_were_unpacked_and_packed_again_by_another_system(folder, has
         "Ünicode": b"",
     }
     assert [loss.name for loss in archive.losses] == (["G/gone"] if has_metadata else [])
+
+
+@pytest.mark.parametrize(
+    ("folder", "others"),
+    [
+        ("export/", ["export/README.md"]),
+        ("export/", ["README.md"]),
+        ("export/", ["README.md", "export/manifest.json"]),
+        ("export/export/", ["export/README.md", "export/export/README.md"]),
+        ("nacos_config_export_20261220083129/", ["nacos_config_export_20261220083129/list.txt"]),
+        ("shop/", ["shop/readme.txt", "shop/LICENSE", "shop/import.sh", "shop/使用说明.txt"]),
+        ("shop/prod/", ["shop/README"]),
+    ],
+)
+def test_files_beside_the_group_folders_are_skipped(folder, others):
+    files = dict.fromkeys([*others, f"{folder}G/a.yaml", f"{folder}H/README.md"], "1")
+    archive = ConfigArchive(make_zip(files), group="DEFAULT_GROUP")
+    assert [config.name for config in archive.configs] == ["G/a.yaml", "H/README.md"]
+    assert sorted(loss.name for loss in archive.losses) == sorted(others)
+
+
+@pytest.mark.parametrize(
+    ("names", "imported"),
+    [
+        (["shop/app.yaml", "shop/DEFAULT_GROUP/a"], ["DEFAULT_GROUP/a"]),
+        (["shop/app.yaml", "shop/old/a", "shop/old/b"], ["shop/app.yaml"]),
+        (["shop/app.yaml", "shop/README.md", "shop/old/a"], ["shop/app.yaml", "shop/README.md"]),
+        (["SHOP_GROUP/README.md", "SHOP_GROUP/old/a"], ["SHOP_GROUP/README.md"]),
+        (["export/README.md"], ["export/README.md"]),
+        (["export/G/a", "export/G/old/a"], ["G/a"]),
+        (["export/G/old/a"], []),
+    ],
+)
+def test_a_group_with_a_subfolder_is_distinguished_from_a_folder_of_groups(names, imported):
+    archive = ConfigArchive(make_zip(dict.fromkeys(names, "1")))
+    assert [config.name for config in archive.configs] == imported
+    assert len(archive.losses) == len(names) - len(imported)
+
+
+def test_an_archive_whose_writer_failed_lists_no_files():
+    output = io.BytesIO()
+    with pytest.raises(KeyError), ArchiveWriter(output) as writer:  # noqa: PT012
+        writer.add(ArchivedConfig("G", "a"), b"1")
+        raise KeyError
+    assert zipfile.ZipFile(output).namelist() == []
 
 
 def test_a_small_file_may_have_the_record_of_large_ones():
@@ -244,14 +283,22 @@ ITEM = "metadata:\n- dataId: a\n  group: G\n"
     ("name", "content", "cause"),
     [
         (".metadata.yml", "<html>", "line 1 is not"),
-        (".metadata.yml", "metadata:\n- {dataId: a, group: G}", "line 2 is not"),
+        (".metadata.yml", "metadata:\n- a", "line 2 is not"),
+        (".metadata.yml", "metadata:\n- " + "[" * 100_000, "line 2 is not"),
+        (".metadata.yml", "configs:\n- dataId: a", "line 1 is not"),
+        (".metadata.yml", ITEM + "  desc: &x a\n  use: *x", "line 5 contains an alias"),
+        (".metadata.yml", ITEM + "  desc: !!binary /w==", "line 4 has a value for desc that is not Base64"),
         (".metadata.yml", "metadata:\n- dataId: a", "item 1 must have both"),
         (".metadata.yml", ITEM + "  group: H", "line 4 repeats the key group"),
-        (".metadata.yml", ITEM + "  desc: 'open", "desc at line 4"),
-        (".metadata.yml", ITEM + '  desc: "\\ud83d"', "desc at line 4"),
-        (".metadata.yml", ITEM + "   desc: misaligned", "group at line 3"),
-        (".metadata.yml", ITEM + "  configTags: [a, b]", "configTags at line 4"),
-        (".metadata.yml", ITEM + "  configTags:\n    - a", "configTags at line 4"),
+        (".metadata.yml", ITEM + "  desc: 'open", "line 4, column 9: invalid YAML"),
+        (".metadata.yml", ITEM + '  desc: "\\ud83d"', "line 4, column 12: invalid YAML"),
+        (".metadata.yml", ITEM + "   desc: misaligned", "line 4, column 8: invalid YAML"),
+        (
+            ".metadata.yml",
+            ITEM + "  configTags: [a, b]",
+            "line 4 has a value for configTags that is not a string",
+        ),
+        (".metadata.yml", ITEM + "  configTags:\n    - a", "line 5 has a value for configTags that is not"),
         (".metadata.yml", (ITEM + "  desc: 订单\n").encode("gbk"), "not valid UTF-8"),
         (".metadata.yml", ITEM + "- dataId: a\n  group: G\n  desc: x", "more than once"),
         (".meta.yml", "G.a=shop", "line 1 does not have the form"),
@@ -271,21 +318,47 @@ def test_strings_are_read_as_snakeyaml_writes_them(value, expected):
 
 
 @pytest.mark.parametrize(
-    ("name", "start", "line"),
+    ("name", "start", "line", "cause"),
     [
-        (".metadata.yml", "", "- a:\n"),
-        (".metadata.yml", "", "\n"),
-        (".metadata.yml", "", "x"),
-        (".metadata.yml", ITEM, "    b\n"),
-        (".meta.yml", "", "\n"),
+        (".metadata.yml", "", "- a:\n", "exceeds the limit of about 100 items"),
+        (".metadata.yml", "", "---\n", "exceeds the limit of about 100 items"),
+        (".metadata.yml", "", "x", "line 1 is not"),
+        (".metadata.yml", ITEM, "    b\n", "exceeds the limit of 262144 characters"),
+        (".meta.yml", "", "\n", "exceeds the limit of 200 lines"),
     ],
 )
-def test_metadata_with_millions_of_lines_is_rejected_in_little_memory(monkeypatch, name, start, line):
-    monkeypatch.setattr("rollbook_common.configs.archive._MAX_METADATA_LINES", 50_000)  # tracing is slow
-    data = make_zip({"G/a": "1", name: start + line * (15_000_000 // len(line))})
+def test_metadata_with_millions_of_lines_is_rejected_in_proportional_memory(
+    monkeypatch, name, start, line, cause
+):
+    monkeypatch.setattr("rollbook_common.configs.archive._BASE_METADATA_ITEMS", 100)  # tracing is slow
+    data = make_zip({"G/a": "1", name: start + line * (6_000_000 // len(line))})
     tracemalloc.start()
     try:
-        refused(data)
-        assert tracemalloc.get_traced_memory()[1] < 8_000_000
+        assert cause in refused(data).detail
+        assert tracemalloc.get_traced_memory()[1] < 8 * 6_000_000
     finally:
         tracemalloc.stop()
+
+
+def test_oversized_metadata_is_rejected_without_being_decompressed():
+    data = make_zip({"G/a": "1", ".metadata.yml": "\n" * 17_000_000})
+    tracemalloc.start()
+    try:
+        assert "exceeds the limit of 16777216 bytes; shorten it" in refused(data).detail
+        assert tracemalloc.get_traced_memory()[1] < 1_000_000
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.thorough
+def test_an_export_of_20_000_configurations_is_opened_in_moderate_memory():
+    details = {"description": "订单服务", "tags": ("a", "b"), "app": "shop", "use": "u", "schema": "{\n}"}
+    configs = [ArchivedConfig("G", f"{number}.10", "yaml", **details) for number in range(20_000)]
+    data = write_config_archive((config, b"a: 1") for config in configs)
+    tracemalloc.start()
+    try:
+        archive = ConfigArchive(data, limits=ArchiveLimits(files=20_000))
+        assert tracemalloc.get_traced_memory()[1] < 80_000_000
+    finally:
+        tracemalloc.stop()
+    assert archive.configs == configs

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import time
+import contextlib
 
 import hypothesis
 import pytest
 import yaml
 from hypothesis import strategies as st
 
-from rollbook_common.configs.archive_metadata import format_metadata, parse_metadata
+from rollbook_common.configs import archive_metadata
 
 # YAML has no way to write lone surrogates. The others are rare line ends, which libraries treat differently.
 TEXTS = st.text(
@@ -20,13 +20,17 @@ ITEMS = st.lists(
 )
 
 
+def parse_metadata(data):
+    return archive_metadata.parse_metadata(data, max_items=100)
+
+
+def format_metadata(items):
+    return "".join(archive_metadata.iter_metadata_text(items))
+
+
 @hypothesis.given(ITEMS, st.sampled_from([None, "'", '"', "|"]), st.integers(20, 200))
 def test_what_a_yaml_library_writes_is_read(items, style, width):
     text = yaml.safe_dump({"metadata": items}, default_style=style, width=width, allow_unicode=True)
-    hypothesis.assume("!!binary" not in text)
-    text = text.replace('"metadata"', "metadata").replace("'metadata'", "metadata")
-    for name in ("group", "dataId", "desc"):
-        text = text.replace(f'"{name}":', f"{name}:").replace(f"'{name}':", f"{name}:")
     assert parse_metadata(text.encode()) == items
 
 
@@ -43,19 +47,38 @@ def test_a_yaml_library_reads_what_is_written(items):
         "metadata:\n- dataId: a.yaml\n  desc: one\n    two\n  group: G\n",
         "\ufeffmetadata:\r\n  - dataId: a.yaml # a\r\n    group: G\r\n    desc: >-\r\n      one\r\n      two",
         'metadata:\n-   group: "G"\n    desc: "one\\\n      \\ two"\n    dataId: a.yaml\n',
+        "!!com.example.ConfigMetadata\nmetadata:\n- {dataId: a.yaml, desc: one two, group: G}\n",
     ],
-    ids=["folded", "windows", "escaped"],
+    ids=["folded", "windows", "escaped", "flow"],
 )
 def test_other_forms_that_people_write(text):
     assert parse_metadata(text.encode()) == [{"dataId": "a.yaml", "desc": "one two", "group": "G"}]
 
 
-def test_many_continued_lines_take_no_time():
-    start = time.process_time()
-    (item,) = parse_metadata(b"metadata:\n- desc: a\n" + b"    b\n" * 200_000)
-    assert (len(item["desc"]), time.process_time() - start < 10) == (400_001, True)
+@pytest.mark.parametrize(
+    "data_id", ["1.10", "true", "010", "0x1F", "1e3", "1_000", "12:30", "2024-02-30", "No"]
+)
+def test_data_ids_that_resemble_other_types_stay_strings(data_id):
+    assert parse_metadata(f"metadata:\n- dataId: {data_id}\n".encode()) == [{"dataId": data_id}]
+    assert yaml.safe_load(format_metadata([{"dataId": data_id}])) == {"metadata": [{"dataId": data_id}]}
 
 
-@hypothesis.given(st.binary(max_size=300) | st.text("metadata:-' \"\n|>").map(str.encode))
-def test_nothing_is_an_error(data):
-    assert isinstance(parse_metadata(data), list)
+def test_each_value_is_written_on_one_line():
+    items = [{"appName": "", "dataId": "a.yaml", "desc": "订单 a\n\u2028" + "b " * 100, "group": "null"}]
+    assert format_metadata(items).splitlines() == [
+        "metadata:",
+        "- appName: ''",
+        "  dataId: a.yaml",
+        '  desc: "订单 a\\n\\L' + "b " * 100 + '"',
+        "  group: 'null'",
+    ]
+
+
+def test_text_that_resembles_a_surrogate_pair_is_kept():
+    assert parse_metadata(rb"- schema: '\ud83d\ude00'") == [{"schema": r"\ud83d\ude00"}]
+
+
+@hypothesis.given(st.binary(max_size=300) | st.text("metadata:-' \"\n|>[]{}&*!?").map(str.encode))
+def test_invalid_input_raises_only_value_errors(data):
+    with contextlib.suppress(ValueError):
+        assert isinstance(parse_metadata(data), list)

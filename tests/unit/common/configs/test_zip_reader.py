@@ -12,13 +12,25 @@ import pytest
 from tests.support.configs.zip_files import make_entry, make_zip
 
 from rollbook.errors import Problem
-from rollbook_common.configs.archive import ArchiveLimits, ConfigArchive
-from rollbook_common.configs.zip_reader import ZipReader
+from rollbook_common.configs.archive import ConfigArchive
+from rollbook_common.configs.archive_files import ArchiveLimits
+from rollbook_common.configs.zip_reader import iter_zip_files
+
+RECORD, END = b"PK\1\2", b"PK\5\6"
 
 
-def read_all(data):
-    reader = ZipReader(io.BytesIO(data))
-    return {e.name: b"".join(reader.read_chunks(e.position, e.name)) for e in reader.iter_entries()}
+def read_all(data, **limits):
+    return {file.name: file.read() for file in iter_zip_files(io.BytesIO(data), ArchiveLimits(**limits))}
+
+
+def split_zip(data):
+    """Return the entries and the central directory of a zip file."""
+    return data[: data.find(RECORD)], data[data.find(RECORD) : data.rfind(END)]
+
+
+def join_zip(entries, directory, count):
+    end = struct.pack("<4s4H2LH", END, 0, 0, count, count, len(directory), len(entries), 0)
+    return entries + directory + end
 
 
 @pytest.mark.parametrize(
@@ -64,10 +76,8 @@ def test_a_damaged_directory_does_not_hide_entries():
 
 
 def test_a_directory_that_understates_its_entries_is_rejected_early():
-    data = make_zip({"a": ""})
-    start, end = data.find(b"PK\1\2"), data.find(b"PK\5\6")
-    directory = data[start:end] * 200_000
-    data = data[:start] + directory + struct.pack("<4s4H2LH", b"PK\5\6", 0, 0, 1, 1, len(directory), start, 0)
+    entries, directory = split_zip(make_zip({"a": ""}))
+    data = join_zip(entries, directory * 15_000, count=1)
     tracemalloc.start()
     try:
         with pytest.raises(Problem, match="limit of 100 files"):
@@ -75,3 +85,68 @@ def test_a_directory_that_understates_its_entries_is_rejected_early():
         assert tracemalloc.get_traced_memory()[1] < 1_000_000
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.parametrize("is_zip64", [False, True])
+def test_a_large_directory_is_rejected_before_zipfile_loads_it(monkeypatch, is_zip64):
+    if is_zip64:
+        monkeypatch.setattr(zipfile, "ZIP_FILECOUNT_LIMIT", 1)
+    data = make_zip({f"G/{number:0100}": "" for number in range(10)})
+    if is_zip64:
+        data = data[:-10] + struct.pack("<L", 50) + data[-6:]  # The Zip64 record overrides this size.
+    assert len(read_all(data, directory_bytes=1480)) == 10
+    monkeypatch.setattr(zipfile, "ZipFile", None)
+    with pytest.raises(Problem, match=r"list of names \(1480 bytes\) exceeds the limit of 1479 bytes"):
+        read_all(data, directory_bytes=1479)
+
+
+def test_a_second_zip64_record_cannot_hide_the_size_of_the_directory(monkeypatch):
+    monkeypatch.setattr(zipfile, "ZIP_FILECOUNT_LIMIT", 0)
+    data = make_zip({"G/a": "1"})
+    decoy = struct.pack("<4sQ2H2L4Q", b"PK\6\6", 44, 45, 45, 0, 0, 0, 0, 0, 0)
+    with pytest.raises(Problem, match="central directory is corrupt"):
+        read_all(data[:-42] + decoy + data[-42:])
+
+
+def test_entries_cannot_share_their_data():
+    entries, directory = split_zip(make_zip({"G/a": bytes(100_000)}))
+    with pytest.raises(Problem, match="G/a is corrupt"):
+        read_all(join_zip(entries, directory * 2, count=2))
+
+
+def test_an_entry_cannot_contain_another_entry():
+    inner, inner_record = split_zip(make_zip({"G/b": bytes(100_000)}))
+    entries, record = split_zip(make_zip({"G/a": inner}, zipfile.ZIP_STORED))
+    inner_record = inner_record[:42] + struct.pack("<L", entries.find(inner)) + inner_record[46:]
+    with pytest.raises(Problem, match="G/a is corrupt"):
+        read_all(join_zip(entries, record + inner_record, count=2))
+
+
+def test_a_damaged_entry_does_not_affect_the_others():
+    data = make_zip({"G/a": "first", "G/b": "second"}, zipfile.ZIP_STORED).replace(b"first", b"First")
+    first, second = iter_zip_files(io.BytesIO(data), ArchiveLimits())
+    with pytest.raises(Problem, match="G/a is corrupt"):
+        first.read()
+    assert second.read() == b"second"
+
+
+ONE_FILE = make_zip({"G/订": "1"})
+
+
+@pytest.mark.parametrize(
+    ("data", "cause"),
+    [
+        (b"", "truncated or not a zip file"),
+        (b"<html>Sign in</html>" * 10, "truncated or not a zip file"),
+        (ONE_FILE[:-1], "truncated or not a zip file"),
+        (ONE_FILE[50:], "central directory is corrupt"),
+        (ONE_FILE.replace("订".encode(), b"\xb6\xa9a"), "marked as UTF-8 but has another encoding"),
+        (ONE_FILE.replace(RECORD + b"\x14\3\x14", RECORD + b"\x14\3\x63"), "version 9.9 is not supported"),
+        (make_zip({"G/" + "a" * 5000: "1"}), "longer than 4096 bytes"),
+    ],
+    ids=["empty", "html", "no end", "no start", "false flag", "version", "long name"],
+)
+def test_the_error_for_an_unreadable_zip_file_names_the_cause(data, cause):
+    with pytest.raises(Problem, match=cause) as error:
+        read_all(data)
+    assert (error.value.code, error.value.field) == ("bad_value", "file")

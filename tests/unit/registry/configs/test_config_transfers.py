@@ -31,6 +31,7 @@ EXPORTS = (
     "/nacos/v3/admin/cs/config/export",
     "/console/configs/export?namespace=public",
 )
+EXPORT_WITH_README = make_zip({"export/README.md": "# Export", "export/G/a.yaml": "a: 1"})
 
 
 async def publish(registry, data_id, content=b"a: 1", namespace="public", **options):
@@ -80,6 +81,12 @@ async def test_an_import_reports_every_file_that_it_leaves_out(registry):
     assert "different content" in reasons["G/twice"]
 
 
+async def test_an_import_skips_a_readme_beside_the_group_folders(registry):
+    _, result = await upload_zip(registry, EXPORT_WITH_README)
+    assert list_names(registry) == ["public/G/a.yaml"]
+    assert [item["itemName"] for item in result["data"]["unrecognizedData"]] == ["export/README.md"]
+
+
 async def test_an_archive_without_folders_is_rejected_with_a_remedy(registry):
     data = make_zip({"app.yaml": "a: 1"})
     _, result = await upload_zip(registry, data)
@@ -126,22 +133,19 @@ async def test_an_export_says_what_it_leaves_out(registry, path):
         ("MAX_ARCHIVE_BYTES", 2000),
         ("MAX_ARCHIVE_FILES", 2),
         ("MAX_UNPACKED_BYTES", 5000),
-        ("MAX_INDEX_BYTES", 999),
+        ("MAX_DIRECTORY_BYTES", 100),
     ],
 )
 async def test_an_export_names_the_import_limit_that_it_exceeds(registry, monkeypatch, path, limit, value):
     for number in range(3):
         await publish(registry, f"c{number}", random.Random(number).randbytes(1000).hex().encode())
-    _, headers, small = await send(registry, path)
+    _, headers, _ = await send(registry, path)
     assert "Rollbook-Warning" not in headers
-    monkeypatch.setattr(
-        zip_uploads, "MAX_ARCHIVE_BYTES", len(small) + (500 if limit == "MAX_INDEX_BYTES" else 9999)
-    )
     monkeypatch.setattr(zip_uploads, limit, value)
     status, headers, data = await send(registry, path)
     archive = zipfile.ZipFile(io.BytesIO(data))
     assert (status, archive.testzip(), archive.namelist()[:3]) == (200, None, ["G/c0", "G/c1", "G/c2"])
-    expected = "bytes of memory" if limit == "MAX_INDEX_BYTES" else f"limit of {value} "
+    expected = f"limit of {value} "
     for warning in (archive.comment.decode(), headers["Rollbook-Warning"]):
         assert (expected in warning, "use rollbook config import" in warning) == (True, True)
     status, text = await upload_zip(registry, data)
@@ -166,12 +170,27 @@ async def test_an_export_warns_about_corrupted_configurations(registry, path):
     assert (status, "missing: public/DEFAULT_GROUP/broken" in headers["Rollbook-Warning"]) == (200, True)
 
 
-async def test_metadata_can_use_the_memory_that_a_small_upload_leaves(registry, monkeypatch):
+async def test_an_export_warns_about_metadata_that_is_too_large_to_import(registry, monkeypatch):
     await publish(registry, "a", details=ConfigDetails(schema="x" * 30_000))
-    monkeypatch.setattr(zip_uploads, "MAX_INDEX_BYTES", 2000)
+    monkeypatch.setattr(zip_uploads, "MAX_METADATA_BYTES", 30_000)
     _, headers, data = await send(registry, EXPORTS[1])
-    _, result = await upload_zip(registry, data, "/v1/cs/configs?import=true&namespace=copy")
-    assert (result["data"]["succCount"], "Rollbook-Warning" in headers) == (1, False)
+    status, text = await upload_zip(registry, data)
+    assert (status, "metadata file" in text, "metadata file" in headers["Rollbook-Warning"]) == (
+        413,
+        True,
+        True,
+    )
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+async def test_the_comment_reports_whether_the_compressed_file_is_too_large(registry, monkeypatch, excess):
+    await publish(registry, "a", b"a: 1\n" * 10_000)
+    _, _, data = await send(registry, EXPORTS[1])
+    monkeypatch.setattr(zip_uploads, "MAX_ARCHIVE_BYTES", len(data) - excess)
+    _, headers, data = await send(registry, EXPORTS[1])
+    assert "if its size exceeds the limit" in headers["Rollbook-Warning"]
+    assert (b"too large to import" in zipfile.ZipFile(io.BytesIO(data)).comment) is bool(excess)
+    assert (await upload_zip(registry, data))[0] == (413 if excess else 200)
 
 
 PART = b'--b\r\nContent-Disposition: form-data; name="%s"\r\n\r\nx\r\n'
@@ -228,6 +247,12 @@ async def test_the_console_names_what_it_skips_and_publishes_the_rest(registry, 
     assert "a b will be skipped: invalid data ID" in page
     assert "Published 2 configurations to public. Skipped 3 items" in await submit(ann, action=IMPORT_PAGE)
     assert list_names(registry) == ["public/DEFAULT_GROUP/wide", "public/DEFAULT_GROUP/订单.yaml"]
+
+
+async def test_the_console_skips_a_readme_beside_the_group_folders(registry, ann):
+    assert "export/README.md will be skipped" in await submit(ann, EXPORT_WITH_README)
+    await submit(ann, action=IMPORT_PAGE)
+    assert list_names(registry) == ["public/G/a.yaml"]
 
 
 async def test_a_large_file_is_chosen_again_and_must_match_the_preview(registry, ann, monkeypatch):

@@ -16,6 +16,7 @@ import pytest
 from tests.support.configs.config_center import ALICE
 
 from rollbook.model.configs import make_config_key
+from rollbook_common.configs.archive import ArchiveWriter
 from rollbook_registry.api.nacos.http.configs import zip_exports
 
 NACOS = "/nacos/v1/cs/configs?exportV2=true"
@@ -70,7 +71,36 @@ async def test_memory_does_not_grow_with_the_size_of_an_export(download):
         assert tracemalloc.get_traced_memory()[1] < 4_000_000
     finally:
         tracemalloc.stop()
-    assert size == response.content_length > 12_000_000
+    assert size > 12_000_000
+
+
+async def test_an_export_is_compressed_once_in_a_layout_that_java_can_stream(download, monkeypatch):
+    added, add = [], ArchiveWriter.add
+    monkeypatch.setattr(ArchiveWriter, "add", lambda *arguments: added.append(add(*arguments)))
+    response = await download(NACOS)
+    assert len(added) < COUNT
+    entries = zipfile.ZipFile(io.BytesIO(await response.read())).infolist()
+    assert (len(added), len(entries)) == (COUNT, COUNT + 1)
+    assert {entry.compress_type for entry in entries} == {zipfile.ZIP_DEFLATED}
+
+
+@pytest.mark.parametrize("version", ["1.0", "1.1"])
+async def test_an_export_that_fails_midway_does_not_look_complete(registry, monkeypatch, version):
+    await publish(registry, range(2), CONTENT)
+    monkeypatch.setattr(ArchiveWriter, "write_metadata", lambda _: 1 / 0)
+    reader, writer = await asyncio.open_connection("127.0.0.1", registry.server.http_port)
+    writer.write(f"GET {NACOS} HTTP/{version}\r\nHost: localhost\r\n\r\n".encode())
+    with contextlib.closing(writer), pytest.raises(ConnectionResetError):
+        await reader.read()
+
+
+async def test_downloads_with_fast_clients_wait_for_memory_instead_of_being_canceled(download, monkeypatch):
+    async def fetch():
+        return len(await read_contents(await download(f"{NACOS}&dataId=0*")))
+
+    monkeypatch.setattr(zip_exports, "MAX_WORKING_BYTES", 1)
+    monkeypatch.setattr(zip_exports, "SLOW_CLIENT_SECONDS", 5)
+    assert await asyncio.gather(fetch(), fetch()) == [10, 10]
 
 
 async def test_a_download_that_holds_too_much_outdated_content_fails_visibly(registry, download, monkeypatch):
@@ -99,6 +129,7 @@ async def test_an_export_that_is_canceled_before_it_starts_gets_an_error(registr
 
 async def test_the_slowest_download_makes_room_for_a_new_one(download, monkeypatch):
     monkeypatch.setattr(zip_exports, "MAX_WORKING_BYTES", 2_000_000)
+    monkeypatch.setattr(zip_exports, "SLOW_CLIENT_SECONDS", 0.2)
     slowest, slow = await download(NACOS), await download(CONSOLE)
     assert await read_contents(await download(f"{NACOS}&dataId=00")) == [CONTENT]
     with pytest.raises(aiohttp.ClientPayloadError):
@@ -111,7 +142,7 @@ async def test_abandoned_downloads_and_head_requests_release_their_selection(reg
     before = list(listeners)
     head = await download(NACOS, "HEAD")
     abandoned = await download(NACOS)
-    assert (await head.read(), head.content_length) == (b"", abandoned.content_length)
+    assert (head.status, await head.read()) == (200, b"")
     abandoned.close()
     async with asyncio.timeout(20):
         while listeners != before:  # The end of a request has no event to await.

@@ -1,8 +1,7 @@
 """Streams zip files of configurations, for the Nacos API and the console.
 
-The registry has no scratch disk, so an export is encoded twice from the same selection. The first pass only
-measures it. That provides a ``Content-Length``, which lets every client and proxy detect an interrupted
-download, and it shows in time for the response headers whether the file is too large to import.
+An export is compressed while it is sent, so the response has no ``Content-Length``. If the export fails, the
+connection is reset before the final chunk, which clients and proxies report as an interrupted download.
 
 A selection refers to the catalog's own content, so a download needs little memory until the selected
 configurations are changed. Downloads never wait for each other's clients. Instead, they share two memory
@@ -11,9 +10,13 @@ limits, and a download is canceled when one of them is exceeded.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import io
+import socket
+import struct
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, cast
 from urllib.parse import quote
 
 import msgspec
@@ -22,12 +25,13 @@ from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model.configs import guess_config_type
+from rollbook_common.configs.archive_layout import METADATA_FILES, find_clutter
 from rollbook_common.program.wording import format_count
-from rollbook_registry.api.nacos.http.configs.zip_uploads import find_import_obstacle
+from rollbook_registry.api.nacos.http.configs import zip_uploads
 from rollbook_registry.configs.core.write_request import get_details
 from rollbook_registry.configs.gray_and_corrupted_search import check_not_corrupted, search_gray_releases
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_worker
-from rollbook_registry.runtime.pacing import SLICE_SECONDS, paced
+from rollbook_registry.runtime.pacing import paced, run_slice
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
@@ -43,18 +47,19 @@ log = structlog.get_logger("rollbook.configs")
 
 MAX_OUTDATED_BYTES: Final = 32 * 1024 * 1024
 """Limit on the content that downloads keep in memory after it has been replaced or deleted."""
-MAX_WORKING_BYTES: Final = 32 * 1024 * 1024
+MAX_WORKING_BYTES: Final = 64 * 1024 * 1024
 """Limit on the buffers and indexes of all downloads. A single download can exceed it."""
+SLOW_CLIENT_SECONDS: Final = 1.0
+"""How long a download must have waited for its client before it is canceled to make room for another."""
 
 _BUFFER_BYTES: Final = 768 * 1024
-_INDEX_BYTES_PER_CONFIG: Final = 200
+_INDEX_BYTES_PER_CONFIG: Final = 800
 _RECORD_BYTES: Final = 1024
 """Approximate sizes, excluding names, descriptions and schemas."""
 
-_CHUNK_BYTES: Final = 128 * 1024
-
 WARNING_HEADER: Final = "Rollbook-Warning"
 """Response header that repeats the comment of the zip file. Non-ASCII characters are percent-encoded."""
+_TOO_LARGE: Final = "too large to import through the Nacos API or the console"
 _MAX_WARNING_LENGTH: Final = 2000
 _MAX_NAMES: Final = 5
 """Maximum number of configurations to name in a warning, which has to fit in a response header."""
@@ -107,7 +112,7 @@ class _Download:
         self._configs: dict[ConfigKey, StoredConfig] = {}
         self._outdated: set[ConfigKey] = set()
         self._old_format = False
-        self._comment = ""
+        self._warnings: list[str] = []
         self._is_sending = False
         self._cancel_reason = ""
         self.outdated_bytes = 0
@@ -127,33 +132,22 @@ class _Download:
             self._configs = {}
 
     async def prepare(self, export: Export) -> web.StreamResponse:
-        """Measure the export, and return a response that has its headers."""
-        warnings = [*export.warnings, *await run_in_worker(_check_export, export)]
+        """Check the export, wait until there is memory for it, and return a response that has its headers."""
         self._old_format = export.old_format
-        self.working_bytes = _BUFFER_BYTES
+        self._warnings, header = await run_in_worker(_check_export, export)
         _DOWNLOADS.add(self)
+        working_bytes = _BUFFER_BYTES
         async for config in paced(export.configs):
             key = config.key.config
             self._configs[key] = config
-            self.working_bytes += _INDEX_BYTES_PER_CONFIG + len(str(key).encode())
+            working_bytes += _INDEX_BYTES_PER_CONFIG + len(str(key).encode())
             self._count_outdated([key])  # It may have changed since it was selected.
-        _limit_working_memory(newest=self)
-        size = 0
-        async for chunk in self._iter_chunks():
-            size += len(chunk)
-        zip_bytes = size + len("\n".join(warnings).encode())
-        if obstacle := await run_in_worker(_find_import_obstacle, export, zip_bytes):
-            # This warning comes first, because a long header is cut off.
-            warnings.insert(
-                0,
-                f"This file is too large to import through the Nacos API or the console: {obstacle}.",
-            )
+        await _make_room(working_bytes)
+        self.working_bytes = working_bytes
         self._check_active()
-        self._comment = "\n".join(warnings)
         response = web.StreamResponse(headers=export.headers)
-        response.content_length = size + len(self._comment.encode())
-        if warnings:
-            response.headers[WARNING_HEADER] = quote(" ".join(warnings), safe=" ,/:;=")[:_MAX_WARNING_LENGTH]
+        if header:
+            response.headers[WARNING_HEADER] = quote(header, safe=" ,/:;=")[:_MAX_WARNING_LENGTH]
         return response
 
     async def send(self, response: web.StreamResponse) -> None:
@@ -161,7 +155,10 @@ class _Download:
         try:
             await response.prepare(self._request)
             if self._request.method != "HEAD":
-                async for chunk in self._iter_chunks():
+                async for chunk in _iter_chunks(
+                    self._iter_configs(), self._warnings, old_format=self._old_format
+                ):
+                    self._check_active()
                     self._waiting_since = time.monotonic()
                     await response.write(chunk)
                     self._client_wait, self._waiting_since = self.measure_client_wait(), None
@@ -185,6 +182,10 @@ class _Download:
 
     def _abort_connection(self) -> None:
         if (transport := self._request.transport) is not None:
+            # HTTP/1.0, which nginx uses by default, has no final chunk. Only a reset shows the failure.
+            with contextlib.suppress(OSError):
+                if (connection := transport.get_extra_info("socket")) is not None:
+                    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             transport.abort()
 
     def _check_active(self) -> None:
@@ -210,20 +211,11 @@ class _Download:
         except Problem:
             return False
 
-    async def _iter_chunks(self) -> AsyncIterator[bytes]:
-        pieces = _encode(
-            self._iter_contents(), self._configs.values(), old_format=self._old_format, comment=self._comment
-        )
-        while (chunk := await run_in_worker(_take_chunk, pieces)) is not None:
-            self._check_active()
-            yield chunk
-
-    def _iter_contents(self) -> Iterator[StoredConfig]:
+    def _iter_configs(self) -> Iterator[StoredConfig]:
         for key, config in self._configs.items():
             yield config
-            if self._is_sending:
-                # Only the metadata is still needed, so a later change does not keep this content in memory.
-                self._configs[key] = config._replace(content=b"")
+            # Only the metadata is still needed, so a later change does not keep this content in memory.
+            self._configs[key] = config._replace(content=b"")
 
 
 def _limit_outdated_memory() -> None:
@@ -233,49 +225,72 @@ def _limit_outdated_memory() -> None:
         )
 
 
-def _limit_working_memory(*, newest: _Download) -> None:
-    """Make room for a new download at the expense of those with the slowest clients."""
-    while sum(download.working_bytes for download in _DOWNLOADS) > MAX_WORKING_BYTES:
-        slowest = max(_DOWNLOADS - {newest}, key=_Download.measure_client_wait, default=None)
-        if slowest is None or not slowest.measure_client_wait():
-            return  # The others are still being measured, and the queue limits their number.
-        slowest.cancel("too many exports are in progress, and this one has the slowest client")
+async def _make_room(working_bytes: int) -> None:
+    """Wait until a new download fits in memory. Downloads with slow clients are canceled to make room."""
+    while running := [download for download in _DOWNLOADS if download.working_bytes]:
+        if working_bytes + sum(download.working_bytes for download in running) <= MAX_WORKING_BYTES:
+            return
+        slowest = max(running, key=_Download.measure_client_wait)
+        if slowest.measure_client_wait() >= SLOW_CLIENT_SECONDS:
+            slowest.cancel("too many exports are in progress, and this one has the slowest client")
+        else:
+            await asyncio.sleep(SLOW_CLIENT_SECONDS / 10)
 
 
 # --- encoding --------------------------------------------------------------------------------------------
 
 
+class _Pipe(io.RawIOBase):
+    """An unseekable file that holds what is written to it until it is taken."""
+
+    def __init__(self) -> None:
+        self._parts: list[bytes] = []
+        self.size = 0
+
+    def write(self, data: Any) -> int:
+        self._parts.append(data)
+        self.size += len(data)
+        return len(data)
+
+    def take(self) -> bytes:
+        parts, self._parts = self._parts, []
+        return b"".join(parts)
+
+
+async def _iter_chunks(
+    configs: Iterable[StoredConfig], warnings: Sequence[str] = (), *, old_format: bool = False
+) -> AsyncIterator[bytes]:
+    """Encode a zip file in time slices, so that other jobs get their turn in the worker."""
+    pipe, is_done = _Pipe(), False
+    steps = _encode(configs, warnings, pipe, old_format=old_format)
+    while not is_done:
+        is_done = await run_in_worker(run_slice, steps)
+        yield pipe.take()
+
+
 def _encode(
-    contents: Iterable[StoredConfig], configs: Iterable[StoredConfig], *, old_format: bool, comment: str
-) -> Iterator[bytes]:
-    from rollbook_common.configs.archive import encode_archive_end  # noqa: PLC0415  # rarely needed
-    from rollbook_common.configs.zip_writer import ZipWriter  # noqa: PLC0415
+    configs: Iterable[StoredConfig], warnings: Sequence[str], pipe: _Pipe, *, old_format: bool
+) -> Iterator[None]:
+    from rollbook_common.configs.archive import ArchiveWriter  # noqa: PLC0415  # rarely needed
 
-    writer = ZipWriter()
-    for config in contents:
-        yield from writer.encode_file(_get_name(config.key.config), [config.content])
-    yield from encode_archive_end(
-        writer, map(_describe_config, configs), old_format=old_format, comment=comment
-    )
-
-
-def _take_chunk(pieces: Iterator[bytes]) -> bytes | None:
-    """Encode for a moment, so that other jobs get their turn in the worker. Return ``None`` at the end."""
-    taken, size = [], 0
-    deadline = time.perf_counter() + SLICE_SECONDS
-    for piece in pieces:
-        taken.append(piece)
-        size += len(piece)
-        if size >= _CHUNK_BYTES or time.perf_counter() >= deadline:
-            break
-    return b"".join(taken) if taken else None
+    with ArchiveWriter(cast("BinaryIO", pipe), old_format=old_format) as writer:
+        for config in configs:
+            writer.add(_describe_config(config), config.content)
+            yield
+        yield from writer.write_metadata()
+        end_bytes = writer.measure_end() + len("\n".join(warnings).encode())
+        if pipe.size + end_bytes > zip_uploads.MAX_ARCHIVE_BYTES:
+            warnings = [
+                f"This file is {_TOO_LARGE}: it exceeds {zip_uploads.describe_size_limit()}.",
+                *warnings,
+            ]
+        writer.set_comment("\n".join(warnings))
 
 
 async def pack_configs(configs: Sequence[StoredConfig], max_bytes: int) -> bytes | None:
     """Return a zip file of the configurations, or ``None`` if it would be larger than ``max_bytes``."""
     data = bytearray()
-    pieces = _encode(configs, configs, old_format=False, comment="")
-    while (chunk := await run_in_worker(_take_chunk, pieces)) is not None:
+    async for chunk in _iter_chunks(configs):
         data += chunk
         if len(data) > max_bytes:
             return None
@@ -296,8 +311,10 @@ def _get_name(key: ConfigKey) -> str:
 # --- warnings --------------------------------------------------------------------------------------------
 
 
-def _check_export(export: Export) -> list[str]:
-    """Reject a selection that no archive can represent, and return warnings about what the format loses."""
+def _check_export(export: Export) -> tuple[list[str], str]:
+    """Reject a selection that no archive can represent, and return warnings for the comment and header."""
+    from rollbook_common.configs.archive import check_planned_archive  # noqa: PLC0415
+
     configs = export.configs
     if any(config.record.is_deleted for config in configs):
         raise bad_value(
@@ -310,16 +327,19 @@ def _check_export(export: Export) -> list[str]:
             "group and data ID; export each namespace separately",
             field="ids",
         )
-    return list(_describe_old_format_losses(configs)) if export.old_format else []
-
-
-def _find_import_obstacle(export: Export, zip_bytes: int) -> str:
-    from rollbook_common.configs.archive import PlannedArchive  # noqa: PLC0415
-
-    def iter_configs() -> Iterator[tuple[ArchivedConfig, int]]:
-        return ((_describe_config(config), len(config.content)) for config in export.configs)
-
-    return find_import_obstacle(PlannedArchive(iter_configs, old_format=export.old_format), zip_bytes)
+    warnings = [*export.warnings, *(_describe_old_format_losses(configs) if export.old_format else ())]
+    planned = ((_describe_config(config), len(config.content)) for config in configs)
+    # A warning about the size comes first, because a long header is cut off.
+    try:
+        size = check_planned_archive(planned, zip_uploads.make_import_limits(), old_format=export.old_format)
+    except Problem as problem:
+        warnings.insert(0, f"This file is {_TOO_LARGE}: {problem.detail}.")
+    else:
+        if size > zip_uploads.MAX_ARCHIVE_BYTES:
+            # The compressed size is known only in time for the comment.
+            doubt = f"This file is {_TOO_LARGE} if its size exceeds {zip_uploads.describe_size_limit()}."
+            return warnings, " ".join([doubt, *warnings])
+    return warnings, " ".join(warnings)
 
 
 async def describe_omissions(
@@ -342,8 +362,6 @@ def describe_gray_releases(keys: Sequence[ConfigKey]) -> list[str]:
 
 
 def _describe_old_format_losses(configs: Sequence[StoredConfig]) -> Iterator[str]:
-    from rollbook_common.configs.archive import METADATA_FILES, find_clutter  # noqa: PLC0415
-
     if names := [_get_name(config.key.config) for config in configs if any(_iter_new_details(config))]:
         yield (
             "The legacy format omits the type, description, tags, encrypted data key or other metadata of "

@@ -1,7 +1,7 @@
 """Receives and opens the zip files that the Nacos API and the console import.
 
-The registry has no scratch space on disk, so it holds an uploaded file in memory, and these limits keep one
-request below 64 MiB. The CLI has none of them, because it transfers one configuration at a time.
+The registry has no scratch space on disk, so it holds an uploaded file in memory and limits its size. The CLI
+does not have these limits, because it transfers one configuration at a time.
 
 The archive module is imported on first use, because most registries never need it.
 """
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem, bad_size
 from rollbook.model.configs import make_config_key
+from rollbook_common.configs.archive_files import ArchiveLimits
 from rollbook_registry.api.http.multipart_forms import read_multipart_form
 from rollbook_registry.auth.core.config_access import WRITE
 
@@ -21,18 +22,15 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook_common.configs.archive import ConfigArchive, FileSource
+    from rollbook_common.configs.archive import ConfigArchive
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
 
 MAX_ARCHIVE_BYTES: Final = 32 * 1024 * 1024
 MAX_ARCHIVE_FILES: Final = 20_000
 MAX_UNPACKED_BYTES: Final = 512 * 1024 * 1024
-MAX_INDEX_BYTES: Final = 20 * 1024 * 1024
-"""Maximum memory for the file names and metadata of an open archive.
-
-A zip file below `MAX_ARCHIVE_BYTES` leaves the difference for them as well.
-"""
+MAX_DIRECTORY_BYTES: Final = 12 * 1024 * 1024
+MAX_METADATA_BYTES: Final = 20 * 1024 * 1024
 
 MAX_UPLOAD_FIELDS: Final = 1100
 """Maximum number of form fields. The console submits one field for each configuration in its preview."""
@@ -70,7 +68,7 @@ async def read_upload(request: web.Request, file_fields: Sequence[str] = ("file"
             field="file",
             accepted="a multipart form with a 'file' field, as sent by curl -F file=@configs.zip",
         )
-    too_large = _make_size_problem()
+    too_large = Problem("too_large", f"the zip file exceeds {describe_size_limit()}", field="file")
     fields = await read_multipart_form(
         request,
         max_bytes=MAX_ARCHIVE_BYTES + _MAX_TEXT_FIELDS_BYTES,
@@ -92,30 +90,20 @@ async def read_upload(request: web.Request, file_fields: Sequence[str] = ("file"
 
 async def open_archive(data: bytes, *, group: str = "") -> ConfigArchive:
     """Open a zip file in a worker thread. ``group`` receives the files of an archive without folders."""
-    return await asyncio.to_thread(_open_archive, data, len(data), group)
+    return await asyncio.to_thread(_open_archive, data, group)
 
 
-def find_import_obstacle(source: FileSource, zip_bytes: int) -> str:
-    """Return the limit that an upload of these files would exceed, or an empty string if there is none."""
-    if zip_bytes > MAX_ARCHIVE_BYTES:
-        return _make_size_problem().detail
-    try:
-        _open_archive(source, zip_bytes)
-    except Problem as problem:
-        return problem.detail if problem.code == "too_large" else ""
-    return ""
+def _open_archive(data: bytes, group: str) -> ConfigArchive:
+    from rollbook_common.configs.archive import ConfigArchive  # noqa: PLC0415
+
+    return ConfigArchive(data, limits=make_import_limits(), group=group)
 
 
-def _open_archive(source: bytes | FileSource, zip_bytes: int, group: str = "") -> ConfigArchive:
-    from rollbook_common.configs.archive import ArchiveLimits, ConfigArchive  # noqa: PLC0415
-
-    spare_bytes = MAX_ARCHIVE_BYTES - zip_bytes
-    limits = ArchiveLimits(
-        MAX_ARCHIVE_FILES, MAX_UNPACKED_BYTES, MAX_INDEX_BYTES, _IMPORT_ADVICE, spare_bytes
+def make_import_limits() -> ArchiveLimits:
+    return ArchiveLimits(
+        MAX_ARCHIVE_FILES, MAX_UNPACKED_BYTES, MAX_DIRECTORY_BYTES, MAX_METADATA_BYTES, _IMPORT_ADVICE
     )
-    return ConfigArchive(source, limits=limits, group=group)
 
 
-def _make_size_problem() -> Problem:
-    detail = f"the zip file exceeds the limit of {MAX_ARCHIVE_BYTES} bytes; {_IMPORT_ADVICE}"
-    return Problem("too_large", detail, field="file")
+def describe_size_limit() -> str:
+    return f"the limit of {MAX_ARCHIVE_BYTES} bytes; {_IMPORT_ADVICE}"

@@ -1,0 +1,64 @@
+"""The files of an archive, which is a zip file or a directory, and the limits on their number and size."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from rollbook.errors import Problem
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+MAX_PATH_LENGTH: Final = 4096
+
+
+class SourceFile(NamedTuple):
+    """A file in a zip file or directory.
+
+    Attributes:
+        read: returns the content, or raises a `Problem` that names the file.
+        fault: the reason why the file cannot be imported, if one is known without reading it.
+        note: an assumption about the file that the user should check.
+        is_hidden: whether the file is imported only if the metadata lists it.
+    """
+
+    name: str
+    size: int
+    read: Callable[[], bytes]
+    fault: str = ""
+    note: str = ""
+    is_hidden: bool = False
+
+
+class ArchiveLimits(NamedTuple):
+    """The size of the largest archive that an import accepts.
+
+    Attributes:
+        files: the maximum number of files, excluding metadata, folders and clutter.
+        unpacked_bytes: the maximum total size of those files.
+        directory_bytes: the maximum size of a zip file's central directory.
+        metadata_bytes: the maximum size of the metadata file.
+        advice: what to do with an archive that exceeds a limit.
+    """
+
+    files: int = 1_000_000
+    unpacked_bytes: int = sys.maxsize
+    directory_bytes: int = sys.maxsize
+    metadata_bytes: int = 1024 * 1024 * 1024
+    advice: str = "split it into smaller archives"
+
+    def check(
+        self, *, files: int = 0, unpacked_bytes: int = 0, directory_bytes: int = 0, metadata_bytes: int = 0
+    ) -> None:
+        """Raise 413 ``too_large`` if one of the given quantities exceeds its limit."""
+        for subject, value, limit, unit in (
+            ("the archive", files, self.files, "files"),
+            ("the uncompressed content", unpacked_bytes, self.unpacked_bytes, "bytes"),
+            ("the zip file's list of names", directory_bytes, self.directory_bytes, "bytes"),
+            ("the metadata file", metadata_bytes, self.metadata_bytes, "bytes"),
+        ):
+            if value > limit:
+                subject += f" ({value} bytes)" if unit == "bytes" else ""  # noqa: PLW2901
+                detail = f"{subject} exceeds the limit of {limit} {unit}; {self.advice}"
+                raise Problem("too_large", detail, field="file")
