@@ -6,15 +6,13 @@ import contextlib
 import errno
 import os
 import stat
-import unicodedata
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
 from rollbook_common.configs.archive import ArchivedConfig, Loss, iter_metadata_file
-from rollbook_common.configs.archive_files import SourceFile
+from rollbook_common.configs.archive_files import SourceFile, normalize_name
 from rollbook_common.configs.archive_layout import METADATA_FILE, METADATA_FILES, is_clutter
-from rollbook_common.configs.archive_metadata import parse_metadata
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -146,18 +144,14 @@ class DirectoryWriter:
 
     def list_other_files(self) -> list[str]:
         """Return the files that are not part of this export, but that an import would publish."""
-        exported = {_compose_name(config.name) for config in self._configs}
+        exported = {normalize_name(config.name) for config in self._configs}
         files = iter_directory_files(self._directory)
         names = (file.name for file in files if not file.is_hidden and not is_clutter(file.name))
-        return sorted(name for name in names if _compose_name(name) not in exported)
-
-
-def _compose_name(name: str) -> str:
-    return unicodedata.normalize("NFC", name)
+        return sorted(name for name in names if normalize_name(name) not in exported)
 
 
 def _fold_name(name: str) -> str:
-    return _compose_name(name).casefold()
+    return normalize_name(name).casefold()
 
 
 def _replace_file(path: Path, parts: Iterable[bytes]) -> None:
@@ -172,6 +166,8 @@ def list_config_files(directory: Path) -> dict[Path, str]:
 
     Hidden files are skipped, except for export metadata and the configurations that it lists.
     """
+    from rollbook_common.configs.archive_metadata import parse_metadata  # noqa: PLC0415  # loads PyYAML
+
     metadata, items = directory / METADATA_FILE, []
     if metadata.is_file():
         with contextlib.suppress(ValueError):  # The file may be in the middle of an edit.
@@ -180,7 +176,7 @@ def list_config_files(directory: Path) -> dict[Path, str]:
     files = {}
     for path in directory.rglob("*"):
         name = path.relative_to(directory).as_posix()
-        name = name if name in exported else _compose_name(name)
+        name = name if name in exported else normalize_name(name)
         is_hidden = "/." in f"/{name}" and path.name not in METADATA_FILES
         if path.is_file() and (not is_hidden or name in exported):
             files[path] = name

@@ -6,6 +6,8 @@ current format, or ``.meta.yml`` in the legacy format, which records only applic
 Opening an archive accounts for every file and every metadata value: each one either becomes part of a
 configuration or is listed as a loss, with a reason. The only exception is clutter that operating systems and
 tools leave behind. Content is read on demand, one file at a time, and nothing is extracted to disk.
+
+The metadata module is imported on first use, because loading PyYAML would slow down every CLI command.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from rollbook.errors import Problem
 from rollbook.model.configs import CONFIG_TYPES, guess_config_type
 from rollbook.model.identifiers import check_config_group, check_data_id
 from rollbook.model.limits import MAX_CONFIG_BYTES
-from rollbook_common.configs.archive_files import MAX_PATH_LENGTH, ArchiveLimits, SourceFile
+from rollbook_common.configs.archive_files import ArchiveLimits, SourceFile, normalize_name
 from rollbook_common.configs.archive_layout import (
     METADATA_FILE,
     METADATA_FILES,
@@ -29,7 +31,6 @@ from rollbook_common.configs.archive_layout import (
     find_outer_folder,
     is_clutter,
 )
-from rollbook_common.configs.archive_metadata import iter_metadata_text, parse_metadata, parse_old_metadata
 from rollbook_common.configs.zip_reader import DIRECTORY_RECORD_BYTES, END_RECORD, iter_zip_files
 
 if TYPE_CHECKING:
@@ -281,14 +282,16 @@ class ConfigArchive:
 
     def _add_listed_files(self, found: _Found, files: dict[str, SourceFile], metadata: SourceFile) -> None:
         """Move the files that the metadata lists from ``files`` to ``found``."""
+        from rollbook_common.configs.archive_metadata import parse_metadata  # noqa: PLC0415
+
         # macOS decomposes accented letters in file names, so the spelling in the metadata takes precedence.
-        spellings = {_normalize(name): name for name in files if not name.isascii()}
+        spellings = {normalize_name(name): name for name in files if not name.isascii()}
         for number, item in enumerate(self._parse_metadata(metadata, parse_metadata), 1):
             if not (item.get("group") and item.get("dataId")):
                 raise _make_metadata_problem(metadata, f"item {number} must have both a group and a dataId")
             config = self._parse_item(item)
             names = [config.name, config.data_id]
-            names += [spellings.get(_normalize(name), name) for name in names]
+            names += [spellings.get(normalize_name(name), name) for name in names]
             listed = found.get((config.group, config.data_id))
             if listed is not None:
                 if listed[0] != config:
@@ -317,6 +320,8 @@ class ConfigArchive:
         )
 
     def _add_old_metadata(self, found: _Found, metadata: SourceFile) -> None:
+        from rollbook_common.configs.archive_metadata import parse_old_metadata  # noqa: PLC0415
+
         apps = self._parse_metadata(metadata, parse_old_metadata)
         unused = dict.fromkeys(apps)
         for name, (config, file) in found.items():
@@ -337,15 +342,10 @@ def _make_metadata_problem(file: SourceFile, reason: str) -> Problem:
     return Problem("bad_value", detail, field="file")
 
 
-def _normalize(name: str) -> str:
-    # Normalizing a run of combining marks takes quadratic time.
-    return unicodedata.normalize("NFC", name) if len(name) <= MAX_PATH_LENGTH else name
-
-
 def _compose(name: str) -> str:
     """Restore a name that macOS has decomposed. Other names are kept, because NFC also replaces letters."""
     is_decomposed = unicodedata.is_normalized("NFD", name) or any(map(unicodedata.combining, name))
-    return _normalize(name) if is_decomposed else name
+    return normalize_name(name) if is_decomposed else name
 
 
 # --- writing ---------------------------------------------------------------------------------------------
@@ -373,6 +373,7 @@ class ArchiveWriter:
     def write_metadata(self) -> Iterator[None]:
         """Write the metadata file in small steps. Otherwise, closing the writer does so in one step."""
         self._has_metadata = True
+        parts: Iterator[str]
         if self._old_format:
             name = OLD_METADATA_FILE
             parts = (f"{_format_old_key(config)}={config.app}\r\n" for config in self._configs if config.app)
@@ -442,6 +443,8 @@ def write_config_archive(
 
 def iter_metadata_file(configs: Iterable[ArchivedConfig]) -> Iterator[str]:
     """Yield the content of ``.metadata.yml``."""
+    from rollbook_common.configs.archive_metadata import iter_metadata_text  # noqa: PLC0415
+
     return iter_metadata_text(map(_describe_config, configs))
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import sys
+import unicodedata
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
@@ -10,7 +12,12 @@ from rollbook.errors import Problem
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-MAX_PATH_LENGTH: Final = 4096
+_LONG_RUN_OF_MARKS: Final = re.compile(r"[^\w\x00-\x7f]{31}")
+
+
+def normalize_name(name: str) -> str:
+    """Return a name in Unicode NFC, unless that takes quadratic time because of its combining marks."""
+    return name if _LONG_RUN_OF_MARKS.search(name) else unicodedata.normalize("NFC", name)
 
 
 class SourceFile(NamedTuple):
@@ -59,6 +66,6 @@ class ArchiveLimits(NamedTuple):
             ("the metadata file", metadata_bytes, self.metadata_bytes, "bytes"),
         ):
             if value > limit:
-                subject += f" ({value} bytes)" if unit == "bytes" else ""  # noqa: PLW2901
-                detail = f"{subject} exceeds the limit of {limit} {unit}; {self.advice}"
+                size = f" ({value} bytes)" if unit == "bytes" else ""
+                detail = f"{subject}{size} exceeds the limit of {limit} {unit}; {self.advice}"
                 raise Problem("too_large", detail, field="file")

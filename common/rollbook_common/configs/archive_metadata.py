@@ -9,12 +9,11 @@ from __future__ import annotations
 import base64
 import io
 import re
+import types
 from typing import TYPE_CHECKING, Any, Final
 
 import yaml
 
-from rollbook.parsers.findings import ContentError
-from rollbook.parsers.yaml_events import read_events
 from rollbook_common.files.text_encoding import decode_text
 
 if TYPE_CHECKING:
@@ -24,8 +23,13 @@ _MAX_VALUE_LENGTH: Final = 256 * 1024
 _MAX_KEYS: Final = 32
 _EVENTS_PER_ITEM: Final = 30
 """An item that has all ten known keys produces 22 events."""
+_WHITESPACE_BUDGET: Final = 50_000_000_000
+"""Limit on the longest run of whitespace times the size of the file, which libyaml's time can reach."""
+
+_LINE_BREAKS: Final = "\r\n\x85\u2028\u2029"
 
 _NULLS: Final = frozenset({"", "~", "null"})
+_OUTER_SCALARS: Final = _NULLS | {"metadata"}
 _PLAIN_STRING: Final = re.compile(r"(?:[A-Za-z][0-9A-Za-z_./-]*)?")
 _SURROGATE_PAIR: Final = re.compile(r"(?<!\\)\\u((?i:d[89ab][0-9a-f]{2}))\\u((?i:d[c-f][0-9a-f]{2}))")
 
@@ -33,6 +37,7 @@ _SURROGATE_PAIR: Final = re.compile(r"(?<!\\)\\u((?i:d[89ab][0-9a-f]{2}))\\u((?i
 def parse_metadata(data: bytes, max_items: int) -> list[dict[str, str]]:
     """Return the mappings in ``.metadata.yml``. Raises `ValueError` with a reason if it is unreadable."""
     text = decode_text(data)
+    _check_cost(text)
     try:
         return _read_items(text, max_items)
     except ValueError:
@@ -43,29 +48,51 @@ def parse_metadata(data: bytes, max_items: int) -> list[dict[str, str]]:
     return _read_items(joined, max_items)
 
 
+def _check_cost(text: str) -> None:
+    """Reject the constructs that take libyaml quadratic time, other than nesting."""
+    if re.search(f"%TAG(?<![^{_LINE_BREAKS}\ufeff]%TAG)", text):
+        raise ValueError("it contains a %TAG directive")
+    blank, max_gap = f"[ \t{_LINE_BREAKS}]", max(1000, _WHITESPACE_BUDGET // (len(text) + 1))
+    if max_gap < len(text) and re.search(f"{blank}(?<!{blank}{{2}}){blank}{{{max_gap}}}", text):
+        raise ValueError(f"it contains more than {max_gap} consecutive whitespace characters")
+
+
 def _read_items(text: str, max_items: int) -> list[dict[str, str]]:
-    items, is_in_list = [], False
+    items, is_in_list, is_in_mapping = [], False, False
     events = _read_events(text, max_items)
     for event in events:
         if is_in_list and isinstance(event, yaml.MappingStartEvent):
             items.append(_read_item(events))
         elif isinstance(event, yaml.SequenceEndEvent if is_in_list else yaml.SequenceStartEvent):
             is_in_list = not is_in_list
-        elif is_in_list or getattr(event, "value", "") not in {"metadata", *_NULLS}:
+        elif isinstance(event, yaml.MappingEndEvent if is_in_mapping else yaml.MappingStartEvent):
+            is_in_mapping = not is_in_mapping
+        elif (
+            is_in_list
+            or isinstance(event, yaml.MappingStartEvent)
+            or getattr(event, "value", "") not in _OUTER_SCALARS
+        ):
             raise _make_error(event, 'is not a "key: value" line in the list under "metadata:"')
     return items
 
 
 def _read_events(text: str, max_items: int) -> Iterator[Any]:
+    # libyaml lets other threads run only while it is calling a function that is written in Python.
+    data = io.BytesIO(text.encode())
+    stream: Any = types.SimpleNamespace(read=lambda size: data.read(size))  # noqa: PLW0108
     try:
-        for count, event in enumerate(read_events(text)):
+        for count, event in enumerate(yaml.parse(stream, getattr(yaml, "CSafeLoader", yaml.SafeLoader))):
             if isinstance(event, yaml.AliasEvent):
                 raise _make_error(event, "contains an alias; write the value instead")
             if count > max_items * _EVENTS_PER_ITEM:
                 raise _make_error(event, f"exceeds the limit of about {max_items} items")
             yield event
-    except ContentError as error:
-        raise ValueError(str(error)) from None
+    except yaml.MarkedYAMLError as error:
+        causes = (error.context, error.context_mark), (error.problem, error.problem_mark)
+        details = ", ".join(f"{cause} at line {mark.line + 1}" for cause, mark in causes if mark)
+        raise ValueError(f"it is not valid YAML ({details})") from None
+    except yaml.reader.ReaderError as error:
+        raise ValueError(f"it contains the control character U+{error.character:04X}") from None
 
 
 def _read_item(events: Iterator[Any]) -> dict[str, str]:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 import struct
-import unicodedata
 import zlib
 from typing import TYPE_CHECKING, Final
+
+from rollbook_common.configs.archive_files import normalize_name
 
 if TYPE_CHECKING:
     from zipfile import ZipInfo
@@ -61,7 +62,7 @@ def _is_plausible(name: str) -> bool:
     Some Chinese words in GBK are also valid two-byte UTF-8 sequences. They decode to a mixture of rare
     characters that no single alphabet contains.
     """
-    name = unicodedata.normalize("NFC", name)
+    name = normalize_name(name)
     return max(name) >= "\u0800" or any(
         name.encode(page, "replace").decode(page) == name for page in _ALPHABET_CODE_PAGES
     )

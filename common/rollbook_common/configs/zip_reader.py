@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, BinaryIO, Final
 
 from rollbook.errors import Problem
-from rollbook_common.configs.archive_files import MAX_PATH_LENGTH, SourceFile
+from rollbook_common.configs.archive_files import SourceFile
 from rollbook_common.configs.archive_layout import METADATA_FILES
 from rollbook_common.configs.zip_names import decode_name
 
@@ -36,6 +36,8 @@ _END_SIGNATURE: Final = b"PK\x05\x06"
 _ZIP64_SIGNATURE: Final = b"PK\x06\x06"
 _LOCATOR_SIGNATURE: Final = b"PK\x06\x07"
 _MAX_COMMENT_BYTES: Final = 65_535
+_MAX_FIELD_BYTES: Final = 4096
+"""Limit on the name and on the extra fields of an entry, which ``zipfile`` decodes in quadratic time."""
 _ENCRYPTED_FLAG: Final = 0x1
 
 _ENTRIES_PER_FILE: Final = 4
@@ -91,8 +93,8 @@ def _check_directory(file: BinaryIO, limits: ArchiveLimits) -> int:
     directory, position, found = _read_at(file, end - size, size), 0, 0
     while position < size:
         name_length, extra_length, comment_length = struct.unpack_from("<3H", directory, position + 28)
-        if max(name_length, extra_length) > MAX_PATH_LENGTH:  # Decoding either takes quadratic time.
-            raise _make_problem(f"an entry has a name or attributes longer than {MAX_PATH_LENGTH} bytes")
+        if max(name_length, extra_length) > _MAX_FIELD_BYTES:
+            raise _make_problem(f"an entry has a name or attributes longer than {_MAX_FIELD_BYTES} bytes")
         position += DIRECTORY_RECORD_BYTES + name_length + extra_length + comment_length
         if (found := found + 1) > max_entries:
             limits.check(files=found)

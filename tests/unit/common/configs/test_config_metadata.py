@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import tracemalloc
 
 import hypothesis
 import pytest
@@ -72,6 +73,18 @@ def test_each_value_is_written_on_one_line():
         '  desc: "订单 a\\n\\L' + "b " * 100 + '"',
         "  group: 'null'",
     ]
+
+
+def test_reading_takes_a_small_multiple_of_the_size_in_memory():
+    data = format_metadata(
+        {"dataId": f"{n}.yaml", "group": "G", "type": "yaml"} for n in range(1000)
+    ).encode()
+    tracemalloc.start()
+    try:
+        assert len(archive_metadata.parse_metadata(data, max_items=1000)) == 1000
+        assert tracemalloc.get_traced_memory()[1] < 20 * len(data)
+    finally:
+        tracemalloc.stop()
 
 
 def test_text_that_resembles_a_surrogate_pair_is_kept():

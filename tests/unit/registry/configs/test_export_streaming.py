@@ -94,6 +94,16 @@ async def test_an_export_that_fails_midway_does_not_look_complete(registry, monk
         await reader.read()
 
 
+async def test_an_export_over_http_1_0_ends_with_the_connection(registry):
+    await publish(registry, range(2), CONTENT)
+    async with (
+        asyncio.timeout(20),
+        aiohttp.ClientSession(version=aiohttp.HttpVersion10) as http,
+        http.get(registry.url + NACOS, headers={"Connection": "keep-alive"}) as response,
+    ):
+        assert await read_contents(response) == [CONTENT] * 2
+
+
 async def test_downloads_with_fast_clients_wait_for_memory_instead_of_being_canceled(download, monkeypatch):
     async def fetch():
         return len(await read_contents(await download(f"{NACOS}&dataId=0*")))

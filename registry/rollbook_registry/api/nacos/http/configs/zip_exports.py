@@ -21,7 +21,7 @@ from urllib.parse import quote
 
 import msgspec
 import structlog
-from aiohttp import web
+from aiohttp import HttpVersion11, web
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model.configs import guess_config_type
@@ -146,6 +146,8 @@ class _Download:
         self.working_bytes = working_bytes
         self._check_active()
         response = web.StreamResponse(headers=export.headers)
+        if self._request.version < HttpVersion11:
+            response.force_close()  # Without chunks, only closing the connection ends the body.
         if header:
             response.headers[WARNING_HEADER] = quote(header, safe=" ,/:;=")[:_MAX_WARNING_LENGTH]
         return response
