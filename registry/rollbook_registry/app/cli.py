@@ -147,7 +147,8 @@ OPTION_GROUPS: Final = (
     ),
     OptionGroup(
         "Sessions",
-        advanced="--max-sessions --ack-timeout --max-subscriptions --max-patterns --max-entries --max-deferred",
+        advanced="--max-sessions --ack-timeout --max-subscriptions --max-patterns "
+        "--max-entries --max-deferred",
     ),
     OptionGroup("Console and runtime", advanced="--dashboard-links --collect-interval --slow-callback"),
     OptionGroup("Logging", common="--log-level --log-format"),
