@@ -17,6 +17,7 @@ import structlog
 
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_registry.api.context import ApiContext
+from rollbook_registry.api.http.aiohttp_routes import make_aiohttp_route
 from rollbook_registry.api.http.configs.clients import ConfigClientsApi
 from rollbook_registry.api.http.configs.history_and_gray_releases import ConfigVersionsApi
 from rollbook_registry.api.http.configs.read_and_publish import ConfigsApi
@@ -434,7 +435,7 @@ class RegistryServer:
         self, routes: list[Route], authenticator: Authenticator | None
     ) -> None:
         application = self.application = make_application(self.api, authenticator, self.availability)
-        application.add_routes(route.make_aiohttp_route() for route in routes)
+        application.add_routes(make_aiohttp_route(route) for route in routes)
         self._serve_console(application, routes)
         self.nacos_http = (
             await self._serve_nacos_http(application) if self.settings.serves_nacos_http else None
@@ -455,7 +456,7 @@ class RegistryServer:
 
     async def _open_session_port(self, authenticator: Authenticator | None) -> int:
         application = make_application(self.api, authenticator, self.availability)
-        application.add_routes(route.make_aiohttp_route() for route in self.sessions.routes())
+        application.add_routes(make_aiohttp_route(route) for route in self.sessions.routes())
         if self.replication is not None:
             application.add_routes(self._peers.routes())
         return await self._ports.open_http_port(application, HttpPortKind.SESSION, self.settings.session_port)

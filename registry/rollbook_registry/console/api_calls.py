@@ -1,27 +1,26 @@
 """Calls the native API in-process on behalf of a viewer.
 
 A page describes a change as an `ApiCall`, which can be either executed or displayed as a ``curl`` command.
-Executing it invokes the API's own route handler with a synthetic request, so the console cannot bypass the
-API's validation or permission checks.
+Executing it invokes the API's own route handler, so the console cannot bypass the API's validation or
+permission checks.
 """
 
 from __future__ import annotations
 
-import asyncio
 import shlex
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote, urlencode
 
 import msgspec
 from aiohttp import web
-from aiohttp.http import HttpVersion11, RawRequestMessage
-from aiohttp.streams import StreamReader
-from multidict import CIMultiDict, CIMultiDictProxy
-from yarl import URL
+from multidict import CIMultiDict
 
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
-from rollbook_registry.api.http.middleware import IDENTITY_KEY
+from rollbook.model.limits import MAX_BODY_BYTES
+from rollbook_registry.api.http.api_request import ApiRequest, make_large_body_error
+from rollbook_registry.api.http.middleware import CONTEXT_KEY
 from rollbook_registry.api.http.route_types import TEXT
+from rollbook_registry.auth.core.identity import CURRENT_IDENTITY
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -99,6 +98,26 @@ def make_config_call(
     return ApiCall(operation_id, {"dataId": config.data_id, **(path or {})}, {**changed, **(query or {})})
 
 
+class _ConsoleRequest(ApiRequest):
+    """A call by a viewer whom the console has already authenticated."""
+
+    def __init__(self, page: web.Request, call: ApiCall, viewer: ClientIdentity) -> None:
+        super().__init__(page.app[CONTEXT_KEY], CIMultiDict(call.make_conditions()), page.remote or "")
+        self._call = call
+        self._viewer = viewer
+
+    async def authenticate(self) -> ClientIdentity:
+        CURRENT_IDENTITY.set(self._viewer)
+        return self._viewer
+
+    async def read_body(self, limit: int = MAX_BODY_BYTES) -> bytes:
+        call = self._call
+        body = call.text or (b"" if call.body is None else msgspec.json.encode(call.body))
+        if len(body) > limit:
+            raise make_large_body_error(limit)
+        return body
+
+
 class ApiCaller:
     def __init__(self, routes: Iterable[Route]) -> None:
         self._routes = {route.operation_id or route.handler.__name__: route for route in routes}
@@ -107,51 +126,13 @@ class ApiCaller:
         """Execute a call with the viewer's identity. Any `Problem` that the API raises is propagated."""
         route = self._routes[call.operation_id]
         values = route.parse_parameters(call.path, call.query.items())
-        response = await route.handler(self._make_request(request, route, call, viewer), values)
+        response = await route.handler(_ConsoleRequest(request, call, viewer), values)
         body = response.body if isinstance(response, web.Response) else None
         value = None
         if isinstance(body, bytes) and body:
             is_text = route.responses[0].content_type == TEXT
             value = body.decode() if is_text else msgspec.json.decode(body)
         return ApiResult(value, response.headers.get("ETag", ""))
-
-    def _make_request(
-        self, request: web.Request, route: Route, call: ApiCall, viewer: ClientIdentity
-    ) -> web.Request:
-        body = call.text or (b"" if call.body is None else msgspec.json.encode(call.body))
-        # Size the buffer to the body; otherwise flow control pauses the viewer's real connection.
-        payload = StreamReader(request.protocol, max(2**16, len(body)), loop=asyncio.get_running_loop())
-        if body:
-            payload.feed_data(body)
-        payload.feed_eof()
-        content_type = "application/json" if call.text is None else "text/plain"
-        headers = CIMultiDict({"Host": request.host, "Content-Type": content_type, **call.make_conditions()})
-        path = self._make_path(call)
-        message = RawRequestMessage(
-            method=route.method,
-            path=path,
-            version=HttpVersion11,
-            headers=CIMultiDictProxy(headers),
-            raw_headers=tuple((name.encode(), value.encode()) for name, value in headers.items()),
-            should_close=False,
-            compression=None,
-            upgrade=False,
-            chunked=False,
-            url=URL(path, encoded=True),
-        )
-        made = web.Request(
-            message,
-            payload,
-            request.protocol,
-            request.writer,
-            request.task,
-            asyncio.get_running_loop(),
-            client_max_size=request.client_max_size,
-            remote=request.remote,
-        )
-        made._match_info = request.match_info  # noqa: SLF001  # request.app depends on it
-        made[IDENTITY_KEY] = viewer
-        return made
 
     def _make_path(self, call: ApiCall) -> str:
         path = self._routes[call.operation_id].path

@@ -15,7 +15,7 @@ import msgspec
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model.limits import MAX_BODY_BYTES, MAX_CONFIG_BYTES
-from rollbook_registry.api.http.configs.parameters_and_etags import read_limited_body
+from rollbook_registry.api.http.middleware import read_limited_body
 from rollbook_registry.console.api_calls import PASSWORD_PLACEHOLDER
 
 if TYPE_CHECKING:

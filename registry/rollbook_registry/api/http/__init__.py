@@ -5,6 +5,6 @@ single declaration (see `route_types`) drives parameter parsing, the fast path, 
 keeps the documentation in sync with the code. The docstrings of handlers and of request and response types
 appear in ``/openapi.json``, so write them for users of the API.
 
-The `middleware` module provides the authentication and error handling that this API shares with the Nacos
-HTTP API and the console.
+Handlers receive an `api_request.ApiRequest`, so that the console can call them too. The `middleware` module
+provides the authentication and error handling that this API shares with the Nacos HTTP API and the console.
 """

@@ -12,7 +12,7 @@ from rollbook_common.api.rejections import RejectionReport
 from rollbook_common.api.responses import DriftReport, ExplainedInstance, ServiceEvent, ServiceEvents
 from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.json_stream import encode_in_parts, make_large_response
-from rollbook_registry.api.http.middleware import authenticate_request, make_json_response
+from rollbook_registry.api.http.middleware import make_json_response
 from rollbook_registry.api.http.route_types import ResponseSpec, Route
 from rollbook_registry.api.http.service_access import find_service_filter
 from rollbook_registry.api.rejected_clients import merge_rejections
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_registry.api.context import ApiContext
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.naming.event_history import PastEvent
@@ -126,7 +127,7 @@ class DiagnosticsApi:
             ),
         ]
 
-    async def list_events(self, _: web.Request, values: ParameterValues) -> web.Response:
+    async def list_events(self, _: ApiRequest, values: ParameterValues) -> web.Response:
         """List a service's recent instance events."""
         key = parameters.build_service_key(values)
         past_events = list(self._registry.history.service_events(key))[: values[EVENT_LIMIT]]
@@ -140,7 +141,7 @@ class DiagnosticsApi:
             )
         )
 
-    async def explain_instance(self, _: web.Request, values: ParameterValues) -> web.Response:
+    async def explain_instance(self, _: ApiRequest, values: ParameterValues) -> web.Response:
         """Explain an instance's state, or why it is missing from the instance list."""
         ref = parameters.build_instance_ref(values)
         address = f"{format_url_host(ref.ip)}:{ref.port}:"
@@ -156,7 +157,7 @@ class DiagnosticsApi:
             )
         )
 
-    async def report_drift(self, request: web.Request, _: ParameterValues) -> web.Response:
+    async def report_drift(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List pods whose state in the registry disagrees with Kubernetes.
 
         `/disagreements` is an older alias of `/drift`.
@@ -168,15 +169,15 @@ class DiagnosticsApi:
         report = {"disagreements": found, "operator_connected": registry.catalog.operators.has_operator}
         return await make_large_response(encode_in_parts(report))
 
-    async def list_rejections(self, request: web.Request, _: ParameterValues) -> web.Response:
+    async def list_rejections(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List the settings that have caused clients to be rejected in the last 10 minutes.
 
         Only administrators receive an example client and its error.
         """
-        viewer = await authenticate_request(request)
+        viewer = await request.authenticate()
         return make_json_response(await collect_rejections(self._context, self._replication, viewer))
 
-    async def describe_cluster(self, _: web.Request, __: ParameterValues) -> web.Response:
+    async def describe_cluster(self, _: ApiRequest, __: ParameterValues) -> web.Response:
         """Get the status of the registry's replicas.
 
         The response includes replication progress, and digests that you can compare to check whether the

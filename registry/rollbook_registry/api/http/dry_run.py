@@ -13,6 +13,7 @@ from rollbook_registry.api.http.route_types import ResponseSpec, Route
 from rollbook_registry.storage.dry_run import begin_dry_run
 
 if TYPE_CHECKING:
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import ImmediateHandler, ParameterValues
 
 DRY_RUN: Final = make_boolean_parameter(
@@ -33,7 +34,7 @@ def allow_dry_run(route: Route) -> Route:
     handler, make_fast_path_handler = route.handler, route.make_fast_path_handler
 
     @functools.wraps(handler)
-    async def handle(request: web.Request, values: ParameterValues) -> web.StreamResponse:
+    async def handle(request: ApiRequest, values: ParameterValues) -> web.StreamResponse:
         if not values[DRY_RUN]:
             return await handler(request, values)
         with begin_dry_run():

@@ -29,16 +29,13 @@ from rollbook.model.identifiers import (
 from rollbook.model.records import Check, PersistentInstance, validate_health_check
 from rollbook_common.api.responses import RegistrationResult
 from rollbook_registry.api.http import parameters, schemas
+from rollbook_registry.api.http.api_request import ApiRequest, decode_json_body
 from rollbook_registry.api.http.dry_run import DRY_RUN, allow_dry_run
 from rollbook_registry.api.http.json_stream import make_large_response
 from rollbook_registry.api.http.list_cache import ServiceListCache
 from rollbook_registry.api.http.middleware import (
-    authenticate_request,
-    decode_json_body,
     dump_json,
     make_json_response,
-    read_json_body,
-    read_request_body,
 )
 from rollbook_registry.api.http.route_types import HttpReply, RequestBody, ResponseSpec, Route
 from rollbook_registry.api.http.service_access import find_service_filter
@@ -305,7 +302,7 @@ class InstancesApi:
             ),
         ]
 
-    async def list_services(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def list_services(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the services in a namespace, with their instance counts."""
         group, page, size = values[parameters.GROUP_FILTER], values[PAGE], values[SERVICES_PER_PAGE]
         can_read = await find_service_filter(request)
@@ -326,7 +323,7 @@ class InstancesApi:
         ]
         return make_json_response(ServicePage(total=len(services), page=page, size=size, services=counts))
 
-    async def list_instances(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def list_instances(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the instances of a service.
 
         An unknown service returns an empty list rather than an error.
@@ -374,18 +371,18 @@ class InstancesApi:
         data = self._list_cache.find_encoded_list(key, filter_)
         return None if data is None else HttpReply(200, data, etag)
 
-    async def _wait_for_list_change(self, request: web.Request, key: ServiceKey, timeout: float) -> None:
+    async def _wait_for_list_change(self, request: ApiRequest, key: ServiceKey, timeout: float) -> None:
         changed = asyncio.Event()
         stop_watching = self._registry.subscriptions.watch_service(key, changed.set)
         try:
-            await self._long_polls.wait_for_event(request, changed, timeout)
+            await self._long_polls.wait_for_event(request.http, changed, timeout)
         finally:
             stop_watching()
 
-    async def register_instance(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def register_instance(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Register an instance."""
-        identity = await authenticate_request(request)
-        body = await read_json_body(request, InstanceBody)
+        identity = await request.authenticate()
+        body = await request.read_json(InstanceBody)
         entry = body.build_validated_entry(parameters.build_service_key(values))
         if entry.ephemeral:
             if values[DRY_RUN]:
@@ -426,16 +423,16 @@ class InstancesApi:
         assert shown is not None  # noqa: S101  # the operator allows it, so it must be listed
         return HttpReply(201, dump_json(RegistrationResult(instance=shown, term=term)))
 
-    async def receive_heartbeat(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def receive_heartbeat(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Send a heartbeat for an instance.
 
         If the instance is unknown and the request has a body, the registry responds first and then registers
         the instance.
         """
-        identity = await authenticate_request(request)
+        identity = await request.authenticate()
         ref = parameters.build_instance_ref(values)
         try:
-            data = await read_request_body(request)
+            data = await request.read_body()
             return self._record_heartbeat(
                 identity, http_lease_id(ref), ref, values[TERM], data
             ).make_aiohttp_response()
@@ -480,15 +477,15 @@ class InstancesApi:
             self._heartbeat_counts["http", "heard"] += 1
         return _HEARTBEAT_REPLY
 
-    async def change_instance(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def change_instance(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Update an instance.
 
         The instance must be persistent or have been registered over HTTP.
         """
-        identity = await authenticate_request(request)
+        identity = await request.authenticate()
         ref = parameters.build_instance_ref(values)
         permissions.check_can_act_for_owner(identity, ref.owner)
-        change = await read_json_body(request, InstanceChange)
+        change = await request.read_json(InstanceChange)
         new = {
             name: value
             for name in ("weight", "enabled", "metadata")
@@ -516,7 +513,7 @@ class InstancesApi:
         return make_json_response(RegistrationResult(instance=shown, term=held.term))
 
     async def _change_persistent_instance(
-        self, request: web.Request, ref: EntryRef, new: dict[str, Any], check: Check | None
+        self, request: ApiRequest, ref: EntryRef, new: dict[str, Any], check: Check | None
     ) -> web.Response:
         if ref not in self._registry.catalog.durable_records.persistent_instances:
             raise Problem(
@@ -542,12 +539,12 @@ class InstancesApi:
         stored = await self._persistent_api.update_persistent_instance(request, ref, change)
         return make_json_response(RegistrationResult(instance=stored, term=0))
 
-    async def deregister_instance(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def deregister_instance(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Deregister an instance.
 
         With `force`, this also removes the operator's registration and deletes any override.
         """
-        identity = await authenticate_request(request)
+        identity = await request.authenticate()
         ref = parameters.build_instance_ref(values)
         if values[FORCE]:
             gone = await self._persistent_api.force_remove_instance(request, ref)

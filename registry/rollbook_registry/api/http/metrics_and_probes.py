@@ -12,6 +12,7 @@ from rollbook_registry.api.http.route_types import TEXT, ResponseSpec, Route
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.middleware import Availability
     from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.replication.replicator import Replication
@@ -52,16 +53,16 @@ class MonitoringApi:
             )
         ]
 
-    async def metrics(self, request: web.Request, _: ParameterValues) -> web.Response:
+    async def metrics(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """Get the registry's Prometheus metrics.
 
         The response uses the OpenMetrics format if the `Accept` header requests it.
         """
-        accept = ",".join(request.headers.getall("Accept", ()))
+        accept = ",".join(request.http.headers.getall("Accept", ()))
         body, content_type = encode_metrics(self._metrics, accept)
         return web.Response(body=body, headers={"Content-Type": content_type})
 
-    async def readyz(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def readyz(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Check whether the registry has loaded its data and is serving clients (readiness probe)."""
         if self._replication is not None:
             readiness = self._replication.readiness()
@@ -71,7 +72,7 @@ class MonitoringApi:
             return web.Response(status=503, text=f"the registry {self._availability.unavailable_reason}\n")
         return await self.healthz(request, values)
 
-    async def healthz(self, _: web.Request, __: ParameterValues) -> web.Response:
+    async def healthz(self, _: ApiRequest, __: ParameterValues) -> web.Response:
         """Check whether the registry's background tasks are running (liveness probe)."""
         # A stopped task, such as lease expiry, can be recovered only by restarting the registry.
         if not self._is_healthy():

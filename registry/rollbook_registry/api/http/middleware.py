@@ -8,21 +8,21 @@ module also provides helpers for authenticating a request and reading its body.
 from __future__ import annotations
 
 import asyncio
-import codecs
 import re
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 import structlog
 from aiohttp import web
 
-from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem, bad_value, problem_from_validation
+from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem, bad_value
 from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook.model.records import EPOCH_HEADER
 from rollbook_common.api.rejections import PROBE_HEADER
 from rollbook_common.net.browser_origin import check_browser_origin, is_allowed_host
 from rollbook_registry.api.context import ApiContext
+from rollbook_registry.api.http.api_request import make_large_body_error
 from rollbook_registry.api.http.route_types import HttpReply
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import (
@@ -39,8 +39,6 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.authenticator import Authenticator
 
 log = structlog.get_logger("rollbook.api")
-
-T = TypeVar("T")
 
 dump_json: Final = msgspec.json.Encoder().encode
 
@@ -160,7 +158,7 @@ async def handle_errors(
         detail = {
             "not_found": f"no endpoint exists at {request.path}",
             "method_not_allowed": f"method {request.method} is not allowed for {request.path}",
-            "too_large": f"the request body exceeds the limit of {request.client_max_size} bytes",
+            "too_large": make_large_body_error(request.client_max_size).detail,
         }.get(code, error.reason)
         response = _make_error_response(request, Problem(code, detail))
         if "Allow" in error.headers:
@@ -300,25 +298,14 @@ async def read_request_body(request: web.Request) -> bytes:
         ) from None
 
 
-async def read_json_body(request: web.Request, type_: type[T]) -> T:
-    return decode_json_body(await read_request_body(request), type_)
-
-
-def decode_json_body(data: bytes, type_: type[T]) -> T:
-    if not data:
-        raise Problem("bad_value", "the request body is empty", field="body", accepted="a JSON object")
+async def read_limited_body(request: web.Request, limit: int) -> bytes:
+    """Read a body of up to ``limit`` bytes. If ``Content-Length`` is larger, reject it without reading."""
+    if limit != request.client_max_size:
+        request = request.clone(client_max_size=limit)
     try:
-        # Some Windows programs add a byte order mark to the files that they save.
-        return msgspec.json.decode(data.removeprefix(codecs.BOM_UTF8), type=type_)
-    except (msgspec.ValidationError, msgspec.DecodeError) as error:
-        raise problem_from_validation(error, type_) from None
-    except (UnicodeDecodeError, RecursionError):
-        raise Problem(
-            "bad_value",
-            "the request body is not valid UTF-8 or is nested too deeply",
-            field="body",
-            accepted="a JSON object",
-        ) from None
+        return await read_request_body(request)
+    except web.HTTPRequestEntityTooLarge:
+        raise make_large_body_error(limit) from None
 
 
 def make_json_response(

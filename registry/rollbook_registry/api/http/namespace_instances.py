@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from rollbook.filters import InstanceFilter
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.context import ApiContext
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import ParameterValues
 
 
@@ -55,7 +56,7 @@ class NamespaceInstancesApi:
             )
         ]
 
-    async def list_instances(self, request: web.Request, values: ParameterValues) -> web.StreamResponse:
+    async def list_instances(self, request: ApiRequest, values: ParameterValues) -> web.StreamResponse:
         """List instances across the services in a namespace.
 
         Each list has the same format as the response of `GET /services/{service}`. Services without matching
@@ -67,7 +68,7 @@ class NamespaceInstancesApi:
         found = await select_paced(in_namespace, lambda key: pattern.matches(key) and can_read(key))
         keys = await run_paced(sort_in_steps(found))
         return await send_json_array(
-            request, self._encode_lists(keys, parameters.build_instance_filter(values))
+            request.http, self._encode_lists(keys, parameters.build_instance_filter(values))
         )
 
     def _encode_lists(self, keys: list[ServiceKey], filter_: InstanceFilter) -> Iterator[bytes]:

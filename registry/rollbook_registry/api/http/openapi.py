@@ -22,6 +22,7 @@ from rollbook_registry.api.http.route_types import JSON, ResponseSpec, Route
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import ParameterValues, RouteParameter
 
 OPENAPI_VERSION: Final = "3.1.0"
@@ -42,7 +43,7 @@ def add_openapi_route(routes: Sequence[Route]) -> list[Route]:
     def encode_document() -> bytes:
         return msgspec.json.encode(build_openapi_document(everything))
 
-    async def openapi(_: web.Request, __: ParameterValues) -> web.Response:
+    async def openapi(_: ApiRequest, __: ParameterValues) -> web.Response:
         """Get the OpenAPI 3.1 document for this API."""
         return web.Response(body=encode_document(), content_type=JSON)
 

@@ -9,11 +9,12 @@ from aiohttp import web
 
 from rollbook_common.api.outages import OutageReport
 from rollbook_registry.api.http import parameters
-from rollbook_registry.api.http.middleware import authenticate_request, make_json_response
+from rollbook_registry.api.http.middleware import make_json_response
 from rollbook_registry.api.http.route_types import ResponseSpec, Route
 from rollbook_registry.api.http.service_access import find_service_filter
 
 if TYPE_CHECKING:
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.discovery.outage_persistence import OutageFile
@@ -47,7 +48,7 @@ class OutagesApi:
             ),
         ]
 
-    async def list_outages(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def list_outages(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the services that are down.
 
         A service is down if it lost its last instance unexpectedly, or if it has subscribers but no healthy,
@@ -63,12 +64,12 @@ class OutagesApi:
             )
         )
 
-    async def dismiss_outage(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def dismiss_outage(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Dismiss a service's outage on all replicas.
 
         The service is reported as down again if a new outage begins.
         """
-        identity, key = await authenticate_request(request), parameters.build_service_key(values)
+        identity, key = await request.authenticate(), parameters.build_service_key(values)
         self._access.check_can_write_record(identity, key, "dismiss outages")
         registry = self._registry
         if registry.outages.dismiss_outage(key):

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook.filters import InstanceFilter
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.service_filter import ServiceFilter
@@ -133,7 +134,7 @@ class PrometheusDiscoveryApi:
             )
         ]
 
-    async def prometheus_targets(self, request: web.Request, values: ParameterValues) -> web.StreamResponse:
+    async def prometheus_targets(self, request: ApiRequest, values: ParameterValues) -> web.StreamResponse:
         """List instances as targets for Prometheus (`http_sd_configs`).
 
         The response includes disabled and unhealthy instances, which you can exclude with relabeling or
@@ -148,7 +149,8 @@ class PrometheusDiscoveryApi:
             )
         pattern = Pattern(values[parameters.NAMESPACE], values[GROUP_PATTERN], values[SERVICE_PATTERN])
         return await send_json_array(
-            request, self._encode_target_groups(pattern, parameters.build_instance_filter(values), can_read)
+            request.http,
+            self._encode_target_groups(pattern, parameters.build_instance_filter(values), can_read),
         )
 
     def _encode_target_groups(

@@ -20,7 +20,6 @@ from rollbook.model.identifiers import (
 )
 from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.instances import ClusterField, IpField, MetadataField, PortField
-from rollbook_registry.api.http.middleware import authenticate_request, read_json_body
 from rollbook_registry.api.http.route_types import RequestBody, ResponseSpec, Route
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.naming.record_kinds import MAX_QUOTA, Namespace, check_namespace_limits
@@ -28,6 +27,7 @@ from rollbook_registry.runtime.pacing import paced, run_paced
 
 if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.discovery.record_writer import RecordWriter
 
@@ -116,13 +116,13 @@ class QuotaCheckApi:
             )
         ]
 
-    async def check_quotas(self, request: web.Request, _: ParameterValues) -> web.Response:
+    async def check_quotas(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """Check whether a batch of instances and services would fit within the quotas.
 
         This request does not write anything. Requires an administrator.
         """
-        permissions.check_is_administrator(await authenticate_request(request), "check quotas")
-        planned = await read_json_body(request, PlannedRecords)
+        permissions.check_is_administrator(await request.authenticate(), "check quotas")
+        planned = await request.read_json(PlannedRecords)
         check = self._record_writer.check_planned_records(
             [instance.make_entry() async for instance in paced(planned.instances)],
             [service.make_key() async for service in paced(planned.services)],

@@ -26,7 +26,7 @@ from rollbook.patterns import WILDCARD
 from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.dry_run import allow_dry_run
 from rollbook_registry.api.http.json_stream import encode_in_parts, make_large_response
-from rollbook_registry.api.http.middleware import authenticate_request, make_json_response, read_json_body
+from rollbook_registry.api.http.middleware import make_json_response
 from rollbook_registry.api.http.route_types import RequestBody, ResponseSpec, Route, RouteParameter
 from rollbook_registry.auth.core import role_records
 from rollbook_registry.auth.core.identity import ClientIdentity, Role, make_user_identity
@@ -40,6 +40,7 @@ from rollbook_registry.auth.core.role_records import (
 from rollbook_registry.auth.core.user_records import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
 
 if TYPE_CHECKING:
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.core.config_access import ConfigAccess
@@ -262,39 +263,39 @@ class RolesApi:
             ),
         ]
 
-    async def list_roles(self, request: web.Request, _: ParameterValues) -> web.Response:
+    async def list_roles(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List roles.
 
         Requires an administrator.
         """
-        found = await self._role_service.list_roles(by=await authenticate_request(request))
+        found = await self._role_service.list_roles(by=await request.authenticate())
         roles = (_show_role(name, role) for name, role in found.items())
         return await make_large_response(encode_in_parts({"roles": roles, **self._warning}))
 
-    async def get_role(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def get_role(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get a role.
 
         Requires an administrator.
         """
         name = values[ROLE]
-        role = (await self._role_service.list_roles(by=await authenticate_request(request))).get(name)
+        role = (await self._role_service.list_roles(by=await request.authenticate())).get(name)
         role = role or BUILT_IN_ROLES.get(name)
         if role is None:
             raise _make_unknown_role_error(name)
         return _make_role_response(name, role)
 
-    async def put_role(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def put_role(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Create or replace a role.
 
         Requires an administrator. The change takes effect on the next request. With `If-Match`, the role is
         replaced only if its current ETag matches. With `If-None-Match: *`, an existing role is never
         replaced. To assign the built-in role `viewer` or `editor`, omit the grants.
         """
-        name, identity = values[ROLE], await authenticate_request(request)
+        name, identity = values[ROLE], await request.authenticate()
         # Authorize first, so that an unauthorized client receives a permission error instead of a validation
         # error.
         self._role_service.check_can_manage_roles(identity)
-        body = await read_json_body(request, RoleBody)
+        body = await request.read_json(RoleBody)
         body.service_grants = body.service_grants or []
         check_role_limits(RoleRecord(**msgspec.structs.asdict(body)))
         wanted = msgspec.convert(msgspec.to_builtins(body), RoleRecord)
@@ -315,12 +316,12 @@ class RolesApi:
         stored = await self._role_service.update_role(name, replace, by=identity)
         return _make_role_response(name, stored or wanted)
 
-    async def delete_role(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def delete_role(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete a role and its grants.
 
         Requires an administrator.
         """
-        name, identity = values[ROLE], await authenticate_request(request)
+        name, identity = values[ROLE], await request.authenticate()
 
         def delete(current: RoleRecord | None) -> None:
             _check_if_match(request, current)
@@ -330,13 +331,13 @@ class RolesApi:
         await self._role_service.update_role(name, delete, by=identity)
         return web.Response(status=204)
 
-    async def show_permissions(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def show_permissions(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get a client's effective permissions on configurations and services.
 
         Each grant includes its source. The response describes the caller unless an administrator names
         another client.
         """
-        identity = await authenticate_request(request)
+        identity = await request.authenticate()
         client = values[CLIENT]
         if client:
             self._role_service.check_can_manage_roles(identity)
@@ -403,7 +404,7 @@ def compute_role_etag(role: RoleRecord) -> str:
     return f'"{hashlib.sha256(msgspec.json.encode(role)).hexdigest()[:32]}"'
 
 
-def _check_if_match(request: web.Request, current: RoleRecord | None) -> None:
+def _check_if_match(request: ApiRequest, current: RoleRecord | None) -> None:
     expected = request.headers.get("If-Match")
     if expected is None:
         return

@@ -7,7 +7,6 @@ handler with a docstring and add a ``Route`` to the ``routes()`` method of its A
 
 from __future__ import annotations
 
-import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -21,14 +20,13 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
     from rollbook_common.net.http_fast_path import FastPathRequest
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.auth.core.identity import ClientIdentity
 
 T = TypeVar("T")
 
 JSON: Final = "application/json"
 TEXT: Final = "text/plain"
-
-_PATH_PARAMETER: Final = re.compile(r"\{(\w+)\}")
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -125,8 +123,8 @@ class Route:
 
     Attributes:
         method: The HTTP method. A ``GET`` route also serves ``HEAD``.
-        handler: The aiohttp handler. In ``/openapi.json``, the first line of its docstring becomes the
-            summary and the rest becomes the description.
+        handler: Serves both HTTP clients and the console. In ``/openapi.json``, the first line of its
+            docstring becomes the summary and the rest becomes the description.
         responses: The possible responses, apart from problem details.
         requires_read_access: Whether the route checks the client's permissions even when instance lists are
             public.
@@ -141,7 +139,7 @@ class Route:
 
     method: str
     path: str
-    handler: Callable[[web.Request, ParameterValues], Awaitable[web.StreamResponse]]
+    handler: Callable[[ApiRequest, ParameterValues], Awaitable[web.StreamResponse]]
     responses: tuple[ResponseSpec, ...]
     parameters: tuple[RouteParameter[Any], ...] = ()
     body: RequestBody | None = None
@@ -164,16 +162,6 @@ class Route:
         # These errors can occur on any route.
         codes.update(dict.fromkeys(("head_too_large", "registry_full", "tls_required", "internal")))
         return tuple(codes)
-
-    def make_aiohttp_route(self) -> web.RouteDef:
-        handler = self.handler
-
-        async def handle(request: web.Request) -> web.StreamResponse:
-            return await handler(request, self.parse_parameters(request.match_info, request.query.items()))
-
-        # Names can contain braces, which aiohttp's default pattern does not match.
-        path = _PATH_PARAMETER.sub(r"{\1:[^/]+}", self.path)
-        return web.get(path, handle) if self.method == "GET" else web.route(self.method, path, handle)
 
     def parse_parameters(
         self, path: Mapping[str, str], query: Collection[tuple[str, str]]

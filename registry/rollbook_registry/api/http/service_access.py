@@ -8,27 +8,25 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-from aiohttp import web
-
-from rollbook_registry.api.http.middleware import authenticate_request
 from rollbook_registry.api.http.parameters import build_service_key
 from rollbook_registry.auth.core.config_access import READ, WRITE
-from rollbook_registry.auth.core.service_roles import ServiceAccess
 from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from aiohttp import web
+
     from rollbook_common.net.http_fast_path import FastPathRequest
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import FastPathReply, ImmediateHandler, ParameterValues, Route
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.naming.service_filter import ServiceFilter
     from rollbook_registry.naming.services import Service
-
-_ACCESS_KEY: Final = web.RequestKey("service_access", ServiceAccess)
 
 
 def protect_routes(routes: list[Route], access: ServiceAccess) -> list[Route]:
@@ -36,10 +34,10 @@ def protect_routes(routes: list[Route], access: ServiceAccess) -> list[Route]:
     return [_protect_route(route, access) for route in routes] if access.is_enforced else routes
 
 
-async def find_service_filter(request: web.Request) -> ServiceFilter:
+async def find_service_filter(request: ApiRequest) -> ServiceFilter:
     """Return the filter for the services that the caller can read."""
-    access = request.get(_ACCESS_KEY)
-    return any_service if access is None else access.authorize_listing(await authenticate_request(request))
+    access = request.service_access
+    return any_service if access is None else access.authorize_listing(await request.authenticate())
 
 
 async def prepare_filter(can_read: ServiceFilter, services: Iterable[Service]) -> ServiceFilter:
@@ -56,11 +54,11 @@ def _protect_route(route: Route, access: ServiceAccess) -> Route:
     make_handler = route.make_fast_path_handler
 
     @functools.wraps(route.handler)
-    async def handle(request: web.Request, values: ParameterValues) -> web.StreamResponse:
-        request[_ACCESS_KEY] = access
+    async def handle(request: ApiRequest, values: ParameterValues) -> web.StreamResponse:
+        request.service_access = access
         if not names_service:
             return await route.handler(request, values)
-        identity, key = await authenticate_request(request), build_service_key(values)
+        identity, key = await request.authenticate(), build_service_key(values)
         access.check_access(identity, key, needed)
         response = await route.handler(request, values)
         if needed == READ:

@@ -10,7 +10,7 @@ from aiohttp import web
 from rollbook.errors import Problem
 from rollbook_common.api.responses import UserList, UserShown
 from rollbook_registry.api.http import schemas
-from rollbook_registry.api.http.middleware import authenticate_request, make_json_response, read_json_body
+from rollbook_registry.api.http.middleware import make_json_response
 from rollbook_registry.api.http.roles import ROLE
 from rollbook_registry.api.http.route_types import RequestBody, ResponseSpec, Route, RouteParameter
 from rollbook_registry.auth.core import permissions
@@ -19,6 +19,7 @@ from rollbook_registry.auth.core.user_records import MAX_USERNAME_LENGTH, USERNA
 from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.role_management import RoleService
@@ -100,7 +101,7 @@ class UsersApi:
             ),
         ]
 
-    async def list_users(self, request: web.Request, _: ParameterValues) -> web.Response:
+    async def list_users(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List users.
 
         Requires an administrator.
@@ -115,7 +116,7 @@ class UsersApi:
             )
         )
 
-    async def put_user(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def put_user(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Create or update a user.
 
         Requires an administrator, except that users can change their own password. Changing a password
@@ -123,7 +124,7 @@ class UsersApi:
         """
         username, identity = values[USERNAME], await self._authenticate(request)
         permissions.check_can_set_password(identity, username)
-        body = await read_json_body(request, UserBody)
+        body = await request.read_json(UserBody)
         for field in ("add_roles", "remove_roles"):
             if names := getattr(body, field):
                 await self._roles.check_roles_exist(names, field, by=identity)
@@ -151,7 +152,7 @@ class UsersApi:
             UserShown(username=username, administrator=self._logins.is_administrator(username))
         )
 
-    async def delete_user(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def delete_user(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete a user.
 
         This revokes the user's logins and removes the user from all roles. Requires an administrator.
@@ -166,7 +167,7 @@ class UsersApi:
             )
         return web.Response(status=204)
 
-    async def _authenticate(self, request: web.Request) -> ClientIdentity:
-        identity = await authenticate_request(request)
+    async def _authenticate(self, request: ApiRequest) -> ClientIdentity:
+        identity = await request.authenticate()
         self._logins.check_has_effect(identity)
         return identity

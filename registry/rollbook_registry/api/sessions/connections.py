@@ -21,7 +21,6 @@ from aiohttp import WSCloseCode
 from rollbook import protocol
 from rollbook.errors import Problem, bad_value
 from rollbook.model.limits import MAX_FRAME_BYTES
-from rollbook_registry.api.http.middleware import authenticate_request
 from rollbook_registry.api.http.route_types import ResponseSpec, Route
 from rollbook_registry.api.sessions.config_read_queue import ConfigRequestQueue
 from rollbook_registry.api.sessions.core.config_subscriptions import ConfigFrames, ConfigServices
@@ -47,6 +46,7 @@ if TYPE_CHECKING:
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.context import ApiContext
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.core.service_roles import ServiceAccess
@@ -132,9 +132,9 @@ class SessionServer:
             )
         ]
 
-    async def session(self, request: web.Request, _: ParameterValues) -> web.StreamResponse:
+    async def session(self, request: ApiRequest, _: ParameterValues) -> web.StreamResponse:
         """Open a WebSocket session with the subprotocol `rollbook.v1.msgpack` or `rollbook.v1.json`."""
-        identity = await authenticate_request(request)
+        identity = await request.authenticate()
         permissions.check_can_open_session(identity)
         if self._stop_reason:
             raise Problem("not_ready", f"{self._stop_reason}; connect to another replica or retry later")
@@ -160,8 +160,8 @@ class SessionServer:
             subprotocols=protocol.SUBPROTOCOLS,
             max_message=MAX_FRAME_BYTES,
         )
-        await upgrade.prepare(request)
-        connection = get_connection(request)
+        await upgrade.prepare(request.http)
+        connection = get_connection(request.http)
         if connection is not None:
             connection.mark_as_session()
         # The WebSocket stays open after this handler returns.

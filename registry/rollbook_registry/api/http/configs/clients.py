@@ -16,7 +16,7 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
     authorize_config_request,
     build_config_key,
 )
-from rollbook_registry.api.http.middleware import authenticate_request, make_json_response
+from rollbook_registry.api.http.middleware import make_json_response
 from rollbook_registry.api.http.route_types import ResponseSpec, Route
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.auth.core.permissions import check_is_administrator
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook.model.configs import ConfigKey
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.listener_reports import ListeningReport
@@ -76,12 +77,12 @@ class ConfigClientsApi:
             ),
         ]
 
-    async def get_deliveries(self, request: web.Request, _: ParameterValues) -> web.Response:
+    async def get_deliveries(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List the pods that mount configurations, and whether their applications have received them.
 
         Only the operator and administrators can use this route.
         """
-        check_is_administrator(await authenticate_request(request), "list configuration deliveries")
+        check_is_administrator(await request.authenticate(), "list configuration deliveries")
         reports = await collect_reports(
             self._replication,
             lambda others: others.ask_deliveries(timeout=REPLICA_TIMEOUT),
@@ -97,7 +98,7 @@ class ConfigClientsApi:
                 merged.problems.extend(report.problems)
         return make_json_response(merged)
 
-    async def get_clients(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def get_clients(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the clients that are watching a configuration, and the version that each has."""
         key, size = build_config_key(values), values[CLIENTS_LISTED]
         await authorize_config_request(self._center, request, key, READ)

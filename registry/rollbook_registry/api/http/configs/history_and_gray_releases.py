@@ -41,7 +41,7 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
     split_names,
 )
 from rollbook_registry.api.http.dry_run import allow_dry_run
-from rollbook_registry.api.http.middleware import authenticate_request, make_json_response
+from rollbook_registry.api.http.middleware import make_json_response
 from rollbook_registry.api.http.route_types import TEXT, ResponseSpec, Route, RouteParameter
 from rollbook_registry.configs.core.records import FORMAL, GrayRule, HistoryKey, VersionKey, check_gray_name
 from rollbook_registry.configs.core.write_preconditions import require_md5
@@ -50,6 +50,7 @@ from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_worker
 
 if TYPE_CHECKING:
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
@@ -312,15 +313,15 @@ class ConfigVersionsApi:
             ),
         ]
 
-    async def _authorize_reader(self, request: web.Request, *keys: ConfigKey) -> None:
+    async def _authorize_reader(self, request: ApiRequest, *keys: ConfigKey) -> None:
         self._center.check_enabled()
-        identity = await authenticate_request(request)
+        identity = await request.authenticate()
         for key in keys:
             await self._center.authorize_reader(identity, key)
 
     # --- history ---------------------------------------------------------------------------------------
 
-    async def get_history(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def get_history(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List a configuration's versions without their content.
 
         The history remains available after the configuration is deleted.
@@ -335,14 +336,14 @@ class ConfigVersionsApi:
         records = [current, *self._center.catalog.history(VersionKey(key))]
         return make_json_response(ConfigHistory(versions=[make_config_info(key, r) for r in records]))
 
-    async def get_version(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def get_version(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get the content of a specific version."""
         key = build_config_key(values)
         await self._authorize_reader(request, key)
         config = await self._restore_version(key, values[VERSION_IN_PATH])
         return make_config_reply(config, "").make_aiohttp_response()
 
-    async def get_diff(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def get_diff(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Compare two versions of a configuration, or two configurations."""
         key = build_config_key(values)
         other = ConfigKey(
@@ -364,7 +365,7 @@ class ConfigVersionsApi:
             )
         return web.Response(body=difference, content_type=TEXT, charset="utf-8")
 
-    async def roll_back(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def roll_back(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Roll back a configuration.
 
         This publishes the content and attributes of an earlier version as a new version. It can also restore
@@ -418,14 +419,14 @@ class ConfigVersionsApi:
 
     # --- gray releases ---------------------------------------------------------------------------------
 
-    async def list_gray_versions(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def list_gray_versions(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List a configuration's gray releases."""
         key = build_config_key(values)
         await self._authorize_reader(request, key)
         found = self._center.catalog.gray_versions(key)
         return make_json_response(GrayVersions(gray=[_describe_gray_version(config) for config in found]))
 
-    async def get_gray_version(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def get_gray_version(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get the content of a gray release or of the regular version.
 
         The named version is returned regardless of which version the caller would normally receive.
@@ -435,7 +436,7 @@ class ConfigVersionsApi:
         config = await self._find_side(key, values[VERSION_NAME_IN_PATH], "gray")
         return make_config_reply(config, "").make_aiohttp_response()
 
-    async def put_gray_version(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def put_gray_version(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Start or update a gray release.
 
         Only the selected clients receive its content. All other clients continue to receive the regular
@@ -454,7 +455,7 @@ class ConfigVersionsApi:
         )
         return make_json_response(_describe_gray_version(config))
 
-    async def change_gray_rule(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def change_gray_rule(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Change which clients receive a gray release, without changing its content."""
         key, gray = build_config_key(values), values[GRAY_IN_PATH]
         author = await authorize_author(self._center, request, key)
@@ -465,7 +466,7 @@ class ConfigVersionsApi:
         )
         return make_json_response(described)
 
-    async def delete_gray_version(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def delete_gray_version(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Stop a gray release.
 
         Its clients return to the regular version.
@@ -477,7 +478,7 @@ class ConfigVersionsApi:
             raise Problem("not_found", f"configuration {key} has no gray release {gray}", field="gray")
         return web.Response(status=204)
 
-    async def promote_gray_version(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def promote_gray_version(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Promote a gray release.
 
         This atomically makes its content the regular version and ends the release. `If-Match` is a

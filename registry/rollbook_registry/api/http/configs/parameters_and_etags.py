@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model.config_responses import ConfigInfo
@@ -35,7 +33,6 @@ from rollbook.model.identifiers import (
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.model.records import KUBERNETES_NAMESPACE_HEADER
 from rollbook_registry.api.http import parameters, schemas
-from rollbook_registry.api.http.middleware import CONTEXT_KEY, authenticate_request, read_request_body
 from rollbook_registry.api.http.route_types import TEXT, HttpReply, RequestBody, ResponseSpec, RouteParameter
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import WRITE
@@ -47,6 +44,7 @@ from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, che
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
@@ -221,7 +219,7 @@ def parse_etag(value: str) -> str:
     return value.strip().removeprefix("W/").strip('"').lower()
 
 
-def make_write_condition(request: web.Request, author: Author) -> Callable[[StoredConfig | None], None]:
+def make_write_condition(request: ApiRequest, author: Author) -> Callable[[StoredConfig | None], None]:
     """Return a function that enforces the preconditions in the request's headers."""
     version = request.headers.get(IF_VERSION_HEADER)
     match, none_match = request.headers.get("If-Match"), request.headers.get("If-None-Match")
@@ -272,51 +270,38 @@ def make_config_reply(config: StoredConfig, known_md5: str) -> HttpReply:
 
 
 async def authorize_config_request(
-    center: ConfigCenter, request: web.Request, key: ConfigKey, access: str
+    center: ConfigCenter, request: ApiRequest, key: ConfigKey, access: str
 ) -> ClientIdentity:
     center.check_enabled()
-    identity = await authenticate_request(request)
+    identity = await request.authenticate()
     await center.authorize(identity, key, access)
     return identity
 
 
 async def authorize_author(
-    center: ConfigCenter, request: web.Request, key: ConfigKey, note: str = ""
+    center: ConfigCenter, request: ApiRequest, key: ConfigKey, note: str = ""
 ) -> Author:
     """Check that the client can write the configuration, and return the author to record."""
     identity = await authorize_config_request(center, request, key, WRITE)
     kubernetes_namespace = request.headers.get(KUBERNETES_NAMESPACE_HEADER)
     if kubernetes_namespace is not None:
         # A ConfigMap is subject to the same namespace rules as other resources in its Kubernetes namespace.
-        request.app[CONTEXT_KEY].settings.namespace_rules.check_publication(kubernetes_namespace, key)
+        request.context.settings.namespace_rules.check_publication(kubernetes_namespace, key)
     source = request.headers.get(SOURCE_HEADER, "")
     if source.startswith(BRIDGE_SOURCE_PREFIX):
         permissions.check_can_bridge(identity, "import configurations as read-only copies")
     elif source:
         permissions.check_is_operator(identity, f"send {SOURCE_HEADER}")
-    author = Author.from_identity(identity, request.remote or "", source)
+    author = Author.from_identity(identity, request.client_ip, source)
     return author._replace(is_write_only=not center.access.can_read(identity, key), note=note)
 
 
-async def read_config_text(request: web.Request) -> bytes:
-    if request.content_type.startswith("multipart/"):
+async def read_config_text(request: ApiRequest) -> bytes:
+    content_type = request.headers.get("Content-Type", "").partition(";")[0].strip().lower()
+    if content_type.startswith("multipart/"):
         raise bad_value(
             "Content-Type",
-            request.content_type,
+            content_type,
             "a non-multipart type; send the content as the raw request body, for example with curl -T",
         )
-    return await read_limited_body(request, MAX_CONFIG_BYTES)
-
-
-async def read_limited_body(request: web.Request, limit: int) -> bytes:
-    """Read a body of up to ``limit`` bytes. If ``Content-Length`` is larger, reject it without reading."""
-    length = request.content_length
-    if length is None or length <= limit:
-        with contextlib.suppress(web.HTTPRequestEntityTooLarge):
-            return await read_request_body(request.clone(client_max_size=limit))
-    raise Problem(
-        "too_large",
-        f"the request body is larger than {limit} bytes",
-        field="body",
-        accepted=f"at most {limit} bytes",
-    )
+    return await request.read_body(MAX_CONFIG_BYTES)

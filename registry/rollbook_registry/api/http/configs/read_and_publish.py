@@ -26,6 +26,7 @@ from rollbook.model.identifiers import (
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.patterns import WILDCARD, check_name_pattern
 from rollbook_registry.api.http import parameters, schemas
+from rollbook_registry.api.http.api_request import ApiRequest, decode_json_body
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     DATA_ID,
     DETAIL_PARAMETERS,
@@ -47,17 +48,11 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
     make_write_condition,
     parse_etag,
     read_config_text,
-    read_limited_body,
     split_names,
 )
 from rollbook_registry.api.http.dry_run import allow_dry_run
 from rollbook_registry.api.http.json_stream import encode_in_parts, make_large_response
-from rollbook_registry.api.http.middleware import (
-    authenticate_request,
-    decode_json_body,
-    dump_json,
-    make_json_response,
-)
+from rollbook_registry.api.http.middleware import dump_json, make_json_response
 from rollbook_registry.api.http.route_types import HttpReply, RequestBody, ResponseSpec, Route, RouteParameter
 from rollbook_registry.api.json_size import MAX_UNCHECKED_BYTES, check_json_size
 from rollbook_registry.auth.core import permissions
@@ -330,10 +325,10 @@ class ConfigsApi:
 
     # --- reading ---------------------------------------------------------------------------------------
 
-    async def list_configs(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def list_configs(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List configurations without their content."""
         self._center.check_enabled()
-        identity = await authenticate_request(request)
+        identity = await request.authenticate()
         wanted = ConfigFilter(
             namespace=values[parameters.NAMESPACE_FILTER],
             group=values[GROUP_PATTERN] or WILDCARD,
@@ -363,7 +358,7 @@ class ConfigsApi:
         configs = (make_config_info(config.key.config, config.record) for config in page)
         return await make_large_response(encode_in_parts(fields | {"configs": configs}))
 
-    async def get_config(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def get_config(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get a configuration's content.
 
         The content is returned exactly as it was published. A 404 is authoritative: the configuration does
@@ -371,8 +366,8 @@ class ConfigsApi:
         """
         key = build_config_key(values)
         self._center.check_enabled()
-        identity = await authenticate_request(request)
-        client = ConfigClient(unmap_ipv4(request.remote or ""), values[TAG])
+        identity = await request.authenticate()
+        client = ConfigClient(unmap_ipv4(request.client_ip), values[TAG])
         known = values[MD5]
         if known is None:
             known = parse_etag(request.headers.get("If-None-Match", ""))
@@ -405,7 +400,7 @@ class ConfigsApi:
 
     async def _wait_for_content_change(
         self,
-        request: web.Request,
+        request: ApiRequest,
         key: ConfigKey,
         client: ConfigClient,
         known: str,
@@ -423,7 +418,7 @@ class ConfigsApi:
         subscriptions = self._center.subscriptions
         subscriptions.subscribe(listener, key, known)
         try:
-            await self._long_polls.wait_for_event(request, listener.changed, timeout)
+            await self._long_polls.wait_for_event(request.http, listener.changed, timeout)
         finally:
             subscriptions.remove_listener(listener)
 
@@ -471,7 +466,7 @@ class ConfigsApi:
         record = config.record
         return HttpReply(200 if existed else 201, dump_json(make_config_info(key, record)), f'"{record.md5}"')
 
-    async def put_config(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def put_config(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Publish a configuration.
 
         Clients that are watching it are notified immediately. To avoid overwriting a concurrent change, send
@@ -480,7 +475,7 @@ class ConfigsApi:
         key = build_config_key(values)
         author = await authorize_author(self._center, request, key, values[NOTE])
         if values[DETACH]:
-            identity = await authenticate_request(request)
+            identity = await request.authenticate()
             permissions.check_can_bridge(identity, "make an imported copy writable")
             author = author._replace(source="", detaches_copy=True)
         condition = make_write_condition(request, author)
@@ -489,11 +484,11 @@ class ConfigsApi:
         reply = await self._publish(key, content, author, details, condition)
         return reply.make_aiohttp_response()
 
-    async def write_configs(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def write_configs(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Publish or delete several configurations atomically."""
         self._center.check_enabled()
-        identity = await authenticate_request(request)
-        data = await read_limited_body(request, MAX_WRITES_BYTES)
+        identity = await request.authenticate()
+        data = await request.read_body(MAX_WRITES_BYTES)
         if len(data) > MAX_UNCHECKED_BYTES:
             # A small batch is parsed in any case, so that the error can name the forbidden configuration.
             await self._center.confirm_current()
@@ -520,7 +515,7 @@ class ConfigsApi:
         published = [make_config_info(c.key.config, c.record) for c in written if c is not None]
         return make_json_response(WrittenConfigs(configs=published))
 
-    async def delete_config(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def delete_config(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete a configuration and its gray releases.
 
         Its history is retained for 30 days.
@@ -528,7 +523,7 @@ class ConfigsApi:
         key = build_config_key(values)
         author = await authorize_author(self._center, request, key)
         if values[FORCE] and not author.source:
-            identity = await authenticate_request(request)
+            identity = await request.authenticate()
             permissions.check_is_administrator(identity, "force-delete a configuration")
             author = author._replace(source=FORCED)
         existed = await self._center.writer.delete(

@@ -5,14 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rollbook.model.records import EPOCH_HEADER, KUBERNETES_NAMESPACE_HEADER
-from rollbook_registry.api.http.middleware import authenticate_request
 from rollbook_registry.auth.core import permissions
 
 if TYPE_CHECKING:
-    from aiohttp import web
-
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.context import ApiContext
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.core.service_roles import ServiceAccess
 
@@ -22,24 +20,24 @@ class RecordAuthorizer:
         self._namespace_rules = context.settings.namespace_rules
         self._access = access
 
-    async def authorize_administrator(self, request: web.Request, action: str) -> None:
-        permissions.check_is_administrator(await authenticate_request(request), action)
+    async def authorize_administrator(self, request: ApiRequest, action: str) -> None:
+        permissions.check_is_administrator(await request.authenticate(), action)
 
     async def authorize_service(
-        self, request: web.Request, action: str, key: ServiceKey, owner: str = ""
+        self, request: ApiRequest, action: str, key: ServiceKey, owner: str = ""
     ) -> ClientIdentity:
-        identity = await authenticate_request(request)
+        identity = await request.authenticate()
         if is_operator_request(request):
             permissions.check_is_administrator(identity, action)  # such a write can replace anyone's record
         self._access.check_can_write_record(identity, key, action, owner)
         return identity
 
-    def check_namespace_rules(self, request: web.Request, key: ServiceKey) -> None:
+    def check_namespace_rules(self, request: ApiRequest, key: ServiceKey) -> None:
         """Apply the same namespace rules to a custom resource as to pods in its Kubernetes namespace."""
         kubernetes_namespace = request.headers.get(KUBERNETES_NAMESPACE_HEADER)
         if kubernetes_namespace is not None:
             self._namespace_rules.check_registration(kubernetes_namespace, key)
 
 
-def is_operator_request(request: web.Request) -> bool:
+def is_operator_request(request: ApiRequest) -> bool:
     return EPOCH_HEADER in request.headers

@@ -11,7 +11,7 @@ from rollbook.errors import Problem
 from rollbook_common.api.responses import Namespaces, NamespaceShown
 from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.json_stream import make_list_response
-from rollbook_registry.api.http.middleware import authenticate_request, make_json_response, read_json_body
+from rollbook_registry.api.http.middleware import make_json_response
 from rollbook_registry.api.http.records.route_builders import Description, read_route, write_route
 from rollbook_registry.api.http.route_types import RequestBody, Route
 from rollbook_registry.api.http.service_access import prepare_filter
@@ -29,6 +29,7 @@ from rollbook_registry.runtime.pausable_computations import sort_in_steps
 
 if TYPE_CHECKING:
     from rollbook_registry.api.context import ApiContext
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.records.authorization import RecordAuthorizer
     from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.configs.config_center import ConfigCenter
@@ -86,13 +87,13 @@ class NamespacesApi:
         ]
         # fmt: on
 
-    async def list_namespaces(self, request: web.Request, _: ParameterValues) -> web.Response:
+    async def list_namespaces(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List namespaces.
 
         A namespace that contains only configurations is listed if the caller can read at least one of them.
         """
         try:
-            identity = await authenticate_request(request)
+            identity = await request.authenticate()
         except Problem:
             # Where reads require credentials, the middleware has already checked them. Elsewhere, an expired
             # token must not hide what anonymous clients can see.
@@ -107,17 +108,17 @@ class NamespacesApi:
         names = await run_paced(sort_in_steps(list(found)))
         return await make_list_response("namespaces", (self._describe_namespace(n, can_read) for n in names))
 
-    async def set_namespace(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def set_namespace(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Set a namespace's description and quotas."""
         await self._authorizer.authorize_administrator(request, "change a namespace")
         namespace = values[parameters.NAMESPACE_IN_PATH]
-        wanted = await read_json_body(request, NamespaceBody)
+        wanted = await request.read_json(NamespaceBody)
         record = Namespace(**msgspec.structs.asdict(wanted) | {"made_by": ""})
         check_namespace_limits(record)
         await self._record_writer.write_namespace_record(namespace, record)
         return make_json_response(self._describe_namespace(namespace))
 
-    async def delete_namespace(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def delete_namespace(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete a namespace's description and quotas.
 
         The services and configurations in the namespace are not affected.

@@ -11,8 +11,9 @@ from rollbook.errors import Problem
 from rollbook.model import Instance, check_metadata, check_weight
 from rollbook_common.api.responses import OverrideListed, Overrides, OverrideShown
 from rollbook_registry.api.http import parameters, schemas
+from rollbook_registry.api.http.api_request import ApiRequest, decode_json_body
 from rollbook_registry.api.http.json_stream import make_list_response
-from rollbook_registry.api.http.middleware import make_json_response, read_json_body
+from rollbook_registry.api.http.middleware import make_json_response
 from rollbook_registry.api.http.records.route_builders import Description, Metadata, read_route, write_route
 from rollbook_registry.api.http.route_types import RequestBody, Route
 from rollbook_registry.api.http.service_access import find_service_filter
@@ -112,12 +113,12 @@ class OverridesApi:
         ]
         # fmt: on
 
-    async def _authorize_override(self, request: web.Request, action: str, ref: EntryRef) -> None:
+    async def _authorize_override(self, request: ApiRequest, action: str, ref: EntryRef) -> None:
         identity = await self._authorizer.authorize_service(request, action, ref.service_key, ref.owner)
         if identity.role is Role.USER:
             self._record_writer.check_may_override(ref)
 
-    async def list_overrides(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def list_overrides(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the overrides in one namespace or in all namespaces."""
         self._record_service.check_records_known()
         namespace = None if values[ALL_NAMESPACES] else values[parameters.NAMESPACE]
@@ -140,21 +141,21 @@ class OverridesApi:
         )
         return await make_list_response("overrides", found)
 
-    async def get_override(self, _: web.Request, values: ParameterValues) -> web.Response:
+    async def get_override(self, _: ApiRequest, values: ParameterValues) -> web.Response:
         """Get an instance's override."""
         self._record_service.check_records_known()
         ref = parameters.build_instance_ref(values)
         self._check_override_exists(ref)
         return self._make_override_response(ref)
 
-    async def set_override(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def set_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Create or replace an instance's override.
 
         The instance does not have to be registered yet.
         """
         ref = parameters.build_instance_ref(values)
         await self._authorize_override(request, "override an instance", ref)
-        wanted = await read_json_body(request, OverrideBody)
+        wanted = await request.read_json(OverrideBody)
         check_description("reason", wanted.reason)
         if wanted.weight is not None:
             check_weight(wanted.weight)
@@ -169,7 +170,7 @@ class OverridesApi:
         await self._record_writer.write_override(ref, Override(**msgspec.structs.asdict(wanted)))
         return self._make_override_response(ref)
 
-    async def delete_override(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def delete_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete an instance's override."""
         ref = parameters.build_instance_ref(values)
         await self._authorize_override(request, "delete an override", ref)
@@ -178,7 +179,7 @@ class OverridesApi:
         await self._record_service.write_records(OverrideChange(ref, None))
         return web.Response(status=204)
 
-    async def take_offline(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def take_offline(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Take an instance offline.
 
         Load balancers skip the instance until it is brought back online, even if it restarts or registers
@@ -186,14 +187,15 @@ class OverridesApi:
         """
         ref = parameters.build_instance_ref(values)
         await self._authorize_override(request, "take an instance offline", ref)
-        reason = (await read_json_body(request, ReasonBody)).reason if request.can_read_body else ""
+        body = await request.read_body()
+        reason = decode_json_body(body, ReasonBody).reason if body else ""
         check_description("reason", reason)
         await self._record_writer.update_override(
             ref, lambda known: msgspec.structs.replace(known, enabled=False, reason=reason)
         )
         return self._make_override_response(ref)
 
-    async def take_online(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def take_online(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Bring an instance back online.
 
         This undoes `offline`, so the instance's registered `enabled` value applies again. Overrides of its

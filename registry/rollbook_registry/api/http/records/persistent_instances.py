@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from rollbook.model import EntryRef, Instance
     from rollbook_registry.api.context import ApiContext
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.records.authorization import RecordAuthorizer
     from rollbook_registry.api.http.route_types import ParameterValues, Route
     from rollbook_registry.discovery.record_writer import RecordWriter
@@ -55,7 +56,7 @@ class PersistentInstancesApi:
         ]
         # fmt: on
 
-    async def list_persistent_instances(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def list_persistent_instances(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List persistent instances.
 
         The response contains the stored records. For an instance's current health, look up its service.
@@ -73,7 +74,7 @@ class PersistentInstancesApi:
             ),
         )
 
-    async def delete_instance_record(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def delete_instance_record(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete a persistent instance.
 
         Instances that other clients have registered at the same address are not affected.
@@ -90,7 +91,7 @@ class PersistentInstancesApi:
     # The remaining methods are called by the handlers in `instances.py`.
 
     async def write_persistent_instance(
-        self, request: web.Request, definition: PersistentInstance
+        self, request: ApiRequest, definition: PersistentInstance
     ) -> Instance:
         await self._authorizer.authorize_service(
             request, "register a persistent instance", definition.entry.service_key
@@ -99,16 +100,16 @@ class PersistentInstancesApi:
         return await self._record_writer.write_persistent_instance(definition)
 
     async def update_persistent_instance(
-        self, request: web.Request, ref: EntryRef, update: Callable[[PersistentInstance], PersistentInstance]
+        self, request: ApiRequest, ref: EntryRef, update: Callable[[PersistentInstance], PersistentInstance]
     ) -> Instance:
         await self._authorizer.authorize_service(request, "change a persistent instance", ref.service_key)
         return await self._record_writer.update_persistent_instance(ref, update)
 
-    async def delete_persistent_instance(self, request: web.Request, ref: EntryRef) -> None:
+    async def delete_persistent_instance(self, request: ApiRequest, ref: EntryRef) -> None:
         await self._authorizer.authorize_service(request, "delete a persistent instance", ref.service_key)
         await self._record_writer.delete_persistent_instance(ref)
 
-    async def force_remove_instance(self, request: web.Request, ref: EntryRef) -> bool:
+    async def force_remove_instance(self, request: ApiRequest, ref: EntryRef) -> bool:
         """Remove all entries and durable records of an instance, and return whether any existed."""
         await self._authorizer.authorize_administrator(request, "force-remove an instance")
         deleted: list[RecordChange] = []

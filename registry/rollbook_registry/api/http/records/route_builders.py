@@ -10,13 +10,14 @@ from aiohttp import web
 
 from rollbook.model.limits import MAX_DESCRIPTION_LENGTH
 from rollbook_registry.api.http import parameters, schemas
+from rollbook_registry.api.http.api_request import ApiRequest
 from rollbook_registry.api.http.dry_run import allow_dry_run
 from rollbook_registry.api.http.route_types import RequestBody, ResponseSpec, Route
 
 if TYPE_CHECKING:
     from rollbook_registry.api.http.route_types import ParameterValues, RouteParameter
 
-Handler = Callable[[web.Request, "ParameterValues"], Awaitable[web.StreamResponse]]
+Handler = Callable[[ApiRequest, "ParameterValues"], Awaitable[web.StreamResponse]]
 
 Description = Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": MAX_DESCRIPTION_LENGTH})]
 Metadata = Annotated[dict[str, str], msgspec.Meta(extra_json_schema=schemas.METADATA)]

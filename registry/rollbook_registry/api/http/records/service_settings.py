@@ -21,7 +21,7 @@ from rollbook.model.records import (
 )
 from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.json_stream import make_list_response
-from rollbook_registry.api.http.middleware import make_json_response, read_json_body
+from rollbook_registry.api.http.middleware import make_json_response
 from rollbook_registry.api.http.records.authorization import is_operator_request
 from rollbook_registry.api.http.records.route_builders import Metadata, read_route, write_route
 from rollbook_registry.api.http.route_types import RequestBody, Route
@@ -30,6 +30,7 @@ from rollbook_registry.api.http.service_access import find_service_filter
 if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.context import ApiContext
+    from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.records.authorization import RecordAuthorizer
     from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.discovery.record_writer import RecordWriter
@@ -106,7 +107,7 @@ class ServiceSettingsApi:
         ]
         # fmt: on
 
-    async def list_settings(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def list_settings(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the settings of all services that have any."""
         self._record_service.check_records_known()
         namespace = values[parameters.NAMESPACE_FILTER]
@@ -127,12 +128,12 @@ class ServiceSettingsApi:
         )
         return await make_list_response("services", found)
 
-    async def get_settings(self, _: web.Request, values: ParameterValues) -> web.Response:
+    async def get_settings(self, _: ApiRequest, values: ParameterValues) -> web.Response:
         """Get a service's settings."""
         self._record_service.check_records_known()
         return make_json_response(self._find_settings(parameters.build_service_key(values)))
 
-    async def set_settings(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def set_settings(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Create or replace a service's settings.
 
         A service that has settings exists even if it has no instances.
@@ -140,7 +141,7 @@ class ServiceSettingsApi:
         key = parameters.build_service_key(values)
         await self._authorizer.authorize_service(request, "change a service's settings", key)
         self._authorizer.check_namespace_rules(request, key)
-        wanted = await read_json_body(request, SettingsBody)
+        wanted = await request.read_json(SettingsBody)
         threshold = wanted.protect_threshold
         if threshold is not None and not 0 <= threshold <= 1:
             raise bad_value(
@@ -161,7 +162,7 @@ class ServiceSettingsApi:
             await self._record_writer.write_service_settings(key, settings)
         return make_json_response(settings)
 
-    async def delete_settings(self, request: web.Request, values: ParameterValues) -> web.Response:
+    async def delete_settings(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete a service's settings."""
         key = parameters.build_service_key(values)
         await self._authorizer.authorize_service(request, "change a service's settings", key)

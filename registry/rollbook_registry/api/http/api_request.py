@@ -1,0 +1,84 @@
+"""The request that the handlers of the native API receive, whether it comes over HTTP or from the console."""
+
+from __future__ import annotations
+
+import abc
+import codecs
+from typing import TYPE_CHECKING, TypeVar
+
+import msgspec
+
+from rollbook.errors import Problem, problem_from_validation
+from rollbook.model.limits import MAX_BODY_BYTES
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from aiohttp import web
+
+    from rollbook_registry.api.context import ApiContext
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
+
+T = TypeVar("T")
+
+
+class ApiRequest(abc.ABC):
+    """What a handler needs from its caller, apart from the route's parameters.
+
+    The identity and the body are obtained on demand, so that a handler can reject a client before it waits
+    for the body.
+
+    Attributes:
+        headers: Preconditions and other options, keyed by case-insensitive header names.
+        client_ip: The client's address, or an empty string if it is unknown.
+        service_access: The service permissions to apply to listings, if they are enforced.
+    """
+
+    def __init__(self, context: ApiContext, headers: Mapping[str, str], client_ip: str) -> None:
+        self.context = context
+        self.headers = headers
+        self.client_ip = client_ip
+        self.service_access: ServiceAccess | None = None
+
+    @property
+    def http(self) -> web.Request:
+        """The underlying request. Use it only for long polls, streaming, and other features of HTTP."""
+        raise NotImplementedError("this operation is available only over HTTP")
+
+    @abc.abstractmethod
+    async def authenticate(self) -> ClientIdentity:
+        """Return the client's identity, and make it the ``CURRENT_IDENTITY``."""
+
+    @abc.abstractmethod
+    async def read_body(self, limit: int = MAX_BODY_BYTES) -> bytes:
+        """Return the body. Raise the error from `make_large_body_error` if it exceeds ``limit`` bytes."""
+
+    async def read_json(self, type_: type[T]) -> T:
+        return decode_json_body(await self.read_body(), type_)
+
+
+def make_large_body_error(limit: int) -> Problem:
+    return Problem(
+        "too_large",
+        f"the request body exceeds the limit of {limit} bytes",
+        field="body",
+        accepted=f"at most {limit} bytes",
+    )
+
+
+def decode_json_body(data: bytes, type_: type[T]) -> T:
+    if not data:
+        raise Problem("bad_value", "the request body is empty", field="body", accepted="a JSON object")
+    try:
+        # Some Windows programs add a byte order mark to the files that they save.
+        return msgspec.json.decode(data.removeprefix(codecs.BOM_UTF8), type=type_)
+    except (msgspec.ValidationError, msgspec.DecodeError) as error:
+        raise problem_from_validation(error, type_) from None
+    except (UnicodeDecodeError, RecursionError):
+        raise Problem(
+            "bad_value",
+            "the request body is not valid UTF-8 or is nested too deeply",
+            field="body",
+            accepted="a JSON object",
+        ) from None
