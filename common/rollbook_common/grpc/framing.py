@@ -230,7 +230,7 @@ class GrpcFraming:
         return self.paused or bool(self._blocked)
 
     def has_remote_setting(self, code: int) -> bool:
-        return code in self._http2.remote_settings
+        return self._http2.has_remote_setting(code)
 
     def count_unsent_responses(self) -> int:
         """Return the size of the output and of the queued responses.
@@ -250,8 +250,7 @@ class GrpcFraming:
             self._forget_call(call)
         self.is_closed = True
         self._on_output = _ignore_output
-        # Break h2's reference cycles, so that its memory is freed without a garbage collection.
-        vars(self._http2).clear()
+        self._http2.release_memory()
         return calls
 
     # --- receiving --------------------------------------------------------------------------------------

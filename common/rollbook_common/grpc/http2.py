@@ -1,4 +1,7 @@
-"""HTTP/2, based on the h2 library, with fast paths for the most common frames."""
+"""HTTP/2, based on the h2 library, with fast paths for the most common frames.
+
+This module contains every use of an undocumented h2 API. Review it before changing the supported h2 version.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +66,13 @@ class Http2Connection(H2Connection):
         event = ConnectionTerminated()
         event.error_code = frame.error_code
         return [], [event]
+
+    def has_remote_setting(self, code: int) -> bool:
+        return code in self.remote_settings
+
+    def release_memory(self) -> None:
+        """Break h2's reference cycles instead of waiting for a garbage collection. The state is lost."""
+        vars(self).clear()
 
     # The following methods bypass h2 for the most common frames: pushes, their acknowledgments, and the
     # headers of successful calls. h2 takes up to ten times as long to process them.

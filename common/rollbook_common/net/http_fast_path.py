@@ -261,7 +261,7 @@ def _format_date_header(now: int) -> str:
 
 
 class AiohttpProtocol(Protocol):
-    """The interface of the aiohttp handler in :mod:`rollbook_common.net.aiohttp_connection`."""
+    """The interface of the aiohttp handler in :mod:`rollbook_common.net.aiohttp_internals`."""
 
     def is_idle(self) -> bool: ...
     def has_queued_requests(self) -> bool: ...

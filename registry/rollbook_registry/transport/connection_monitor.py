@@ -16,7 +16,6 @@ from aiohttp import web
 
 from rollbook.clock import StallAwareClock
 from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem
-from rollbook_common.net.aiohttp_connection import shorten_parser_error
 from rollbook_common.program.system_resources import raise_descriptor_limit
 from rollbook_registry.transport import sockets
 from rollbook_registry.transport.core.connection_limits import (
@@ -31,6 +30,7 @@ from rollbook_registry.transport.long_urls import LINE_LIMITS, UrlBudget
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from rollbook_common.net.aiohttp_internals import ParserError
     from rollbook_registry.transport.metrics import TransportMetrics
     from rollbook_registry.transport.settings import TransportSettings
 
@@ -125,14 +125,12 @@ class ConnectionMonitor:
                 where = "--max-connections-per-address"
         return Problem("registry_full", f"{detail} ({where})")
 
-    def make_parse_error_response(self, message: str) -> web.Response:
-        first = shorten_parser_error(message)
-        large = "more than" in first.lower() or "too many" in first.lower()
-        code = "head_too_large" if large else "bad_value"
+    def make_parse_error_response(self, error: ParserError) -> web.Response:
+        code = "head_too_large" if error.is_too_large else "bad_value"
         self._count_refusal(code)
         accepted = f"valid HTTP/1.1 with at most {MAX_HEADERS} headers and {LINE_LIMITS}"
         problem = Problem(
-            code, f"{first}; the request must be {accepted}", field="request", accepted=accepted
+            code, f"{error.reason}; the request must be {accepted}", field="request", accepted=accepted
         )
         response = web.Response(
             status=problem.status,

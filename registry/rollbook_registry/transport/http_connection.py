@@ -16,10 +16,9 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 import structlog
-from aiohttp import web
 
 from rollbook.errors import PROBLEM_CONTENT_TYPE
-from rollbook_common.net.aiohttp_connection import AiohttpConnection
+from rollbook_common.net.aiohttp_internals import AiohttpConnection, ParserError, get_request_protocol
 from rollbook_common.net.http_fast_path import FastPathConnection
 from rollbook_registry.transport.connection_monitor import LINGER_TIMEOUT, MonitoredConnection
 from rollbook_registry.transport.long_urls import RequestLineReader
@@ -28,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from typing import Any
 
-    from aiohttp.http import RawRequestMessage
+    from aiohttp import web
 
     from rollbook.errors import Problem
     from rollbook_common.net.http_fast_path import FastPathParser, FastPathRequest
@@ -265,10 +264,10 @@ class RegistryAiohttpConnection(AiohttpConnection):
     def data_received(self, data: bytes) -> None:
         reader = self._line_reader
         if (
-            self._expects_request_line
+            self.expects_request_line
             and self.latest_request_body.is_eof()
-            and not self._messages
             and RequestLineReader.is_needed(data)
+            and not self.has_queued_requests()
             and (reader is None or not (reader.is_collecting or reader.has_long_url))
         ):
             monitor = self.connection.monitor
@@ -277,8 +276,9 @@ class RegistryAiohttpConnection(AiohttpConnection):
             )
         if reader is not None and reader.is_collecting and data:
             data = reader.feed(data)
-            if reader.has_long_url and self._request_factory is not None:
-                self._request_factory = partial(_make_long_request, reader, self._request_factory)
+            if reader.has_long_url:
+                # The handler keeps the URL in memory even if the client disconnects.
+                self.replace_raw_path(reader.restore_url, on_done=reader.release)
         super().data_received(data)
 
     def connection_lost(self, exc: BaseException | None) -> None:
@@ -286,45 +286,23 @@ class RegistryAiohttpConnection(AiohttpConnection):
         if self._line_reader is not None and not self._line_reader.is_serving:
             self._line_reader.release()
 
-    def handle_parser_error(self, reason: str) -> None:
-        del reason
+    def handle_parser_error(self, error: ParserError) -> None:
+        del error
         self.connection.stop_reading()
 
-    def handle_error(
-        self,
-        request: web.BaseRequest,
-        status: int = 500,
-        exc: BaseException | None = None,
-        message: str | None = None,
-    ) -> web.StreamResponse:
-        if isinstance(exc, UnicodeEncodeError):
+    def respond_to_parser_error(self, error: ParserError) -> web.Response:
+        return self.connection.monitor.make_parse_error_response(error)
+
+    def respond_to_exception(self, error: BaseException | None) -> web.Response | None:
+        if isinstance(error, UnicodeEncodeError):
             # aiohttp raises this before any handler runs, when it echoes an invalid header in an error.
-            return self.connection.monitor.make_parse_error_response("a header is not valid UTF-8")
-        if status != web.HTTPBadRequest.status_code:
-            return super().handle_error(request, status, exc, message)
-        if exc is not None:
-            # Drop the traceback, because its frames keep the received data in memory.
-            exc.__traceback__ = None
-        return self.connection.monitor.make_parse_error_response(message or "")
-
-
-def _make_long_request(
-    reader: RequestLineReader,
-    make_request: Callable[..., web.BaseRequest],
-    message: RawRequestMessage,
-    *rest: Any,
-) -> web.BaseRequest:
-    restored = reader.restore_url(message)
-    request = make_request(restored or message, *rest)
-    if restored is not None:
-        # The handler keeps the URL in memory even if the client disconnects.
-        request.task.add_done_callback(lambda _: reader.release())
-    return request
+            return self.respond_to_parser_error(ParserError("a header is not valid UTF-8"))
+        return None
 
 
 def get_connection(request: web.BaseRequest) -> RegistryHttpConnection | None:
     """Return the request's connection, or ``None`` in tests that use a plain aiohttp server."""
-    protocol = request.protocol
+    protocol = get_request_protocol(request)
     return protocol.connection if isinstance(protocol, RegistryAiohttpConnection) else None
 
 

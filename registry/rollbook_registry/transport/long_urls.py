@@ -16,8 +16,6 @@ from rollbook.errors import Problem
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from aiohttp.http import RawRequestMessage
-
 MAX_LINE_BYTES: Final = 8190
 """Maximum size of a header, of a path, and of any URL outside the Nacos API."""
 
@@ -109,12 +107,12 @@ class RequestLineReader:
         detail = f"the URL exceeds the limit of {limit} bytes; a request can have {LINE_LIMITS}"
         self.reject(Problem("head_too_large", detail, field="request", accepted=f"at most {LINE_LIMITS}"))
 
-    def restore_url(self, message: RawRequestMessage) -> RawRequestMessage | None:
-        """Return the message with its long URL in ``path``, or ``None`` if it is a different request."""
-        if not self._url or not message.path.endswith(_PLACEHOLDER):
+    def restore_url(self, raw_path: str) -> str | None:
+        """Return the long URL that ``raw_path`` stands for, or ``None`` if it is a different request."""
+        if not self._url or not raw_path.endswith(_PLACEHOLDER):
             return None
         url, self._url, self.is_serving = self._url, b"", True
-        return message._replace(path=url.decode(errors="surrogateescape"), should_close=True)
+        return url.decode(errors="surrogateescape")
 
     def reject(self, problem: Problem) -> None:
         self.release()

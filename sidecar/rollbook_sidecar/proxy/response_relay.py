@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import HttpVersion11, web
 
+from rollbook_common.net.aiohttp_internals import AlreadySentResponse, RawInput, get_raw_writer
 from rollbook_sidecar.proxy.core import headers
 from rollbook_sidecar.proxy.upstream_connection import UpstreamError
 
 if TYPE_CHECKING:
     from aiohttp import StreamReader
-    from aiohttp.abc import AbstractStreamWriter
-    from aiohttp.http import RawResponseMessage
 
+    from rollbook_common.net.aiohttp_internals import ResponseHead
     from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection
 
 NO_CONTENT: Final = 204
@@ -25,45 +25,25 @@ _BODILESS_STATUSES: Final = frozenset({NO_CONTENT, 304})
 _DECODED_ENCODINGS: Final = frozenset({b"chunked", b"identity"})
 """Transfer encodings that need no further decoding after aiohttp's parser has run."""
 
-
-class AlreadySentResponse(web.StreamResponse):
-    """A placeholder for a response that was already written. It only controls connection keep-alive."""
-
-    def __init__(self, *, keep_alive: bool) -> None:
-        super().__init__()
-        self._keep_alive_after = keep_alive
-
-    @property
-    def keep_alive(self) -> bool:
-        return self._keep_alive_after
-
-    async def prepare(self, request: web.BaseRequest) -> AbstractStreamWriter | None:
-        del request
-        return None
-
-    async def write_eof(self, data: bytes = b"") -> None:
-        del data
-
-
 SENT_KEEP_ALIVE: Final = AlreadySentResponse(keep_alive=True)
 SENT_AND_CLOSE: Final = AlreadySentResponse(keep_alive=False)
 
 
-def filter_response_headers(message: RawResponseMessage) -> tuple[bytes, dict[bytes, bytes]]:
+def filter_response_headers(message: ResponseHead) -> tuple[bytes, dict[bytes, bytes]]:
     try:
         return headers.filter_headers(message.raw_headers)
     except ValueError as error:
         raise UpstreamError(f"invalid HTTP response: {error}") from None
 
 
-def _encode_status_line(message: RawResponseMessage) -> bytes:
+def _encode_status_line(message: ResponseHead) -> bytes:
     return f"HTTP/1.1 {message.code} {message.reason}\r\n".encode("utf-8", "surrogateescape")
 
 
 class RelayedResponse:
-    __slots__ = ("_chunked", "_header_block", "_keep_alive", "_payload", "_writer")
+    __slots__ = ("_chunked", "_header_block", "_keep_alive", "_payload", "_write")
 
-    def __init__(self, message: RawResponseMessage, payload: StreamReader, request: web.BaseRequest) -> None:
+    def __init__(self, message: ResponseHead, payload: StreamReader, request: web.BaseRequest) -> None:
         lines, values = filter_response_headers(message)
         encoding = values.get(b"transfer-encoding")
         if encoding is not None and not headers.parse_header_options(encoding) <= _DECODED_ENCODINGS:
@@ -93,10 +73,10 @@ class RelayedResponse:
         self._chunked = chunked
         self._keep_alive = keep
         self._payload = payload
-        self._writer = request.writer
+        self._write = get_raw_writer(request)
 
     async def relay_response(self) -> web.StreamResponse:
-        payload, write = self._payload, self._writer.write
+        payload, write = self._payload, self._write
         if payload.is_eof():
             # Most responses arrive in one piece, so send the headers and the body in a single write.
             await write(
@@ -111,43 +91,24 @@ class RelayedResponse:
         return SENT_KEEP_ALIVE if self._keep_alive else SENT_AND_CLOSE
 
 
-async def relay_interim_response(message: RawResponseMessage, request: web.BaseRequest) -> None:
+async def relay_interim_response(message: ResponseHead, request: web.BaseRequest) -> None:
     if request.version < HttpVersion11:
         return
     lines, _ = filter_response_headers(message)
-    await request.writer.write(b"%b%b\r\n" % (_encode_status_line(message), lines))
-
-
-class _ClientDataForwarder:
-    """Forwards raw client data to the instance. It is installed in place of aiohttp's WebSocket parser."""
-
-    def __init__(self, request: web.BaseRequest, connection: UpstreamConnection) -> None:
-        self._request = request
-        self._connection = connection
-
-    def feed_data(self, data: bytes) -> tuple[bool, bytes]:
-        if not self._connection.write_tunnel_data(data) and self._request.transport is not None:
-            self._request.transport.pause_reading()
-        return False, b""
-
-    def feed_eof(self) -> None:
-        self._connection.close()
-
-    def resume_client(self) -> None:
-        if self._request.transport is not None:
-            self._request.transport.resume_reading()
+    await get_raw_writer(request)(b"%b%b\r\n" % (_encode_status_line(message), lines))
 
 
 async def relay_websocket(
-    message: RawResponseMessage, request: web.BaseRequest, connection: UpstreamConnection
+    message: ResponseHead, request: web.BaseRequest, connection: UpstreamConnection
 ) -> web.StreamResponse:
     lines, _ = filter_response_headers(message)
-    forwarder = _ClientDataForwarder(request, connection)
-    payload = connection.start_tunnel(forwarder.resume_client)
-    await request.writer.write(
+    write = get_raw_writer(request)
+    client_data = RawInput(request, connection.write_tunnel_data, connection.close)
+    payload = connection.start_tunnel(client_data.resume_reading)
+    await write(
         b"HTTP/1.1 101 Switching Protocols\r\n%bConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n" % lines
     )
-    request.protocol.set_parser(forwarder)  # type: ignore[arg-type]
+    client_data.start()
     while data := await payload.readany():
-        await request.writer.write(data)
+        await write(data)
     return SENT_AND_CLOSE

@@ -33,11 +33,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Coroutine
 
     from aiohttp import StreamReader
-    from aiohttp.http import RawResponseMessage
     from prometheus_client import CollectorRegistry
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import InstanceKey, ServiceKey
+    from rollbook_common.net.aiohttp_internals import ResponseHead
     from rollbook_sidecar.discovery.cache import CachedService, ServiceCache
     from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection
     from rollbook_sidecar.settings import SidecarSettings
@@ -62,7 +62,7 @@ LOOPBACK_NETWORKS: Final = ("127.0.0.0/8", "::1/128")
 class UpstreamResponse(NamedTuple):
     instance: Instance
     connection: UpstreamConnection
-    message: RawResponseMessage
+    message: ResponseHead
     payload: StreamReader
     seconds: float
 
@@ -233,7 +233,7 @@ class ProxyHandler:
 
     async def _send_over_pool(
         self, proxied: UpstreamRequest, instance: Instance
-    ) -> tuple[UpstreamConnection, RawResponseMessage, StreamReader]:
+    ) -> tuple[UpstreamConnection, ResponseHead, StreamReader]:
         avoid_stale = not (proxied.retryable and proxied.body.complete)
         connection = self._pool.take_idle_connection(instance, avoid_stale=avoid_stale)
         while True:
@@ -259,7 +259,7 @@ class ProxyHandler:
 
     async def _send_over_connection(
         self, connection: UpstreamConnection, proxied: UpstreamRequest, instance: Instance
-    ) -> tuple[RawResponseMessage, StreamReader]:
+    ) -> tuple[ResponseHead, StreamReader]:
         proxied.send_to_instance(
             connection,
             instance,

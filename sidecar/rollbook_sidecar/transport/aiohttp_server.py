@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from aiohttp import web
 
 from rollbook.errors import Problem
-from rollbook_common.net.aiohttp_connection import AiohttpConnection, shorten_parser_error
+from rollbook_common.net.aiohttp_internals import AiohttpConnection, ParserError
 from rollbook_sidecar.transport.http_responses import SidecarResponse, respond_with_problem
 
 if TYPE_CHECKING:
@@ -25,9 +25,6 @@ MAX_PROXY_HEADER_BYTES: Final = 32 * 1024
 The limit leaves room for large cookies and Kerberos tokens. If the proxy is disabled, aiohttp's default limit
 applies.
 """
-
-_HTTP2_PARSER_ERROR: Final = "Pause on PRI/Upgrade"
-"""The error that aiohttp's parser reports for HTTP/2 with prior knowledge, which gRPC clients use."""
 
 
 class RequestProxy(Protocol):
@@ -49,39 +46,28 @@ class SidecarAiohttpConnection(AiohttpConnection):
 
     __slots__ = ()
 
-    def handle_parser_error(self, reason: str) -> None:
+    unlogged_errors = (MalformedBodyError,)
+
+    def handle_parser_error(self, error: ParserError) -> None:
         # aiohttp queues the error response behind the current request. Fail that request's body, or a handler
         # that is reading it would wait forever.
-        if not self.latest_request_body.is_eof():
-            self.latest_request_body.set_exception(MalformedBodyError(reason))
+        self.fail_request_body(MalformedBodyError(error.reason))
 
-    def handle_error(
-        self,
-        request: web.BaseRequest,
-        status: int = 500,
-        exc: BaseException | None = None,
-        message: str | None = None,
-    ) -> web.StreamResponse:
-        if status != web.HTTPBadRequest.status_code:
-            return super().handle_error(request, status, exc, message)
-        reason = shorten_parser_error(message or "")
-        if reason == _HTTP2_PARSER_ERROR:
+    def respond_to_parser_error(self, error: ParserError) -> web.Response:
+        reason = error.reason
+        if error.is_http2:
             problem = Problem(
                 "not_supported",
                 "the sidecar does not support HTTP/2 or gRPC",
                 accepted="HTTP/1.1; for gRPC, call GET /services/{service}/pick and connect directly",
             )
-        elif "more than" in reason or "many headers" in reason:
+        elif error.is_too_large:
             problem = Problem(
                 "head_too_large", f"request line or headers too large: {reason}", field="request"
             )
         else:
             problem = Problem("bad_value", f"malformed HTTP request: {reason}", field="request")
         return to_aiohttp_problem(problem, close_connection=True)
-
-    def log_exception(self, *args: Any, **options: Any) -> None:
-        if not isinstance(options.get("exc_info"), MalformedBodyError):
-            super().log_exception(*args, **options)
 
 
 class AiohttpServer:

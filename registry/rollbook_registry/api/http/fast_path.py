@@ -16,9 +16,9 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final, Protocol
 
 import structlog
-from aiohttp.http import SERVER_SOFTWARE
 
 from rollbook.errors import Problem
+from rollbook_common.net.aiohttp_internals import SERVER_HEADER
 from rollbook_common.net.http_fast_path import ResponseEncoder
 from rollbook_registry.api.http.middleware import Availability, make_problem_reply
 from rollbook_registry.api.http.route_types import HttpReply
@@ -95,7 +95,7 @@ class FastPath:
         self._availability = availability
         self._uncached_prefixes = custom.uncached_prefixes if custom is not None else ()
         # Send aiohttp's Server header, so that responses look the same on both paths.
-        self._encoder = ResponseEncoder(f"Server: {SERVER_SOFTWARE}\r\n")
+        self._encoder = ResponseEncoder(f"Server: {SERVER_HEADER}\r\n")
         # Responses contain a Date header, so the cache key includes the current second.
         self._encode_cached_reply = lru_cache(REPLY_CACHE_SIZE)(self._encode_reply)
         self._cached_find_handler = lru_cache(REQUEST_LINE_CACHE_SIZE)(self._find_handler)

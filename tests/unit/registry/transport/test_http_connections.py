@@ -295,7 +295,7 @@ async def test_tcp_keepalive_is_enabled(start, connect):
 
 
 async def test_aiohttp_serves_requests_that_are_not_simple(registry, connect):
-    """What ``aiohttp_connection.py`` relies on; if this fails after an upgrade of aiohttp, look there."""
+    """What ``aiohttp_internals.py`` relies on; if this fails after an upgrade of aiohttp, look there."""
     raw = await connect(registry.server.http_port)
     await raw.say(GET[:10])
     (connection,) = await until(lambda: list(registry.server.connection_monitor.limiter))

@@ -1,0 +1,450 @@
+"""Every use of an undocumented aiohttp API. Review this module before changing the supported aiohttp version.
+
+The documented API cannot share a connection with the HTTP fast path, customize the response to malformed
+HTTP, or parse a response without the overhead of the full client. Other modules derive from the classes here,
+but must not use anything that these classes inherit from aiohttp, apart from the ``asyncio.Protocol`` methods
+and ``transport``.
+"""
+
+from __future__ import annotations
+
+import operator
+import re
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, cast
+
+from aiohttp import EMPTY_PAYLOAD, MultipartReader, StreamReader, web
+from aiohttp.base_protocol import BaseProtocol
+from aiohttp.http import SERVER_SOFTWARE, HttpResponseParser, RawRequestMessage, RawResponseMessage
+from aiohttp.http_exceptions import HttpProcessingError
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Awaitable, Callable, Iterable
+
+SERVER_HEADER: Final = SERVER_SOFTWARE
+"""The value of the ``Server`` header in aiohttp's responses."""
+
+ServerProtocol = web.RequestHandler
+"""The protocol of a server connection. Outside this module, treat it as an opaque value."""
+
+ResponseHead = RawResponseMessage
+"""The parsed status line and headers of a response."""
+
+MalformedHttpError = HttpProcessingError
+"""Raised by aiohttp's parsers. The reason is in ``message``."""
+
+# These run for every request, so they avoid the cost of a Python function call.
+get_request_protocol: Final[Callable[[web.BaseRequest], ServerProtocol]] = operator.attrgetter("protocol")
+get_raw_writer: Final[Callable[[web.BaseRequest], Callable[[bytes], Awaitable[None]]]] = operator.attrgetter(
+    "writer.write"
+)
+
+_NON_ASCII_BYTE: Final = re.compile(rb"[\x80-\xff]")
+
+# Effectively disables aiohttp's keep-alive timeout. aiohttp does not see fast-path requests, so it would
+# otherwise close a busy connection as idle.
+_NEVER: Final = 10 * 365 * 86400.0
+
+_RESPONSE_BUFFER_BYTES: Final = 64 * 1024
+"""Response bytes to buffer for a slow reader before applying backpressure to the server."""
+
+_MAX_RESPONSE_HEADERS: Final = 256
+
+
+# --- server connections ----------------------------------------------------------------------------------
+
+
+class ParserError(NamedTuple):
+    """Why aiohttp could not parse a request. ``is_http2`` means HTTP/2 with prior knowledge, as in gRPC."""
+
+    reason: str
+    is_too_large: bool = False
+    is_http2: bool = False
+
+
+def _describe_parser_error(message: str) -> ParserError:
+    # Strip the request data that the message quotes.
+    reason = message.partition("\n")[0].partition(" when reading")[0].strip().rstrip(":")
+    return ParserError(
+        reason,
+        is_too_large="more than" in reason or "Too many" in reason,
+        is_http2=reason == "Pause on PRI/Upgrade",
+    )
+
+
+class AiohttpConnection(web.RequestHandler):
+    """The protocol that handles the requests that the HTTP fast path passes on.
+
+    It works around two problems in the C parser of aiohttp 3.14:
+
+    - The parser leaks the last trailer of a chunked message into the headers of the next message. The
+      connection is therefore closed after a chunked request.
+    - The parser rejects non-ASCII bytes in the request line, as sent by ``curl 'localhost/x?q=é'``. Such
+      bytes are therefore percent-encoded before parsing.
+
+    Attributes:
+        expects_request_line: Whether the data that follows the latest request body starts a request line.
+    """
+
+    __slots__ = ("expects_request_line", "latest_request_body")
+
+    unlogged_errors: ClassVar[tuple[type[Exception], ...]] = ()
+
+    def __init__(self, manager: web.Server, **options: Any) -> None:
+        super().__init__(manager, keepalive_timeout=_NEVER, **options)
+        self._request_factory = _close_after_chunked_request(manager.request_factory)
+        self.latest_request_body: StreamReader = EMPTY_PAYLOAD
+        self.expects_request_line = True
+
+    def handle_parser_error(self, error: ParserError) -> None:
+        """Called as soon as malformed HTTP arrives, possibly while earlier requests are being served."""
+
+    def respond_to_parser_error(self, error: ParserError) -> web.Response:
+        """Return the response to malformed HTTP, which is sent after all earlier responses."""
+        raise NotImplementedError
+
+    def respond_to_exception(self, error: BaseException | None) -> web.Response | None:  # noqa: ARG002
+        """Return the response to an unhandled exception, or ``None`` to log it and respond with 500."""
+        return None
+
+    def is_idle(self) -> bool:
+        """Return whether aiohttp has responded to all requests and is waiting for the next one."""
+        return self._waiter is not None and not self._waiter.done()
+
+    def has_queued_requests(self) -> bool:
+        return bool(self._messages)
+
+    def fail_request_body(self, error: Exception) -> None:
+        """Raise ``error`` in the handler that reads the latest request body, unless the body is complete."""
+        if not self.latest_request_body.is_eof():
+            self.latest_request_body.set_exception(error)
+
+    def replace_raw_path(self, find_path: Callable[[str], str | None], on_done: Callable[[], None]) -> None:
+        """Replace the ``raw_path`` of an upcoming request, and close the connection after its response.
+
+        Args:
+            find_path: Returns the replacement for a parsed path, or ``None`` to leave that request unchanged.
+            on_done: Called when the request's handler has finished, which may be after a disconnect.
+        """
+        make_request = self._request_factory
+        if make_request is None:
+            return
+
+        def make(message: RawRequestMessage, *rest: Any) -> web.BaseRequest:
+            path = find_path(message.path)
+            if path is None:
+                return make_request(message, *rest)
+            request = make_request(message._replace(path=path, should_close=True), *rest)
+            request.task.add_done_callback(lambda _: on_done())
+            return request
+
+        self._request_factory = make
+
+    def data_received(self, data: bytes) -> None:
+        if self.expects_request_line and self.latest_request_body.is_eof():
+            if not data.isascii():
+                line, end, rest = data.partition(b"\n")
+                data = _NON_ASCII_BYTE.sub(lambda byte: b"%%%02X" % ord(byte[0]), line) + end + rest
+            self.expects_request_line = b"\n" not in data
+        super().data_received(data)
+        if self._messages:
+            message, body = self._messages[-1]
+            if isinstance(message, RawRequestMessage):
+                self.latest_request_body = body
+                self.expects_request_line = True
+            else:
+                self.handle_parser_error(_describe_parser_error(message.message))
+        if self._upgraded:
+            self.expects_request_line = False
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        super().connection_lost(exc)
+        # Break the reference cycle between the body and this connection.
+        self.latest_request_body = EMPTY_PAYLOAD
+
+    def handle_error(
+        self,
+        request: web.BaseRequest,
+        status: int = 500,
+        exc: BaseException | None = None,
+        message: str | None = None,
+    ) -> web.StreamResponse:
+        if status != web.HTTPBadRequest.status_code:
+            response = self.respond_to_exception(exc)
+            return super().handle_error(request, status, exc, message) if response is None else response
+        if exc is not None:
+            # Drop the traceback, because its frames keep the received data in memory.
+            exc.__traceback__ = None
+        return self.respond_to_parser_error(_describe_parser_error(message or ""))
+
+    def log_exception(self, *args: Any, **options: Any) -> None:
+        if not isinstance(options.get("exc_info"), self.unlogged_errors):
+            super().log_exception(*args, **options)
+
+
+def _close_after_chunked_request(
+    make_request: Callable[..., web.BaseRequest],
+) -> Callable[..., web.BaseRequest]:
+    def make(message: RawRequestMessage, *rest: Any) -> web.BaseRequest:
+        return make_request(message._replace(should_close=True) if message.chunked else message, *rest)
+
+    return make
+
+
+# --- bypassing aiohttp after a request has been parsed ---------------------------------------------------
+
+
+class AlreadySentResponse(web.StreamResponse):
+    """A placeholder for a response that was already written. It only controls connection keep-alive."""
+
+    def __init__(self, *, keep_alive: bool) -> None:
+        super().__init__()
+        self._keep_alive_after = keep_alive
+
+    @property
+    def keep_alive(self) -> bool:
+        return self._keep_alive_after
+
+    async def prepare(self, request: web.BaseRequest) -> None:
+        del request
+
+    async def write_eof(self, data: bytes = b"") -> None:
+        del data
+
+
+class RawInput:
+    """Passes on everything that a client sends after an upgrade, in place of aiohttp's WebSocket parser.
+
+    Args:
+        on_data: Returns whether it can accept more. If not, reading pauses until `resume_reading` is called.
+    """
+
+    def __init__(
+        self, request: web.BaseRequest, on_data: Callable[[bytes], bool], on_eof: Callable[[], None]
+    ) -> None:
+        self._request = request
+        self._on_data = on_data
+        self.feed_eof = on_eof
+
+    def start(self) -> None:
+        self._request.protocol.set_parser(cast("Any", self))
+
+    def resume_reading(self) -> None:
+        if self._request.transport is not None:
+            self._request.transport.resume_reading()
+
+    def feed_data(self, data: bytes) -> tuple[bool, bytes]:
+        if not self._on_data(data) and self._request.transport is not None:
+            self._request.transport.pause_reading()
+        return False, b""
+
+
+def is_writing_paused(protocol: ServerProtocol) -> bool:
+    return protocol.writing_paused
+
+
+def detach_connection(protocol: ServerProtocol, successor: asyncio.Protocol) -> None:
+    """Make aiohttp leave an upgraded connection open, and pass on the data that it has already read."""
+    protocol.keep_alive(val=False)
+    # Setting a parser makes aiohttp hand over its buffered data and resume reading.
+    protocol.set_parser(cast("Any", _BufferedInput(successor)))
+    protocol.transport = None
+
+
+class _BufferedInput:
+    """A stand-in parser. Unlike `RawInput`, it does not keep the request in memory."""
+
+    __slots__ = ("_successor",)
+
+    def __init__(self, successor: asyncio.Protocol) -> None:
+        self._successor = successor
+
+    def feed_data(self, data: bytes) -> tuple[bool, bytes]:
+        self._successor.data_received(data)
+        return False, b""
+
+    def feed_eof(self) -> None:
+        """Do nothing, because asyncio reports the disconnection directly to the successor."""
+
+
+# --- multipart bodies ------------------------------------------------------------------------------------
+
+
+def open_multipart_body(
+    request: web.BaseRequest, max_line_bytes: int, on_line: Callable[[bytes], Awaitable[None]]
+) -> MultipartReader:
+    """Return a reader that reports each boundary, part header, and line of text before the first part."""
+    stream = _ObservedStream(request.content, max_line_bytes, on_line)
+    return MultipartReader(request.headers, cast("StreamReader", stream))
+
+
+class _ObservedStream:
+    """The part of ``StreamReader`` that ``MultipartReader`` uses."""
+
+    def __init__(
+        self, stream: StreamReader, max_line_bytes: int, on_line: Callable[[bytes], Awaitable[None]]
+    ) -> None:
+        self.read, self.at_eof, self.unread_data = stream.read, stream.at_eof, stream.unread_data
+        self._stream = stream
+        self._max_line_bytes = max_line_bytes
+        self._on_line = on_line
+
+    async def readline(self, *, max_line_length: int | None = None) -> bytes:
+        line = await self._stream.readline(max_line_length=max_line_length or self._max_line_bytes)
+        await self._on_line(line)
+        return line
+
+
+# --- client connections ----------------------------------------------------------------------------------
+
+
+class AiohttpClientConnection(BaseProtocol):
+    """Sends raw requests, one at a time, and parses their responses with aiohttp's parser.
+
+    Attributes:
+        busy: Whether a request is in progress. Data that arrives at any other time closes the connection.
+        must_close: Whether the connection is unusable for further requests.
+        last_activity: The event loop time at which data was last sent or received.
+        response_body: The body of the latest response, or the server's data after an upgrade.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, max_line_bytes: int) -> None:
+        super().__init__(loop)
+        self.loop = loop
+        self._max_line_bytes = max_line_bytes
+        self._bodiless = False
+        self.busy = False
+        self.must_close = False
+        self.awaiting_first_byte = True
+        self.last_activity = 0.0
+        self.response_body: StreamReader | None = None
+
+    def handle_responses(self, responses: Iterable[tuple[ResponseHead, StreamReader]]) -> None:
+        """Called when heads have been parsed. It must set ``response_body``."""
+        raise NotImplementedError
+
+    def handle_invalid_response(self, reason: str) -> None:
+        raise NotImplementedError
+
+    def handle_disconnect(self, parser_error: str | None) -> None:
+        """Called when the connection closes. ``parser_error`` is set if that cut off a response."""
+        raise NotImplementedError
+
+    def reset_parser(self, *, bodiless: bool) -> None:
+        """Prepare for the next response.
+
+        Each request needs a new parser, because the parser can leak a response's last trailer into the
+        headers of the next response.
+        """
+        self._bodiless = bodiless
+        self._parser = HttpResponseParser(
+            self,
+            self.loop,
+            _RESPONSE_BUFFER_BYTES,
+            max_line_size=self._max_line_bytes,
+            max_field_size=self._max_line_bytes,
+            max_headers=_MAX_RESPONSE_HEADERS,
+            response_with_body=not bodiless,
+            read_until_eof=True,
+            auto_decompress=False,
+        )
+
+    async def send_request_data(self, data: bytes) -> None:
+        transport = self.transport
+        if transport is None or transport.is_closing():
+            raise ConnectionResetError("the instance closed the connection")
+        self.last_activity = self.loop.time()
+        transport.write(data)
+        if self._paused:
+            await self._drain_helper()
+
+    def write_tunnel_data(self, data: bytes) -> bool:
+        """Send data after an upgrade, and return whether the transport can accept more."""
+        if self.transport is not None:
+            self.last_activity = self.loop.time()
+            self.transport.write(data)
+        return not self._paused
+
+    def get_tunnel_data(self) -> StreamReader:
+        return self.response_body or EMPTY_PAYLOAD
+
+    def fail_response_body(self, error: Exception) -> bool:
+        """Raise ``error`` in the reader of an incomplete body, and return whether there was such a body."""
+        if self.response_body is None or self.response_body.is_eof():
+            return False
+        self.response_body.set_exception(error)
+        return True
+
+    def has_unexpected_response(self) -> bool:
+        if self._parser is None:
+            return False
+        try:
+            return self._parser.feed_eof() is not None
+        except HttpProcessingError:
+            return True
+
+    def close(self) -> None:
+        self.must_close = True
+        if self.transport is not None:
+            self.transport.abort()
+
+    def data_received(self, data: bytes) -> None:
+        # aiohttp's stream reader also calls this with empty data, to resume parsing buffered input.
+        self.last_activity = self.loop.time()
+        if self._upgraded:
+            if self.response_body is not None and data:
+                self.response_body.feed_data(data)
+            return
+        if not self.busy:
+            if data:
+                # Close the connection, or the next request would mistake this data for its response.
+                self.close()
+            return
+        if self._parser is None:
+            return
+        is_first, self.awaiting_first_byte = self.awaiting_first_byte, False
+        try:
+            messages, upgraded, tail = self._parser.feed_data(data)
+        except HttpProcessingError as error:
+            messages = self._parse_bodiless_response(data) if is_first else []
+            self._parser = None
+            if messages:
+                self.handle_responses(messages)
+                self.close()
+            else:
+                self.handle_invalid_response(error.message.splitlines()[0])
+            return
+        if messages:
+            self.handle_responses(messages)
+        if upgraded:
+            self._upgraded = self.must_close = True
+            self.response_body = StreamReader(self, _RESPONSE_BUFFER_BYTES, loop=self.loop)
+            self.response_body.feed_data(tail)
+
+    def _parse_bodiless_response(self, data: bytes) -> list[tuple[ResponseHead, StreamReader]]:
+        # Some servers send a body where none is allowed, such as in a HEAD or 204 response. Parse only the
+        # head.
+        head, end, _ = data.partition(b"\r\n\r\n")
+        self.reset_parser(bodiless=self._bodiless)
+        try:
+            messages, _, _ = cast("HttpResponseParser", self._parser).feed_data(head + end)
+        except HttpProcessingError:
+            return []
+        complete = all(payload.is_eof() and message.code >= 200 for message, payload in messages)  # noqa: PLR2004  # not 1xx
+        return list(messages) if complete else []
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self.must_close = True
+        parser, self._parser = self._parser, None
+        parser_error = None
+        if parser is not None and self.busy and not self._upgraded:
+            try:
+                # A response without Content-Length or chunked framing ends when the connection closes.
+                parser.feed_eof()
+            except HttpProcessingError as error:
+                parser_error = error.message
+        elif self._upgraded and self.response_body is not None and not self.response_body.is_eof():
+            self.response_body.feed_eof()
+        self._reading_paused = False
+        super().connection_lost(exc)
+        self.handle_disconnect(parser_error)
