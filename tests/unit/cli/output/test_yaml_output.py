@@ -1,4 +1,4 @@
-"""YAML that is written without PyYAML is what PyYAML reads."""
+"""Tests that the CLI's YAML output is readable and preserves every value."""
 
 from __future__ import annotations
 
@@ -32,7 +32,17 @@ def test_each_value_is_read_as_it_was(value):
         ({"text": "a: 1\nb: 2\n"}, "text: |\n  a: 1\n  b: 2\n"),
         ([{"a": 1, "b": [2.0]}], "- a: 1\n  b:\n    - 2\n"),
         ({"version": "2"}, 'version: "2"\n'),
+        ({"text": "名:\t😀 \n\n"}, "text: |+\n  名:\t😀 \n\n"),
+        ({"text": "名\u202e\x1b"}, 'text: "名\\U0000202E\\e"\n'),
+        ([[1]] * 2, "- - 1\n- - 1\n"),
     ],
 )  # fmt: skip
 def test_it_looks_as_people_write_it(value, text):
     assert format_yaml(value) == text
+
+
+@pytest.mark.parametrize(
+    "text", ["1e3", "0o7", "09", "1_000", "1:30", "y", "Off", ".inf", "2026-1-1", "=", "<<"]
+)
+def test_strings_that_any_yaml_version_reads_as_another_type_are_quoted(text):
+    assert format_yaml({text: text}) == f'"{text}": "{text}"\n'
