@@ -7,8 +7,9 @@ attacks.
 from __future__ import annotations
 
 import re
-from array import array
-from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
+import sys
+from html.parser import HTMLParser
+from typing import TYPE_CHECKING, Final
 from xml.parsers import expat  # only checks syntax; see _XmlCheck
 
 from rollbook.parsers.findings import (
@@ -16,6 +17,7 @@ from rollbook.parsers.findings import (
     FALSE_SPACES,
     MAX_DEPTH,
     ContentError,
+    Finding,
     describe_false_space,
     make_depth_error,
     make_finding,
@@ -26,22 +28,21 @@ from rollbook_common.files.markup_charset import find_declared_encodings, is_utf
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from rollbook.parsers.findings import Finding
-
 MAX_XML_ATTRIBUTES: Final = 10_000
 """Per element. expat reads a whole tag in one call, and Java's XML parser has the same default limit."""
 MAX_DECLARED_ATTRIBUTES: Final = 1000
 """expat compares each attribute in a DTD with the earlier ones, and visits them again for every element."""
+MAX_HTML_TAG_SEPARATORS: Final = 50_000
+"""``html.parser`` needs several hundred bytes for each attribute, space and slash in a tag."""
 
 _CHUNK_SIZE: Final = 16 * 1024
 _TOO_MANY_ATTRIBUTES: Final = re.compile(
     rf"""<[^ \t\n<>!?]++(?:[^<>"']++(?:"[^"<]*+"|'[^'<]*+')){{{MAX_XML_ATTRIBUTES + 1}}}+"""
 )
 
-_MARKUP_START: Final = re.compile(r"<(?:!--|[!?]|/?[A-Za-z])?")
-_ENDS: Final = {"<!--": "-->", "<!": ">", "<?": ">"}
-_TAG_NAME: Final = re.compile(r"</?([^\s/>]*+)")
-_QUOTE_OR_END: Final = re.compile(r"""["'>]""")
+_HTML_CHUNK_SIZE: Final = 64 * 1024
+_TAG_START: Final = re.compile(r"<(?:/|[A-Za-z])")
+_SEPARATOR: Final = re.compile(r"""[\s/"']""")
 
 # https://html.spec.whatwg.org/multipage/syntax.html
 _VOID_ELEMENTS: Final = frozenset(
@@ -50,10 +51,6 @@ _VOID_ELEMENTS: Final = frozenset(
 _OPTIONAL_ENDS: Final = frozenset(
     "body caption colgroup dd dt head html li optgroup option p rp rt tbody td tfoot th thead tr".split()  # noqa: SIM905
 )
-_TEXT_ELEMENTS: Final = {
-    name: re.compile(rf"</{name}\b", re.IGNORECASE) for name in ("script", "style", "textarea", "title")
-}
-"""Maps each element that can contain only text to a pattern that finds its closing tag."""
 
 
 def check_xml(text: str) -> Iterator[Finding]:
@@ -123,7 +120,8 @@ class _XmlCheck:
         return len(self._data[: max(0, self._parser.CurrentByteIndex)].decode(errors="ignore"))
 
     def _reject_entity(self, *_: object) -> None:
-        _reject(self._text, self._get_offset(), "cannot validate XML that declares an entity")
+        message = "cannot validate XML that declares an entity"
+        raise ContentError(make_finding(self._text, self._get_offset(), message))
 
     def _count_declared_attribute(self, *_: object) -> None:
         self._declared_attributes += 1
@@ -153,63 +151,55 @@ class _XmlCheck:
 
 
 def check_html(text: str) -> Iterator[Finding]:
-    """Check for unterminated tags, unmatched closing tags, and missing closing tags that HTML requires.
-
-    The check stops at the first error, which keeps its running time linear in the size of the input.
-    """
+    """Report the first unterminated tag, unmatched closing tag, or missing closing tag that HTML requires."""
     yield from _check_declared_encoding(text)
-    # Store only offsets, because a page can leave any number of elements such as <li> open.
-    opened = array("I")
-    for tag in _iterate_tags(text):
-        if not tag.closes:
-            opened.append(tag.offset)
-            continue
-        while (name := _read_name(text, opened.pop()) if opened else "") != tag.name:
+    # html.parser raises exceptions for some character references and marked sections. Neither affects how
+    # tags nest, so they are masked.
+    yield from _HtmlCheck().run(text.replace("&", "_").replace("<![", "<!_"))
+
+
+class _HtmlCheck(HTMLParser):
+    CDATA_CONTENT_ELEMENTS = ("script", "style", "textarea", "title")  # type: ignore[misc]
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._opened: list[tuple[str, int, int]] = []
+
+    def run(self, text: str) -> Iterator[Finding]:
+        # Never call close(), which takes quadratic time for unterminated markup in many Python versions.
+        # Without it, such markup stays in `rawdata`.
+        for start in range(0, len(text), _HTML_CHUNK_SIZE):
+            self.feed(text[start : start + _HTML_CHUNK_SIZE])
+            if self._is_in_tag() and len(_SEPARATOR.findall(self.rawdata)) > MAX_HTML_TAG_SEPARATORS:
+                limit = f"{MAX_HTML_TAG_SEPARATORS:,} spaces, slashes and quotes"
+                raise self._make_error(f"unterminated tag, or one too large to check (the limit is {limit})")
+        if self._is_in_tag():
+            raise self._make_error("unterminated tag")
+        if self.rawdata.startswith(("<!", "<?")) and not self._is_in_text_element():
+            raise self._make_error("unterminated comment or declaration")
+        for name, line, column in self._opened:
             if name not in _OPTIONAL_ENDS:
-                _reject(text, tag.offset, "closing tag does not match the most recently opened element")
-    for offset in opened:
-        if _read_name(text, offset) not in _OPTIONAL_ENDS:
-            _reject(text, offset, "element is never closed")
+                yield Finding(line, column + 1, "element is never closed")
+                return
 
+    def handle_starttag(self, tag: str, _attrs: object) -> None:
+        if tag not in _VOID_ELEMENTS:
+            self._opened.append((sys.intern(tag), *self.getpos()))
 
-class _Tag(NamedTuple):
-    name: str
-    offset: int
-    closes: bool
+    def handle_startendtag(self, _tag: str, _attrs: object) -> None:
+        """Ignore a self-closing element."""
 
+    def handle_endtag(self, tag: str) -> None:
+        while (name := self._opened.pop()[0] if self._opened else "") != tag:
+            if name not in _OPTIONAL_ENDS:
+                raise self._make_error("closing tag does not match the most recently opened element")
 
-def _iterate_tags(text: str) -> Iterator[_Tag]:
-    """Yield the opening and closing tags, skipping void and self-closing elements."""
-    position = 0
-    while (start := _MARKUP_START.search(text, position)) is not None:
-        offset, position = start.span()
-        if start[0] in _ENDS:
-            position = text.find(_ENDS[start[0]], position)
-            if position < 0:
-                _reject(text, offset, "unterminated comment or declaration")
-        elif start[0] != "<":
-            closes, name = start[0][1] == "/", _read_name(text, offset)
-            position = _find_tag_end(text, offset)
-            if closes or not (name in _VOID_ELEMENTS or text.endswith("/>", offset, position)):
-                yield _Tag(name, offset, closes)
-            if name in _TEXT_ELEMENTS and not closes:
-                text_end = _TEXT_ELEMENTS[name].search(text, position)
-                position = text_end.start() if text_end is not None else len(text)
+    def _is_in_tag(self) -> bool:
+        return _TAG_START.match(self.rawdata) is not None and not self._is_in_text_element()
 
+    def _is_in_text_element(self) -> bool:
+        return bool(self._opened) and self._opened[-1][0] in self.CDATA_CONTENT_ELEMENTS
 
-def _read_name(text: str, offset: int) -> str:
-    found = _TAG_NAME.match(text, offset)
-    return found[1].lower() if found is not None else ""
-
-
-def _find_tag_end(text: str, offset: int) -> int:
-    position = offset + 1
-    while position and (found := _QUOTE_OR_END.search(text, position)) is not None:
-        if found[0] == ">":
-            return found.end()
-        position = text.find(found[0], found.end()) + 1
-    raise ContentError(make_finding(text, offset, "unterminated tag"))
-
-
-def _reject(text: str, offset: int, why: str) -> NoReturn:
-    raise ContentError(make_finding(text, offset, why))
+    def _make_error(self, message: str) -> ContentError:
+        line, column = self.getpos()
+        return ContentError(Finding(line, column + 1, message))

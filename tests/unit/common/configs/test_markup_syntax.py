@@ -21,6 +21,28 @@ def test_correct_texts_are_accepted(type_, text):
 
 
 @pytest.mark.parametrize(
+    "text",
+    [
+        "<p title=it's>a &b",
+        "<![unknown]><![CDATA[a]]><textarea><b></textarea> <",
+        "<p title='&#" + "9" * 5000 + ";'>",
+        '<img src="data:' + ("A" * 63 + "/") * 5000 + '">',
+        "<script>" + "<a b " * 50_000 + "</script>",
+        '<div class="a > b">\n<!-- <c> --></div>' * 5000,
+    ],
+    ids=["unquoted", "sections", "reference", "image", "script", "long"],
+)
+def test_unusual_and_large_html_is_accepted(text):
+    assert check_syntax(text, "html") == []
+
+
+@pytest.mark.parametrize("unit", ["<a ", "</", "<!--", "<?", "<![", "<a b='"])
+def test_repeated_unterminated_html_is_reported_once(unit):
+    (finding,) = check_syntax(unit * 150_000, "html")
+    assert str(finding).startswith("line 1, column 1: unterminated")
+
+
+@pytest.mark.parametrize(
     ("type_", "text", "detail"),
     [
         ("xml", "<a>\n  <b></a>", "line 2, column 8: invalid XML: mismatched tag"),
