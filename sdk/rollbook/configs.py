@@ -85,7 +85,7 @@ class ConfigSubscription:
 
     @property
     def value(self) -> Any:
-        """The content parsed as JSON, YAML (requires PyYAML), TOML or properties.
+        """The content parsed as JSON, YAML, TOML or properties.
 
         Content in any other format is returned as a string. If the latest content cannot be parsed, this is
         the last valid value, and :attr:`value_problem` contains the error. Do not modify the value, because

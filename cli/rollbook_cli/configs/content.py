@@ -225,14 +225,7 @@ def warn_of_syntax_error(data_id: str, text: bytes, config_type: str) -> None:
     """Print the same findings that the console shows when it reviews this content."""
     from rollbook_common.configs.syntax import check_syntax  # noqa: PLC0415  # most commands parse nothing
 
-    try:
-        findings = check_syntax(text.decode(), config_type)
-    except Problem:
-        click.echo(
-            f"Note: {data_id} was not checked, because that requires PyYAML (pip install pyyaml)", err=True
-        )
-        return
-    for finding in findings:
+    for finding in check_syntax(text.decode(), config_type):
         click.echo(f"Warning: {data_id}: {finding}", err=True)
 
 

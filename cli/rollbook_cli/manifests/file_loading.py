@@ -179,12 +179,8 @@ def _parse_documents(text: str, *, is_json: bool) -> list[Document]:
     except json.JSONDecodeError as error:
         if is_json:
             raise DocumentError(error.lineno, f"invalid JSON at column {error.colno}: {error.msg}") from None
-    try:
-        from rollbook_cli.manifests.yaml_documents import parse_yaml  # noqa: PLC0415  # optional dependency
-    except ImportError:
-        raise click.ClickException(
-            "reading YAML requires PyYAML; install it with `pip install pyyaml`, or use JSON manifests"
-        ) from None
+    from rollbook_cli.manifests.yaml_documents import parse_yaml  # noqa: PLC0415  # PyYAML is slow to import
+
     return parse_yaml(text)
 
 

@@ -1,4 +1,4 @@
-"""Parses YAML manifests. This module is imported on demand, because PyYAML is an optional dependency.
+"""Parses YAML manifests.
 
 Manifests are often written by hand, so errors explain common mistakes such as tabs and non-breaking spaces.
 An export can also be hundreds of megabytes long, so the much faster libyaml is used where it is available.

@@ -3,9 +3,8 @@
 Findings are warnings. They cover invalid syntax as well as content that parses but that applications reject
 or misread, such as a duplicate key. Nothing stops a user from publishing such content.
 
-The registry runs this check in a thread, on content from its users. Each format's checker therefore keeps
-its memory proportional to the input, and avoids long calls into C, which would hold the global interpreter
-lock and stall the event loop. ``tests/unit/registry/console/test_content_costs.py`` measures both.
+The registry runs this check in a thread, on content from its users. Each checker therefore puts limits in
+front of its parser, and reports content that exceeds them instead of reading it.
 """
 
 from __future__ import annotations
@@ -14,8 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.parsers.findings import ContentError, Finding, normalize_content
 from rollbook.parsers.properties_parser import check_properties
-from rollbook.parsers.toml_parser import check_toml
-from rollbook.parsers.values import require_pyyaml
+from rollbook.parsers.toml_values import parse_toml
 from rollbook_common.configs.json_syntax import check_json
 from rollbook_common.configs.markup_syntax import check_html, check_xml
 
@@ -23,6 +21,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
 MAX_FINDINGS: Final = 10
+MAX_CHECKED_TOML_TABLES: Final = 100_000
+"""Lower than the SDK's limit, because a warning is not worth as much memory as a value."""
 
 _PROPERTIES_BOM: Final = Finding(
     1,
@@ -33,11 +33,7 @@ _PROPERTIES_BOM: Final = Finding(
 
 
 def check_syntax(text: str, config_type: str) -> list[Finding]:
-    """Return the first `MAX_FINDINGS` findings in order of position. Unknown types have no findings.
-
-    Raises:
-        Problem: 501 ``not_supported`` if the type is YAML and PyYAML is not installed.
-    """
+    """Return up to `MAX_FINDINGS` findings in order of position. Unknown types have no findings."""
     check = _CHECKS.get(config_type)
     if check is None:
         return []
@@ -52,9 +48,13 @@ def check_syntax(text: str, config_type: str) -> list[Finding]:
     return sorted(findings)
 
 
+def _check_toml(text: str) -> Iterable[Finding]:
+    parse_toml(text, max_tables=MAX_CHECKED_TOML_TABLES)
+    return ()
+
+
 def _check_yaml(text: str) -> Iterable[Finding]:
-    require_pyyaml()
-    from rollbook_common.configs.yaml_syntax import check_yaml  # noqa: PLC0415  # imports PyYAML
+    from rollbook_common.configs.yaml_syntax import check_yaml  # noqa: PLC0415  # slow to import
 
     return check_yaml(text)
 
@@ -63,7 +63,7 @@ _CHECKS: Final[dict[str, Callable[[str], Iterable[Finding]]]] = {
     "html": check_html,
     "json": check_json,
     "properties": check_properties,
-    "toml": check_toml,
+    "toml": _check_toml,
     "xml": check_xml,
     "yaml": _check_yaml,
 }

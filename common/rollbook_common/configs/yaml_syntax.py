@@ -2,11 +2,13 @@
 
 Besides syntax errors, the check reports two mistakes that most parsers accept: duplicate keys, which stop
 Spring Boot from starting, and indentation with false spaces, which silently changes the structure.
+It also reports valid YAML that Spring Boot cannot parse.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import re
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,14 +23,10 @@ from rollbook.parsers.findings import (
     make_finding,
     report_duplicate,
 )
-from rollbook.parsers.yaml_events import (
-    INVALID_MERGE,
-    convert_scalar,
-    get_offset,
-    is_merge_key,
-    make_yaml_error,
-    read_events,
-)
+from rollbook.parsers.yaml_events import get_offset, make_yaml_error, read_events
+from rollbook.parsers.yaml_source import prepare_source
+from rollbook.parsers.yaml_values import STANDARD_TAG, convert_scalar
+from rollbook_common.configs.snakeyaml_restrictions import find_snakeyaml_errors
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -37,6 +35,8 @@ if TYPE_CHECKING:
 
 _LINE_PREFIX: Final = re.compile(r"""[ \t-]*+(?:(?P<key>[\w.\[\]/"'-]++) *+(?P<colon>:[ \t]*+)?)?""")
 _COLON_FOLLOWS: Final = re.compile(rf"[ {FALSE_SPACES}]*+:[ \n]")
+_TAB_STARTING_BLOCK: Final = re.compile(r"([|>][+-]?(?: ++#.{0,200}+| *+)\n[ \n]*+(?<= ))\t")
+"""A block scalar's content may start with a tab. Only libyaml rejects it, so the check masks that tab."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -48,11 +48,24 @@ class _Mapping:
 
 
 def check_yaml(text: str) -> Iterator[Finding]:
+    source = _TAB_STARTING_BLOCK.sub(r"\1_", prepare_source(text))
+    rejected = find_snakeyaml_errors(text, source)
+    try:
+        yield from _check_events(text, source)
+    except ContentError as error:
+        # Anything after a syntax error may have been misread.
+        stop = error.finding
+        yield from itertools.takewhile(lambda finding: finding[:2] < stop[:2], rejected)
+        raise
+    yield from rejected
+
+
+def _check_events(text: str, source: str) -> Iterator[Finding]:
     structure = _StructureCheck(text)
     spaces = _find_misplaced_spaces(text)
     space = next(spaces, None)
     try:
-        for event in read_events(text):
+        for event in read_events(text, source):
             while space is not None and space < event.end_mark.index:
                 # In a quoted or block scalar, any character is ordinary content.
                 if not (isinstance(event, yaml.ScalarEvent) and event.style and space > get_offset(event)):
@@ -90,6 +103,12 @@ def _report_space(text: str, offset: int) -> Finding:
     return make_finding(text, offset, describe_false_space(text[offset]))
 
 
+def _is_merge_key(event: Any) -> bool:
+    if not isinstance(event, yaml.ScalarEvent):
+        return False
+    return event.tag == f"{STANDARD_TAG}merge" or (event.value == "<<" and event.implicit[0])
+
+
 class _StructureCheck:
     """Finds duplicate keys, invalid merges, and values that do not match their standard tag."""
 
@@ -112,10 +131,12 @@ class _StructureCheck:
             return None
         if parent.key is None:
             parent.key = event
-            return self._check_key(parent, event) if is_scalar and not is_merge_key(event) else None
+            return self._check_key(parent, event) if is_scalar and not _is_merge_key(event) else None
         key, parent.key = parent.key, None
-        if is_scalar and is_merge_key(key):
-            return make_yaml_error(self._text, event, INVALID_MERGE).finding
+        if is_scalar and _is_merge_key(key):
+            return make_yaml_error(
+                self._text, event, "the value of << must be a mapping or a list of mappings"
+            ).finding
         return None
 
     def _check_key(self, mapping: _Mapping, event: Any) -> Finding | None:

@@ -13,6 +13,8 @@ if TYPE_CHECKING:
 
 MAX_DEPTH: Final = 500
 """Maximum nesting of YAML, JSON and XML. Parsers keep state for every level, and many of them recurse."""
+MAX_NUMBER_LENGTH: Final = 4300
+"""Python's limit on the digits of an integer, which exists because conversion takes quadratic time."""
 
 IDEOGRAPHIC_SPACE: Final = "\u3000"
 _SPACE_NAMES: Final = {
@@ -56,9 +58,9 @@ def normalize_content(text: str, format_: str) -> str:
 
     Every character keeps the line and column at which an editor shows it.
     """
-    text = text.removeprefix("\ufeff").replace("\r\n", "\n")
-    # In TOML, a carriage return on its own is an error rather than a line ending.
-    return text if format_ == "toml" else text.replace("\r", "\n")
+    text = text.removeprefix("\ufeff")
+    # tomllib converts line endings itself, and treats a carriage return on its own as an error.
+    return text if format_ == "toml" else text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def make_finding(text: str, offset: int, message: str) -> Finding:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from rollbook.errors import Problem
 from rollbook.parsers.findings import MAX_DEPTH, ContentError, make_syntax_error, normalize_content
 from rollbook.parsers.properties_parser import parse_properties
-from rollbook.parsers.toml_parser import parse_toml
+from rollbook.parsers.toml_values import parse_toml
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -23,8 +23,7 @@ def parse_config_value(text: str, format_: str) -> Any:
     """Parse content in the given format. Formats that have no parser are returned as a string.
 
     Raises:
-        Problem: 400 ``bad_value``, with the line and column of the error; 501 ``not_supported`` if the format
-            is YAML and PyYAML is not installed.
+        Problem: 400 ``bad_value``, with the line and column of the error.
     """
     if format_ not in _PARSERS:
         return text
@@ -38,16 +37,6 @@ def parse_config_value(text: str, format_: str) -> Any:
     raise Problem("bad_value", detail, field="text", accepted=language)
 
 
-def require_pyyaml() -> None:
-    try:
-        import yaml  # noqa: F401, PLC0415  # optional dependency
-    except ImportError:
-        raise Problem(
-            "not_supported",
-            "parsing YAML requires PyYAML (pip install pyyaml); the raw content is available without it",
-        ) from None
-
-
 def _parse_json(text: str) -> Any:
     try:
         return json.loads(text)
@@ -59,8 +48,7 @@ def _parse_json(text: str) -> Any:
 
 
 def _parse_yaml(text: str) -> Any:
-    require_pyyaml()
-    from rollbook.parsers.yaml_values import load_documents  # noqa: PLC0415  # imports PyYAML
+    from rollbook.parsers.yaml_values import load_documents  # noqa: PLC0415  # PyYAML is slow to import
 
     documents = load_documents(text)
     return documents if len(documents) > 1 else next(iter(documents), None)

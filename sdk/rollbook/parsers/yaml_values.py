@@ -1,114 +1,108 @@
-"""Builds Python values from YAML events.
+"""Loads YAML with PyYAML's safe loader, which is configured to be as tolerant as applications expect.
 
-The result is the same as that of ``yaml.safe_load_all`` wherever that function succeeds. In addition, custom
-tags are ignored, so ``!SHARDING {a: 1}`` is a plain dictionary, and an anchor can be redefined. No tag ever
-runs code. An alias shares the value of its anchor, so nested aliases take no additional memory.
+Custom tags are ignored, so ``!SHARDING {a: 1}`` is a plain dictionary, and no tag ever runs code. An alias
+shares the value of its anchor, so nested aliases take no additional memory.
 """
 
 from __future__ import annotations
 
-import dataclasses
 from typing import Any, Final
 
 import yaml
+from yaml.constructor import ConstructorError, SafeConstructor
 
-from rollbook.parsers.findings import make_limit_error
-from rollbook.parsers.yaml_events import (
-    INVALID_MERGE,
-    STANDARD_TAG,
-    convert_scalar,
-    get_offset,
-    is_merge_key,
-    make_yaml_error,
-    read_events,
-)
+from rollbook.parsers.findings import MAX_NUMBER_LENGTH, make_limit_error, make_syntax_error
+from rollbook.parsers.yaml_events import get_offset, make_yaml_error, read_events
+from rollbook.parsers.yaml_source import SAFE_LOADER, prepare_source
 
+MAX_VALUES: Final = 600_000
+"""PyYAML builds a node of several hundred bytes for every value."""
 MAX_MERGED_KEYS: Final = 1_000_000
-"""Unlike an alias, a merge key copies entries, so the total could be quadratic in the size of the input."""
+"""Unlike an alias, a merge key copies entries, so nested merges grow exponentially."""
 
-_NO_KEY: Final = object()
-_MERGE_KEY: Final = object()
+STANDARD_TAG: Final = "tag:yaml.org,2002:"
 
-
-@dataclasses.dataclass(slots=True)
-class _Collection:
-    """A list or dictionary that is still being read. ``key`` is the key that is waiting for its value."""
-
-    start: Any
-    value: Any
-    key: Any = _NO_KEY
-    merged: list[dict[Any, Any]] = dataclasses.field(default_factory=list)
+_CONVERTED_TAGS: Final = frozenset(
+    STANDARD_TAG + name for name in ("null", "bool", "int", "float", "timestamp", "binary")
+)
+_INVALID_VALUE: Final = "the node contains an invalid value for its tag"
+_RESOLVER: Final[Any] = yaml.resolver.Resolver()
+_CONSTRUCTOR: Final[Any] = SafeConstructor()
 
 
 def load_documents(text: str) -> list[Any]:
+    """Return each document's value. Raises `ContentError` for invalid YAML or when a limit is exceeded."""
     # Tolerate a doubled byte order mark, as PyYAML does.
-    return _Loader(text.removeprefix("\ufeff")).load_documents()
+    text = text.removeprefix("\ufeff")
+    source = prepare_source(text)
+    # Read the events first, because deep nesting would overflow the C stack in the loader.
+    values = 0
+    for event in read_events(text, source):
+        values += isinstance(event, yaml.NodeEvent)
+        if values > MAX_VALUES:
+            excess = f"too many values (the limit is {MAX_VALUES:,})"
+            raise make_limit_error(text, get_offset(event), excess)
+    try:
+        return list(yaml.load_all(source, Loader=_Loader))
+    except ConstructorError as error:
+        offset = error.problem_mark.index if error.problem_mark is not None else 0
+        raise make_syntax_error(text, offset, "YAML", error.problem or "") from None
 
 
-class _Loader:
+def convert_scalar(text: str, event: Any) -> Any:
+    """Return the value that `load_documents` would produce for a scalar event."""
+    tag = _resolve(event.value) if event.implicit[0] else event.tag
+    if tag not in _CONVERTED_TAGS:
+        return event.value
+    return _construct_scalar(text, yaml.ScalarNode(tag, event.value, event.start_mark))
+
+
+def _resolve(value: str) -> str:
+    is_short = len(value) <= MAX_NUMBER_LENGTH
+    return str(_RESOLVER.resolve(yaml.ScalarNode, value, (is_short, False)))
+
+
+def _construct_scalar(text: str, node: Any) -> Any:
+    """Convert a scalar. One that only resembles its type, like the date ``2023-02-30``, stays a string."""
+    if not isinstance(node, yaml.ScalarNode):
+        raise make_yaml_error(text, node, _INVALID_VALUE)
+    if len(node.value) > MAX_NUMBER_LENGTH and node.tag != f"{STANDARD_TAG}binary":
+        return node.value
+    try:
+        return _CONSTRUCTOR.yaml_constructors[node.tag](_CONSTRUCTOR, node)
+    except (ValueError, ArithmeticError, LookupError, AttributeError, yaml.YAMLError):
+        if _resolve(node.value) == node.tag:
+            return node.value
+    raise make_yaml_error(text, node, _INVALID_VALUE)
+
+
+def _construct_without_tag(loader: Any, node: Any) -> Any:
+    if isinstance(node, yaml.MappingNode):
+        return loader.construct_yaml_map(node)
+    return loader.construct_yaml_seq(node) if isinstance(node, yaml.SequenceNode) else node.value
+
+
+class _Loader(SAFE_LOADER):  # type: ignore[misc]
     def __init__(self, text: str) -> None:
-        self._text = text
-        self._anchors: dict[str, Any] = {}
+        super().__init__(text)
+        self.text = text
         self._merged_keys = 0
 
-    def load_documents(self) -> list[Any]:
-        documents: list[Any] = []
-        opened = [_Collection(None, documents)]
-        for event in read_events(self._text):
-            if isinstance(event, yaml.ScalarEvent):
-                self._add(opened[-1], event, self._remember(event, convert_scalar(self._text, event)))
-            elif isinstance(event, yaml.AliasEvent):
-                self._add(opened[-1], event, self._anchors[str(event.anchor)])
-            elif isinstance(event, yaml.CollectionStartEvent):
-                empty: Any = {} if isinstance(event, yaml.MappingStartEvent) else []
-                opened.append(_Collection(event, self._remember(event, empty)))
-            elif isinstance(event, yaml.CollectionEndEvent):
-                closed = opened.pop()
-                self._add(opened[-1], closed.start, self._finish(closed))
-        return documents
+    def flatten_mapping(self, node: Any) -> None:
+        """Count entries as they are merged. PyYAML calls this for each mapping before it copies from it."""
+        merges = sum(key.tag == f"{STANDARD_TAG}merge" for key, _ in node.value)
+        # Removing a merge key shifts the other entries, which costs as much as copying them.
+        self._count(node, merges * len(node.value))
+        super().flatten_mapping(node)
+        self._count(node, len(node.value) or 1)
 
-    def _remember(self, event: Any, value: Any) -> Any:
-        if event.anchor:
-            self._anchors[event.anchor] = value
-        return value
+    def _count(self, node: Any, keys: int) -> None:
+        self._merged_keys += keys
+        if self._merged_keys > MAX_MERGED_KEYS:
+            excess = f"merge keys copy too many entries (the limit is {MAX_MERGED_KEYS:,})"
+            raise make_limit_error(self.text, get_offset(node), excess)
 
-    def _add(self, parent: _Collection, event: Any, value: Any) -> None:
-        if isinstance(parent.value, list):
-            parent.value.append(value)
-        elif parent.key is _NO_KEY:
-            if isinstance(value, list | dict | set):
-                raise make_yaml_error(self._text, event, "Python cannot use a list or a mapping as a key")
-            parent.key = _MERGE_KEY if is_merge_key(event) else value
-        else:
-            if parent.key is _MERGE_KEY:
-                self._add_merged(parent, event, value if isinstance(value, list) else [value])
-            else:
-                parent.value[parent.key] = value
-            parent.key = _NO_KEY
 
-    def _add_merged(self, parent: _Collection, event: Any, mappings: list[Any]) -> None:
-        # Earlier mappings in a list take precedence, so they are applied last.
-        for mapping in reversed(mappings):
-            if not isinstance(mapping, dict):
-                raise make_yaml_error(self._text, event, INVALID_MERGE)
-            self._merged_keys += max(1, len(mapping))
-            if self._merged_keys > MAX_MERGED_KEYS:
-                excess = f"merge keys copy too many entries (the limit is {MAX_MERGED_KEYS:,})"
-                raise make_limit_error(self._text, get_offset(event), excess)
-            # Copy the mapping, which could otherwise grow after it was counted if it is still being read.
-            parent.merged.append(dict(mapping))
-
-    def _finish(self, collection: _Collection) -> Any:
-        value, start = collection.value, collection.start
-        if collection.merged:
-            own = dict(value)
-            value.clear()
-            for mapping in (*collection.merged, own):
-                value.update(mapping)
-        if start.tag == f"{STANDARD_TAG}set" and isinstance(value, dict):
-            return self._remember(start, set(value))
-        if start.tag in {f"{STANDARD_TAG}omap", f"{STANDARD_TAG}pairs"} and isinstance(value, list):
-            if not all(isinstance(item, dict) and len(item) == 1 for item in value):
-                raise make_yaml_error(self._text, start, "the node contains an invalid value for its tag")
-            value[:] = [pair for item in value for pair in item.items()]
-        return value
+_Loader.add_constructor(None, _construct_without_tag)
+for _tag in _CONVERTED_TAGS:
+    _Loader.add_constructor(_tag, lambda loader, node: _construct_scalar(loader.text, node))

@@ -108,7 +108,9 @@ async def meter(tmp_path):
 )
 async def test_reviewing_expensive_content(meter, name):
     make_text, expected = EXPENSIVE[name]
-    page = await meter.check(name, await meter.prepare_review(name, make_text()))
+    # tomllib needs about 1 KB for each of the tables that the check allows.
+    limit = 2 * MAX_ADDED_MIB if name.endswith(".toml") else MAX_ADDED_MIB
+    page = await meter.check(name, await meter.prepare_review(name, make_text()), max_added_mib=limit)
     findings = html.unescape(" ".join(re.findall(r'role="alert">(.*)', page.decode())))
     assert expected in findings if expected else not findings
 

@@ -1,0 +1,90 @@
+"""Parses TOML with ``tomllib``, after rejecting the input that it cannot handle cheaply.
+
+``tomllib`` recurses into nested values, takes quadratic time and memory for a dotted key, and keeps about
+1 KB of bookkeeping for every table and array.
+"""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from typing import TYPE_CHECKING, Any, Final
+
+from rollbook.parsers.findings import (
+    FALSE_SPACE,
+    MAX_NUMBER_LENGTH,
+    describe_duplicate,
+    make_depth_error,
+    make_limit_error,
+    make_syntax_error,
+)
+
+if TYPE_CHECKING:
+    from rollbook.parsers.findings import ContentError
+
+MAX_TOML_DEPTH: Final = 100
+MAX_TOML_TABLES: Final = 250_000
+
+# Closing quotes are optional, so that an unterminated string is scanned only once.
+_PART: Final = re.compile(r"""[\w-]++|"(?:[^"\\\n]++|\\.)*+"?|'[^'\n]*+'?""")
+_TOKEN: Final = re.compile(
+    r'''#.*|"""(?:[^"\\]++|\\[\s\S]|"(?!""))*+"{0,5}'''
+    r"""|'''(?:[^']++|'(?!''))*+'{0,5}"""
+    r"|(?P<open>[\[{])|(?P<close>[\]}])"
+    rf"|(?P<word>(?:{_PART.pattern})(?:[ \t]*+\.[ \t]*+(?:{_PART.pattern})){{0,{MAX_TOML_DEPTH}}}+)"
+    r"(?P<equals>[ \t]*+=)?"
+)
+"""Matches a comment, a multiline string, a bracket, or a word, which is a dotted key or a scalar."""
+_ERROR_POSITION: Final = re.compile(r"\(at line (\d+), column (\d+)\)$")
+
+
+def parse_toml(text: str, *, max_tables: int = MAX_TOML_TABLES) -> dict[str, Any]:
+    """Return the document's value. Raises `ContentError` for invalid syntax or when a limit is exceeded."""
+    _check_limits(text, max_tables)
+    try:
+        return tomllib.loads(text)
+    except ValueError as error:
+        raise _convert_error(text, str(error)) from None
+
+
+def _check_limits(text: str, max_tables: int) -> None:
+    depth = tables = 0
+    for token in _TOKEN.finditer(text):
+        word = token["word"] or ""
+        dots = len(_PART.findall(word)) - 1 if "." in word else 0
+        depth += bool(token["open"]) - bool(token["close"])
+        # A single dot outside an assignment is usually a decimal point.
+        tables += bool(token["open"]) + (dots if dots > 1 or token["equals"] else 0)
+        if depth > MAX_TOML_DEPTH or dots >= MAX_TOML_DEPTH:
+            raise make_depth_error(text, token.start(), MAX_TOML_DEPTH)
+        if tables > max_tables:
+            excess = f"too many tables and arrays (the limit is {max_tables:,})"
+            raise make_limit_error(text, token.start(), excess)
+        if len(word) > MAX_NUMBER_LENGTH and word[0] not in "\"'":
+            excess = f"the unquoted key or value is too long (the limit is {MAX_NUMBER_LENGTH:,} characters)"
+            raise make_limit_error(text, token.start(), excess)
+
+
+def _convert_error(text: str, message: str) -> ContentError:
+    # The parser's own message is not shown, because it can quote the content.
+    offset = len(text)
+    if found := _ERROR_POSITION.search(message):
+        offset += int(found[2]) - 1 - len(text.split("\n", int(found[1]) - 1)[-1])
+    if message.startswith(("Cannot ", "Duplicate ")) and (key := _find_last_key(text, offset)):
+        return make_syntax_error(text, key.start(), "TOML", describe_duplicate(key["word"].strip("\"'")))
+    if FALSE_SPACE.match(text, offset):
+        return make_syntax_error(text, offset, "TOML")
+    return make_syntax_error(text, offset, "TOML 1.0 (Rollbook does not read TOML 1.1)")
+
+
+def _find_last_key(text: str, end: int) -> re.Match[str] | None:
+    """Return the key of the assignment or header that ends at ``end``, where tomllib reports a duplicate."""
+    keys: list[re.Match[str] | None] = [None]
+    for token in _TOKEN.finditer(text, 0, end):
+        if token["open"]:
+            keys.append(None)
+        elif token["close"]:
+            keys.pop()
+        elif token["equals"] or (token["word"] and keys[-1] is None):
+            keys[-1] = token
+    return keys[-1]
