@@ -6,14 +6,20 @@ registry's address filter, and adds several megabytes to every sidecar.
 
 The caller opens and closes the connection and applies its own timeout. The peer is not trusted, so the
 response is read one line at a time, and both the length and the number of lines are limited.
+
+h11 receives only the status lines. The status alone decides the result, and hand-written health endpoints
+often send headers that h11 would reject, or omit the blank line for which it would wait.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
+import functools
+from http import HTTPStatus
 from typing import Final
+
+import h11
 
 HEALTHY_STATUSES: Final = range(200, 400)
 """Status codes that pass a health check. The kubelet accepts the same range."""
@@ -27,11 +33,8 @@ MAX_INTERIM_LINES: Final = 128
 _DEFAULT_STREAM_LIMIT: Final = 65536  # asyncio's default for a StreamReader
 _READ_SIZE: Final = 65536
 
-_STATUS_LINE: Final = re.compile(rb"HTTP/1\.[01] ([1-5][0-9]{2})(?: [^\r\n]*)?\r?\n")
-_LENIENT_STATUS_LINE: Final = re.compile(rb"HTTP/1\.[01] ([1-5][0-9]{2})(?:[ \r\n]|$)")
-
-# 101 Switching Protocols is final, because whatever follows it is no longer HTTP.
-_INTERIM_STATUSES: Final = frozenset(range(100, 200)) - {101}
+_MAX_STATUS: Final = 599
+_STATUS_BYTES: Final = len("HTTP/1.1 200 ")  # the reason phrase is ignored
 
 
 class InvalidResponseError(Exception):
@@ -72,14 +75,13 @@ async def read_final_status(
         InvalidResponseError: The response is not HTTP/1.x, is incomplete, or exceeds a limit.
         OSError: The connection failed.
     """
-    pattern = _LENIENT_STATUS_LINE if lenient else _STATUS_LINE
     for _ in range(MAX_INTERIM_RESPONSES):
         line = await _read_line(reader, limit, allow_partial=lenient)
-        match = pattern.match(line)
-        if match is None:
+        status = _parse_status(line[:_STATUS_BYTES])
+        if status is None:
             raise InvalidResponseError("the response is not HTTP/1.x", line)
-        status = int(match[1])
-        if status not in _INTERIM_STATUSES:
+        # 101 Switching Protocols is final, because whatever follows it is no longer HTTP.
+        if status >= HTTPStatus.OK or status == HTTPStatus.SWITCHING_PROTOCOLS:
             return status
         await _skip_headers(reader, limit)
     raise InvalidResponseError("too many interim (1xx) responses")
@@ -94,6 +96,20 @@ async def discard_response(reader: asyncio.StreamReader, *, timeout: float) -> N
         async with asyncio.timeout(timeout):
             while await reader.read(_READ_SIZE):
                 pass
+
+
+@functools.lru_cache(maxsize=64)  # h11 would otherwise add 25% to the CPU time of a health check
+def _parse_status(line: bytes) -> int | None:
+    connection = h11.Connection(h11.CLIENT)
+    # h11 expects a request before a response, and accepts status 101 only if the request offered an upgrade.
+    connection.send(h11.Request(method="GET", target="/", headers=[("Host", ""), ("Upgrade", "any")]))
+    connection.receive_data(line.rstrip(b"\r\n") + b"\r\n\r\n")
+    with contextlib.suppress(h11.RemoteProtocolError):
+        match connection.next_event():
+            case h11.Response() | h11.InformationalResponse() as response:
+                if response.http_version in {b"1.0", b"1.1"} and response.status_code <= _MAX_STATUS:
+                    return response.status_code
+    return None
 
 
 async def _skip_headers(reader: asyncio.StreamReader, limit: int) -> None:

@@ -102,6 +102,30 @@ async def test_the_final_status_decides_the_result(caller, interim):
     assert "status 503" in await probe(caller, [interim + b"HTTP/1.1 503 Unavailable\r\n\r\n"])
 
 
+@pytest.mark.parametrize(
+    "response",
+    [
+        pytest.param(b"HTTP/1.0 200 OK\r\n\r\nok", id="HTTP/1.0"),
+        pytest.param(b"HTTP/1.1 200\r\n\r\n", id="no reason phrase"),
+        pytest.param(b"HTTP/1.1 200\n\n", id="no reason phrase and bare line feeds"),
+        pytest.param("HTTP/1.1 200 成功\r\n\r\n".encode("gbk"), id="non-ASCII reason phrase"),
+        pytest.param(b"HTTP/1.1 200 OK\n", id="no blank line"),
+        pytest.param(b"HTTP/1.1 200 OK\nall is well\n", id="body in place of the headers"),
+        pytest.param(b"HTTP/1.1 200 OK\r\nContent Type : text\r\n\r\n", id="malformed header"),
+        pytest.param(b"HTTP/1.1 200 OK\r\nContent-Length: -1\r\n\r\n", id="invalid length"),
+        pytest.param(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: identity\r\n\r\n", id="obsolete encoding"),
+        pytest.param(b"HTTP/1.1 200 OK\r\nSet-Cookie: " + b"x" * 100_000 + b"\r\n\r\n", id="large header"),
+    ],
+)
+async def test_a_sloppy_response_with_a_successful_status_passes(caller, response):
+    assert await probe(caller, [response]) == ""
+
+
+@pytest.mark.parametrize("line", [b"", b"HTTP/2.0 200 OK", b"HTTP/1.1 099 Low", b"HTTP/1.1 200OK"])
+async def test_an_invalid_status_line_fails(caller, line):
+    assert "not HTTP" in await probe(caller, [line + b"\r\n" + OK])
+
+
 async def test_a_response_may_arrive_one_byte_at_a_time(caller):
     assert await probe(caller, [bytes([byte]) for byte in CONTINUE + HINTS + OK], pause=0.001) == ""
 
