@@ -7,7 +7,6 @@ import base64
 import os
 from typing import TYPE_CHECKING, Final, cast
 
-from rollbook.net.websocket import OPCODE_BINARY, encode_client_frame
 from rollbook.protocol import MSGPACK_SUBPROTOCOL
 
 if TYPE_CHECKING:
@@ -19,8 +18,14 @@ _CLOSE: Final = 0x8
 
 
 def masked(payload: bytes) -> bytes:
-    """Encode a client's binary frame."""
-    return encode_client_frame(OPCODE_BINARY, payload, _MASK)
+    """Encode a client's binary frame. The mask is fixed, to keep the load generator fast."""
+    size = len(payload)
+    if size < 126:
+        length = bytes((0x80 | size,))
+    else:
+        length = b"\xfe" + size.to_bytes(2) if size < 1 << 16 else b"\xff" + size.to_bytes(8)
+    key = (_MASK * (size // 4 + 1))[:size]
+    return b"\x82" + length + _MASK + (int.from_bytes(payload) ^ int.from_bytes(key)).to_bytes(size)
 
 
 class WebSocket(asyncio.Protocol):

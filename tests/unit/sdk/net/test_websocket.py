@@ -6,6 +6,7 @@ import asyncio
 import base64
 import contextlib
 import hashlib
+import logging
 
 import aiohttp
 import pytest
@@ -13,7 +14,7 @@ from aiohttp import web
 
 from rollbook import timeouts
 from rollbook.net import websocket
-from rollbook.net.websocket import CLOSE_ABNORMAL, WebSocketError
+from rollbook.net.websocket import CLOSE_ABNORMAL, RegistryUnavailableError, WebSocketError
 
 SIZES = (0, 1, 125, 126, 127, 65_535, 65_536, 300_000)
 
@@ -202,9 +203,11 @@ async def test_invalid_frames_end_the_connection(frames):
         ("SSH-2.0-OpenSSH\r\n\r\n", "invalid HTTP response"),
         ("x" * 70_000 + "\r\n\r\n", "invalid HTTP response"),
         (
-            "HTTP/1.1 101 Switching Protocols\r\nSec-WebSocket-Accept: x\r\n\r\n",
-            "invalid Sec-WebSocket-Accept header",
+            "HTTP/1.1 502 Bad Gateway\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n",
+            "answered 502 Bad Gateway$",
         ),
+        (accept_handshake("Sec-WebSocket-Key: another key"), "invalid Sec-WebSocket-Accept header"),
+        ("HTTP/1.1 404 Not Found\r\n\r\n" + "[" * 5000, "answered 404 Not Found$"),
         ("HTTP/1.1 101", "without responding"),
     ],
 )
@@ -212,6 +215,35 @@ async def test_refusal_gives_the_reason(head, reason):
     async with serve_frames(b"", head=head) as port:
         with pytest.raises(WebSocketError, match=reason):
             await connected(port)
+
+
+@pytest.mark.parametrize("version", ["1.0", "1.1"])
+async def test_status_503_means_that_the_registry_is_unavailable(version):
+    async with serve_frames(b"<html>", head=f"HTTP/{version} 503 Service Unavailable\r\n\r\n") as port:
+        with pytest.raises(RegistryUnavailableError) as caught:
+            await connected(port)
+    assert caught.value.status == 503
+
+
+async def test_sending_does_not_lose_the_messages_that_precede_a_close_frame():
+    async with serve_frames(b"\x82\x04push" + b"\x82\x07goodbye" + b"\x88\x00") as port:
+        ws = await connected(port)
+        assert await ws.receive_websocket_message() == b"push"
+        await ws.send_websocket_message(b"ack")
+        assert await ws.receive_websocket_message() == b"goodbye"
+        assert await ws.receive_websocket_message() is None
+        assert ws.close_code == 1000
+        await ws.aclose(5)
+
+
+async def test_debug_logs_contain_neither_credentials_nor_messages(caplog):
+    caplog.set_level(logging.DEBUG)
+    async with serving(echo) as port:
+        ws = await connected(port, Authorization="Bearer secret")
+        await ws.send_websocket_message(b"secret", text=True)
+        assert await ws.receive_websocket_message() == b"secret"
+        await ws.aclose(5)
+    assert "secret" not in caplog.text
 
 
 async def test_another_subprotocol_is_refused():
