@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import operator
 import re
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Protocol, cast
 
-from aiohttp import EMPTY_PAYLOAD, MultipartReader, StreamReader, web
+from aiohttp import EMPTY_PAYLOAD, MultipartReader, StreamReader, WSMsgType, web
+from aiohttp._websocket.reader import WebSocketDataQueue, WebSocketReader
 from aiohttp.base_protocol import BaseProtocol
 from aiohttp.http import SERVER_SOFTWARE, HttpResponseParser, RawRequestMessage, RawResponseMessage
 from aiohttp.http_exceptions import HttpProcessingError
@@ -265,6 +266,78 @@ class _BufferedInput:
 
     def feed_eof(self) -> None:
         """Do nothing, because asyncio reports the disconnection directly to the successor."""
+
+
+# --- WebSocket servers -----------------------------------------------------------------------------------
+
+FrameReader = WebSocketReader
+"""aiohttp's compiled frame parser. Outside this module, call only its ``feed_data`` method."""
+
+# Enum member lookups are slow, so cache the two that are needed for every message.
+_IS_BINARY: Final = WSMsgType.BINARY
+_IS_TEXT: Final = WSMsgType.TEXT
+
+
+class FrameReceiver(Protocol):
+    open: bool
+    discards_messages: bool
+
+    def handle_control_frame(self, kind: WSMsgType, data: Any) -> None: ...
+
+    def handle_failure(self, error: BaseException) -> None: ...
+
+
+def make_frame_reader(
+    socket: FrameReceiver, message_received: Callable[[bytes | str], None], max_message: int
+) -> FrameReader:
+    """Return a parser that delivers each message through a callback instead of a queue."""
+    sink = _MessageSink(socket, message_received)
+    return WebSocketReader(sink, max_message, compress=False, decode_text=True)
+
+
+class _MessageSink(WebSocketDataQueue):
+    __slots__ = ("_message_received", "_socket")
+
+    # The parser compares these attributes to see whether the queue is full. This sink is never full.
+    _size = 0
+    _limit = 0
+
+    def __init__(self, socket: FrameReceiver, message_received: Callable[[bytes | str], None]) -> None:
+        self._socket = socket
+        self._message_received = message_received
+
+    def feed_data(self, data: Any, size: int) -> None:  # noqa: ARG002  # signature defined by aiohttp
+        kind = data[0]
+        if kind is _IS_BINARY or kind is _IS_TEXT:
+            if self._socket.open and not self._socket.discards_messages:
+                self._message_received(data[1])
+        else:
+            self._socket.handle_control_frame(kind, data[1])
+
+    def set_exception(self, exc: BaseException, exc_cause: BaseException | None = None) -> None:  # noqa: ARG002  # signature defined by aiohttp
+        self._socket.handle_failure(exc)
+
+    def feed_eof(self) -> None:
+        """Do nothing, because asyncio reports the disconnection directly to the protocol."""
+
+
+class WebSocketHandshake(web.WebSocketResponse):
+    """Performs the handshake, and then passes the connection and the subprotocol to ``take_over``."""
+
+    def __init__(
+        self, subprotocols: Iterable[str], take_over: Callable[[ServerProtocol, asyncio.Transport, str], None]
+    ) -> None:
+        super().__init__(protocols=subprotocols, compress=False)
+        self._take_over = take_over
+
+    def _post_start(self, request: web.BaseRequest, protocol: str | None, writer: Any) -> None:
+        self._writer = writer  # marks the handshake as done for the base class
+        if request.transport is None:
+            raise ConnectionResetError("the connection was lost")
+        self._take_over(request.protocol, request.transport, protocol or "")
+
+    async def write_eof(self, data: bytes = b"") -> None:
+        """Do nothing, so that the connection stays open after the handler returns."""
 
 
 # --- multipart bodies ------------------------------------------------------------------------------------

@@ -7,12 +7,6 @@ so that one connection cannot monopolize the event loop.
 After the handshake, this module installs its own protocol on the transport, and the aiohttp handler returns.
 The previous protocol is still notified of flow control and disconnection, so that connection limits and
 timeouts continue to work.
-
-This relies on the following aiohttp internals, and the tests detect changes to them:
-
-- ``WebSocketResponse._post_start``, which would normally install the queue.
-- ``set_parser`` and ``transport`` on the aiohttp protocol.
-- ``WebSocketReader`` and the ``WebSocketDataQueue`` that it feeds.
 """
 
 from __future__ import annotations
@@ -23,9 +17,16 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 import structlog
 from aiohttp import WebSocketError, WSCloseCode, WSMsgType, web
-from aiohttp._websocket.reader import WebSocketDataQueue, WebSocketReader
 
 from rollbook.model.identifiers import unmap_ipv4
+from rollbook_common.net.aiohttp_internals import (
+    FrameReader,
+    ServerProtocol,
+    WebSocketHandshake,
+    detach_connection,
+    is_writing_paused,
+    make_frame_reader,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -37,10 +38,6 @@ BINARY_OPCODE: Final = 0x2
 _CLOSE_OPCODE: Final = 0x8
 _PONG_OPCODE: Final = 0xA
 _FINAL_BIT: Final = 0x80
-
-# Enum member lookups are slow, so cache the two that are needed for every message.
-_IS_BINARY: Final = WSMsgType.BINARY
-_IS_TEXT: Final = WSMsgType.TEXT
 
 PARSE_SLICE_BYTES: Final = 16 * 1024
 """Bytes to parse before yielding to the event loop. This is about a hundred small frames."""
@@ -77,48 +74,6 @@ class WebSocketListener(Protocol):
     def websocket_closed(self) -> None: ...
 
 
-class _MessageSink(WebSocketDataQueue):
-    __slots__ = ("_message_received", "_socket")
-
-    # The parser compares these attributes to see whether the queue is full. This sink is never full.
-    _size = 0
-    _limit = 0
-
-    def __init__(self, socket: ServerWebSocket, message_received: Callable[[bytes | str], None]) -> None:
-        self._socket = socket
-        self._message_received = message_received
-
-    def feed_data(self, data: Any, size: int) -> None:  # noqa: ARG002  # signature defined by aiohttp
-        kind = data[0]
-        if kind is _IS_BINARY or kind is _IS_TEXT:
-            if self._socket.open and not self._socket.discards_messages:
-                self._message_received(data[1])
-        else:
-            self._socket.handle_control_frame(kind, data[1])
-
-    def set_exception(self, exc: BaseException, exc_cause: BaseException | None = None) -> None:  # noqa: ARG002  # signature defined by aiohttp
-        self._socket.handle_failure(exc)
-
-    def feed_eof(self) -> None:
-        """Do nothing, because asyncio reports the disconnection directly to the protocol."""
-
-
-class _HandshakeRemainder:
-    """A stand-in parser that retrieves any data that aiohttp has already read past the handshake."""
-
-    __slots__ = ("_socket",)
-
-    def __init__(self, socket: ServerWebSocket) -> None:
-        self._socket = socket
-
-    def feed_data(self, data: bytes) -> tuple[bool, bytes]:
-        self._socket.data_received(data)
-        return False, b""
-
-    def feed_eof(self) -> None:
-        """Do nothing, because asyncio reports the disconnection directly to the protocol."""
-
-
 class ServerWebSocket(asyncio.Protocol):
     """An open WebSocket connection.
 
@@ -149,15 +104,13 @@ class ServerWebSocket(asyncio.Protocol):
         "subprotocol",
     )
 
-    def __init__(
-        self, connection: web.RequestHandler, transport: asyncio.Transport, subprotocol: str
-    ) -> None:
+    def __init__(self, connection: ServerProtocol, transport: asyncio.Transport, subprotocol: str) -> None:
         self._loop = asyncio.get_running_loop()
-        self._connection: web.RequestHandler | None = connection
+        self._connection: ServerProtocol | None = connection
         self._transport = transport
         self._previous_protocol: asyncio.Protocol | None = None
         self._listener: WebSocketListener | None = None
-        self._reader: WebSocketReader | None = None
+        self._reader: FrameReader | None = None
         self._unparsed = b""
         self._reading = True
         self._reading_held = False
@@ -165,22 +118,18 @@ class ServerWebSocket(asyncio.Protocol):
         self.subprotocol = subprotocol
         self.open = True
         self.discards_messages = False
-        self.blocked = connection.writing_paused
+        self.blocked = is_writing_paused(connection)
         self.last_message_at = time.monotonic()
         self._closed_future: asyncio.Future[None] | None = None
 
     def start(self, listener: WebSocketListener, max_message: int) -> None:
         self._listener = listener
-        sink = _MessageSink(self, listener.message_received)
-        self._reader = WebSocketReader(sink, max_message, compress=False, decode_text=True)
+        self._reader = make_frame_reader(self, listener.message_received, max_message)
         self._previous_protocol = cast("asyncio.Protocol", self._transport.get_protocol())
         self._transport.set_protocol(self)
         connection, self._connection = self._connection, None
         if connection is not None:
-            connection.keep_alive(val=False)
-            # Setting a parser makes aiohttp hand over its buffered data and resume reading.
-            connection.set_parser(cast("WebSocketReader", _HandshakeRemainder(self)))
-            connection.transport = None
+            detach_connection(connection, self)
         if not self._reading and not self._transport.is_closing():
             self._transport.pause_reading()
 
@@ -316,27 +265,16 @@ class ServerWebSocket(asyncio.Protocol):
                 self._closed_future.set_result(None)
 
 
-class WebSocketUpgrade(web.WebSocketResponse):
-    """An HTTP response that upgrades the connection to a :class:`ServerWebSocket`."""
+def upgrade_to_websocket(
+    make_listener: Callable[[ServerWebSocket], WebSocketListener],
+    *,
+    subprotocols: Iterable[str],
+    max_message: int,
+) -> web.WebSocketResponse:
+    """Return an HTTP response that upgrades the connection to a :class:`ServerWebSocket`."""
 
-    def __init__(
-        self,
-        make_listener: Callable[[ServerWebSocket], WebSocketListener],
-        *,
-        subprotocols: Iterable[str],
-        max_message: int,
-    ) -> None:
-        super().__init__(protocols=subprotocols, compress=False)
-        self._make_listener = make_listener
-        self._max_message = max_message
+    def start(connection: ServerProtocol, transport: asyncio.Transport, subprotocol: str) -> None:
+        socket = ServerWebSocket(connection, transport, subprotocol)
+        socket.start(make_listener(socket), max_message)
 
-    def _post_start(self, request: web.BaseRequest, protocol: str | None, writer: Any) -> None:
-        self._writer = writer  # marks the handshake as done for the base class
-        transport = request.transport
-        if transport is None:
-            raise ConnectionResetError("the connection was lost")
-        socket = ServerWebSocket(request.protocol, transport, protocol or "")
-        socket.start(self._make_listener(socket), self._max_message)
-
-    async def write_eof(self, data: bytes = b"") -> None:
-        """Do nothing, so that the connection stays open after the handler returns."""
+    return WebSocketHandshake(subprotocols, start)

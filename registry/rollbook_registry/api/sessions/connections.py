@@ -35,8 +35,8 @@ from rollbook_registry.transport.http_connection import get_connection
 from rollbook_registry.transport.websocket import (
     BINARY_OPCODE,
     TEXT_OPCODE,
-    WebSocketUpgrade,
     encode_websocket_frame,
+    upgrade_to_websocket,
 )
 
 if TYPE_CHECKING:
@@ -155,7 +155,7 @@ class SessionServer:
             raise bad_value("Upgrade", request.headers.get("Upgrade", ""), "websocket")
         if not set(offered) & set(protocol.SUBPROTOCOLS):
             raise bad_value("Sec-WebSocket-Protocol", offered, " or ".join(protocol.SUBPROTOCOLS))
-        upgrade = WebSocketUpgrade(
+        upgrade = upgrade_to_websocket(
             lambda socket: self._add_connection(socket, identity),
             subprotocols=protocol.SUBPROTOCOLS,
             max_message=MAX_FRAME_BYTES,

@@ -17,10 +17,10 @@ from rollbook import protocol
 from rollbook.model.digest import compute_list_digest, format_digest
 from rollbook.model.limits import MAX_ENTRIES_PER_FRAME, MAX_FRAME_BYTES, MAX_HELD_PER_FRAME
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
+from rollbook_common.net.aiohttp_internals import WebSocketHandshake
 from rollbook_registry.api.sessions import connections
 from rollbook_registry.api.sessions.connections import SessionConnection
 from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
-from rollbook_registry.transport.websocket import WebSocketUpgrade
 
 pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows what a signal raises
 TLS_TOO = True
@@ -534,14 +534,14 @@ async def test_a_client_that_returns_during_the_goodbye_is_redirected(start, con
 async def test_a_handshake_that_ends_after_the_goodbye_creates_no_session(start, connect, monkeypatch):
     registry = await start()
     under_way, go_on = asyncio.Event(), asyncio.Event()
-    prepare = WebSocketUpgrade.prepare
+    prepare = WebSocketHandshake.prepare
 
     async def slowly(upgrade, request):
         under_way.set()
         await go_on.wait()
         return await prepare(upgrade, request)
 
-    monkeypatch.setattr(WebSocketUpgrade, "prepare", slowly)
+    monkeypatch.setattr(WebSocketHandshake, "prepare", slowly)
     raw = await connect(registry.server.session_port)
     await raw.say(UPGRADE)
     await under_way.wait()
