@@ -2,22 +2,28 @@
 
 All components share one exception type, :class:`Problem`. The registry raises it and sends it in an HTTP
 response or a session message, and the SDK raises it again on the client. Programs should depend only on the
-code, because the wording of a message can change.
+code and the structured fields, because the wording of a message can change.
 """
 
 from __future__ import annotations
 
 import copy
+import math
 import re
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, get_args, get_type_hints
 
 import msgspec
 
+from rollbook._older_server_errors import infer_problem_fields
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
 PROBLEM_CONTENT_TYPE: Final = "application/problem+json"
+
+ANY_VALUE: Final = "a value"
+"""What a required field accepts if nothing more specific is known about it."""
 
 _SHOWN_VALUE_LENGTH: Final = 80
 
@@ -68,6 +74,9 @@ class ProblemDetails(msgspec.Struct, omit_defaults=True, kw_only=True):
     detail: str = ""
     field: str = ""
     accepted: str = ""
+    setting: str = ""
+    limit: int | None = None
+    subject: str = ""
 
 
 class Problem(Exception):  # noqa: N818  # named after the term in RFC 9457
@@ -78,19 +87,47 @@ class Problem(Exception):  # noqa: N818  # named after the term in RFC 9457
         detail: Human-readable description of the error.
         field: Name of the invalid input field, if any.
         accepted: Description of the values that the field accepts.
+        setting: The server's flag that caused the rejection, such as ``--max-entries``.
+        limit: The numeric bound that the request violated, such as the value of that flag.
+        subject: Name of the service or other object that was rejected, if the error identifies one.
     """
 
-    def __init__(self, code: str, detail: str, *, field: str = "", accepted: str = "") -> None:
+    _field_position: int | None = None
+    """Where ``detail`` names the field, if this module built the message."""
+
+    def __init__(
+        self,
+        code: str,
+        detail: str,
+        *,
+        field: str = "",
+        accepted: str = "",
+        setting: str = "",
+        limit: int | None = None,
+        subject: str = "",
+    ) -> None:
         super().__init__(detail)
         self.code = code
         self.detail = detail
         self.field = field
         self.accepted = accepted
+        self.setting = setting
+        self.limit = limit
+        self.subject = subject
 
     @property
     def status(self) -> int:
         """The HTTP status that corresponds to the error code."""
         return int(HTTP_STATUS_BY_CODE.get(self.code, HTTPStatus.INTERNAL_SERVER_ERROR))
+
+    @property
+    def hint(self) -> str:
+        """The accepted values to show after ``detail``, or an empty string if that would repeat them."""
+        return "" if self.accepted in self.detail else self.accepted
+
+    def replace(self, **changes: Any) -> Problem:
+        """Return a copy with some arguments replaced, so that a reworded error keeps its other fields."""
+        return Problem(**{name: getattr(self, name) for name in _ARGUMENTS} | changes)
 
     def details(self) -> ProblemDetails:
         """Convert the error to its wire format."""
@@ -102,10 +139,18 @@ class Problem(Exception):  # noqa: N818  # named after the term in RFC 9457
             detail=self.detail,
             field=self.field,
             accepted=self.accepted,
+            setting=self.setting,
+            limit=self.limit,
+            subject=self.subject,
         )
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return (_restore_problem, (self.code, self.detail, self.field, self.accepted))
+        # The optional fields are passed as state, so that older versions can load the pickle too.
+        state = {name: getattr(self, name) for name in ("setting", "limit", "subject", "_field_position")}
+        return (_restore_problem, (self.code, self.detail, self.field, self.accepted), state)
+
+
+_ARGUMENTS: Final = ("code", "detail", "field", "accepted", "setting", "limit", "subject")
 
 
 def _restore_problem(code: str, detail: str, field: str, accepted: str) -> Problem:
@@ -114,7 +159,10 @@ def _restore_problem(code: str, detail: str, field: str, accepted: str) -> Probl
 
 def problem_from_details(details: ProblemDetails) -> Problem:
     """Convert an error from its wire format to an exception."""
-    return Problem(details.code, details.detail, field=details.field, accepted=details.accepted)
+    arguments = {name: getattr(details, name) for name in _ARGUMENTS}
+    if not (details.setting or details.subject) and details.limit is None:
+        arguments |= infer_problem_fields(details.code, details.detail, details.accepted)
+    return Problem(**arguments)
 
 
 def copy_problem(problem: Problem) -> Problem:
@@ -122,24 +170,39 @@ def copy_problem(problem: Problem) -> Problem:
     return copy.copy(problem)
 
 
+def over_limit(
+    detail: str, setting: str, limit: float, *, code: str = "limit_reached", field: str = ""
+) -> Problem:
+    """Build the error for a request that exceeds the limit that the flag ``setting`` configures.
+
+    Older bridges search the message for ``(--max-`` and ``at most N NOUN (--max-...)``, so keep those forms.
+    """
+    bound = int(limit) if math.isfinite(limit) else None
+    return Problem(code, f"{detail} ({setting})", field=field, setting=setting, limit=bound)
+
+
+def _field_problem(before: str, field: str, after: str, accepted: str) -> Problem:
+    problem = Problem("bad_value", f"{before}{field}{after}", field=field, accepted=accepted)
+    problem._field_position = len(before)  # noqa: SLF001
+    return problem
+
+
 def bad_value(field: str, value: object, accepted: str) -> Problem:
     """Build the error for an invalid value.
 
     ``accepted`` must be a noun phrase that completes "must be ...", such as "a number between 0 and 1".
     """
-    detail = f"invalid {field} {_quote(value)}: must be {accepted}"
-    return Problem("bad_value", detail, field=field, accepted=accepted)
+    return _field_problem("invalid ", field, f" {_quote(value)}: must be {accepted}", accepted)
 
 
 def bad_size(field: str, size: str, accepted: str) -> Problem:
     """Build the error for a value that is described by its size, such as "9001 bytes", rather than quoted."""
-    detail = f"invalid {field} ({size}): must be {accepted}"
-    return Problem("bad_value", detail, field=field, accepted=accepted)
+    return _field_problem("invalid ", field, f" ({size}): must be {accepted}", accepted)
 
 
 def missing_value(field: str, accepted: str) -> Problem:
     """Build the error for a required value that is missing or empty."""
-    return Problem("bad_value", f"missing {field}: must be {accepted}", field=field, accepted=accepted)
+    return _field_problem("missing ", field, f": must be {accepted}", accepted)
 
 
 def unknown_query_parameter(name: str, supported: Iterable[str]) -> Problem:
@@ -157,13 +220,16 @@ def _quote(value: object) -> str:
 def prefix_problem_field(prefix: str, problem: Problem) -> Problem:
     """Return a copy of the error with a qualified field name, such as ``entries[3].port`` for ``port``.
 
-    The message is updated too. It must either start with the field name or name the field directly after
-    "invalid", "missing" or "unknown field".
+    The name is also qualified where the message mentions it.
     """
-    openings = ("invalid ", "missing ", "unknown field ")
-    opening = next((words for words in openings if problem.detail.startswith(words + problem.field)), "")
-    detail = f"{opening}{prefix}{problem.detail.removeprefix(opening)}"
-    return Problem(problem.code, detail, field=f"{prefix}{problem.field}", accepted=problem.accepted)
+    detail, position = problem.detail, problem._field_position  # noqa: SLF001
+    if position is None:
+        mention = re.search(rf"(?<!\w){re.escape(problem.field)}(?!\w)", detail) if problem.field else None
+        position = mention.start() if mention else 0
+    detail = f"{detail[:position]}{prefix}{detail[position:]}"
+    qualified = problem.replace(detail=detail, field=f"{prefix}{problem.field}")
+    qualified._field_position = position  # noqa: SLF001
+    return qualified
 
 
 _READABLE_TYPE_NAMES: Final = {
@@ -200,22 +266,22 @@ def problem_from_validation(
         name = found[2][:_SHOWN_VALUE_LENGTH]
         field = f"{path}.{name}" if path else name
         if found[1] == "missing required":
-            return Problem("bad_value", f"{field} is required", field=field, accepted="a value")
+            return _field_problem("", field, " is required", ANY_VALUE)
         accepted = _format_choices(_accepted_values(type_, path))
-        detail = f"unknown field {field}" + (f": expected {accepted}" if accepted else "")
-        return Problem("bad_value", detail, field=field, accepted=accepted or "a supported field")
+        expected = f": expected {accepted}" if accepted else ""
+        return _field_problem("unknown field ", field, expected, accepted or "a supported field")
     if found := _WRONG_TYPE_MESSAGE.fullmatch(message):
         accepted = (
             " or ".join(_READABLE_TYPE_NAMES.get(name, name) for name in found[1].split(" | ")) + found[3]
         )
         given = "a boolean" if found[2] == "bool" else _READABLE_TYPE_NAMES.get(found[2], found[2])
-        detail = f"invalid {field}: must be {accepted}" + (f", not {given}" if given else "")
-        return Problem("bad_value", detail, field=field, accepted=accepted)
+        reason = f": must be {accepted}" + (f", not {given}" if given else "")
+        return _field_problem("invalid ", field, reason, accepted)
     accepted = _format_choices(_accepted_values(type_, path)) if path else "a complete, well-formed document"
     choice = _WRONG_CHOICE_MESSAGE.fullmatch(message)
     given = choice[1][:_SHOWN_VALUE_LENGTH] if choice else f"({message[: 4 * _SHOWN_VALUE_LENGTH]})"
-    detail = f"invalid {field} {given}: must be {accepted}" if accepted else f"invalid {field}: {message}"
-    return Problem("bad_value", detail, field=field, accepted=accepted)
+    reason = f" {given}: must be {accepted}" if accepted else f": {message}"
+    return _field_problem("invalid ", field, reason, accepted)
 
 
 def _format_choices(names: list[str]) -> str:

@@ -52,8 +52,8 @@ PUBLIC_NAMES = {
     "rollbook.configs": "ConfigRef ConfigSubscription ConfigUpdate ConfigVersion",
     "rollbook.errors": """
         HTTP_STATUS_BY_CODE PROBLEM_CONTENT_TYPE Problem ProblemDetails bad_size bad_value copy_problem
-        missing_value prefix_problem_field problem_from_details problem_from_validation
-        unknown_query_parameter
+        missing_value over_limit prefix_problem_field problem_from_details problem_from_validation
+        unknown_query_parameter ANY_VALUE
     """,
     "rollbook.events": """
         Answered ConfigChanged ConfigConfirmed ConfigRefused Confirmed Connected Disconnected Ended Event

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from rollbook import events, protocol
 from rollbook._session.core.outbox import PendingConfig
@@ -13,15 +13,6 @@ from rollbook.model.config_versions import ConfigRef
 if TYPE_CHECKING:
     from rollbook._session.core.outbox import Outbox
     from rollbook.model.config_versions import ConfigVersion
-
-_STATUS_MESSAGE: Final = "configstatus"
-"""Identifies a rejection from a registry that is too old to accept the status of configuration files."""
-
-_CONFIG_MESSAGE: Final = "subscribeconfig"
-"""Identifies a rejection from a registry that is too old to support configurations.
-
-Such a registry cannot decode the request, so its error has no request ID and only names the message type.
-"""
 
 
 class ConfigWatches:
@@ -112,11 +103,14 @@ class ConfigWatches:
             self._outbox.events.append(events.ConfigRefused(config, problem))
 
     def handle_unknown_message(self, problem: Problem) -> bool:
-        """Stop sending a message type that the registry is too old for, and return whether there was one."""
-        if problem.code == "bad_frame" and _CONFIG_MESSAGE in problem.detail:
+        """Stop sending a message type that the registry is too old for, and return whether there was one.
+
+        Such a registry cannot decode the request, so its error has no request ID.
+        """
+        if problem.code == "bad_frame" and problem.subject == "subscribeconfig":
             self._on_configs_not_supported()
             return True
-        if problem.code == "bad_frame" and _STATUS_MESSAGE in problem.detail:
+        if problem.code == "bad_frame" and problem.subject == "configstatus":
             self._accepts_status = False
             return True
         return False
