@@ -15,12 +15,15 @@ from typing import Any, Final
 
 import msgspec
 
+from rollbook.errors import ProblemDetails  # msgspec resolves the annotation
 from rollbook_common.nacos.payload import Payload, encode_payload
 
 RESULT_OK: Final = 200
 RESULT_FAILED: Final = 500
 
 BATCH_REGISTER: Final = "batchRegisterInstance"
+
+BRIDGE_USER_AGENT: Final = "Rollbook-Bridge"
 
 
 class ErrorCode(enum.IntEnum):
@@ -160,6 +163,8 @@ class NacosResponse(msgspec.Struct, rename="camel", kw_only=True):
     message: str | msgspec.UnsetType = msgspec.UNSET
     request_id: str | msgspec.UnsetType = msgspec.UNSET
     success: bool = True
+    problem: ProblemDetails | msgspec.UnsetType = msgspec.UNSET
+    """The structured error. It is not part of the Nacos API, so it is sent only to the bridge."""
 
 
 class ErrorResponse(NacosResponse, kw_only=True):

@@ -1,16 +1,14 @@
 """Tracks the clients that are rejected because of a setting, so that operators learn what to change.
 
 Nacos clients often swallow errors or retry forever, so a rejection can go unnoticed on the client side. Each
-protocol therefore passes its errors to :meth:`RejectionLog.record_rejection` when it sends them. An error
-that a setting causes already names the flag for the client's benefit, and that name is what identifies it
-here. Only one entry per setting is kept, and successful requests never reach this module.
+protocol therefore passes its errors to :meth:`RejectionLog.record_rejection` when it sends them. Only one
+entry per setting is kept, and successful requests never reach this module.
 
-When you add a limit, put ``(--flag)`` in its error message and add an entry to `SETTINGS`.
+When you add a limit, build its error with `rollbook.errors.over_limit` and add an entry to `SETTINGS`.
 """
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -72,12 +70,6 @@ SETTINGS: Final = {
 }
 """The chart value and the advice for each flag that can cause rejections."""
 
-# Other errors, such as bad_value, quote the client's input, which could contain the name of any flag.
-_REJECTION_CODES: Final = frozenset(
-    {"unauthenticated", "forbidden", "not_supported", "tls_required", "limit_reached", "registry_full"}
-)
-_FLAG: Final = re.compile(r"(?<=[ (])--[a-z-]+")
-
 
 class RejectionLog:
     """The recent rejections on this replica. ``counts`` receives the total for each flag."""
@@ -90,10 +82,8 @@ class RejectionLog:
 
     def record_rejection(self, problem: Problem, ip: str, name: str = "") -> None:
         """Count and log an error if a setting caused it. ``name`` is the client's identity or user agent."""
-        if problem.code not in _REJECTION_CODES or PROBE_SERVICE in problem.detail:
-            return
-        flag = next((f for f in _FLAG.findall(f"{problem.detail} {problem.accepted}") if f in SETTINGS), None)
-        if flag is None:
+        flag = problem.setting
+        if flag not in SETTINGS or problem.subject.endswith(f"@@{PROBE_SERVICE}"):
             return
         now = self._clock()
         at, previous = self._latest.get(flag, (now, None))

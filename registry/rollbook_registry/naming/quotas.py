@@ -132,9 +132,9 @@ class QuotaChecks:
         services, totals, quotas = self._services, self._services.totals, self.limits
         in_settings, share = self._durable_records.service_metadata_size, quotas.ownerless_share
 
-        def check(resource: tuple[str, str], used: int, limit: float, setting: str = "") -> None:
+        def check(resource: tuple[str, str], used: int, limit: float, *flags: str) -> None:
             current = used + self._reserved[resource]
-            _check_quota(resource[0], current, demand[resource], int(limit), resource[1], setting=setting)
+            _check_quota(resource[0], current, demand[resource], int(limit), resource[1], flags=flags)
 
         check(_METADATA, totals.metadata + in_settings, quotas.max_metadata, _METADATA_FLAG)
         if share < 1 and not trusted:
@@ -148,7 +148,7 @@ class QuotaChecks:
                     _METADATA_FLAG,
                 ),
             ):
-                check(resource, used, share * limit, f"{_SHARE_FLAG} of {flag}")
+                check(resource, used, share * limit, _SHARE_FLAG, flag)
         check(_INSTANCES, services.instance_count, quotas.max_instances)
         check(_SERVICES, len(services), quotas.max_services)
         for namespace in dict.fromkeys(namespace for _, namespace in demand if namespace):
@@ -249,14 +249,18 @@ class QuotaChecks:
 
 
 def _check_quota(
-    resource: str, current: int, new: int, limit: int, namespace: str = "", *, setting: str = ""
+    resource: str, current: int, new: int, limit: int, namespace: str = "", *, flags: tuple[str, ...] = ()
 ) -> None:
+    """``flags`` is the flag that sets the limit, followed by any flag that it is a share of."""
     if new and current + new > limit:
         scope = f" in namespace {namespace}" if namespace else ""
-        source = "" if namespace else f" ({setting or f'--max-{resource}'})"
+        flags = () if namespace else flags or (f"--max-{resource}",)
+        source = f" ({' of '.join(flags)})" if flags else ""
         raise Problem(
             "limit_reached",
             f"quota exceeded for {resource}{scope}: {current} in use and {new} more requested, but the limit "
             f"is {limit}{source}",
             field="namespace" if namespace else "",
+            setting=flags[0] if flags else "",
+            limit=limit,
         )

@@ -195,6 +195,7 @@ class TlsAcceptor:
                     "tls_required",
                     "this port requires TLS (--tls-required)",
                     accepted="an https:// URL, or a rollbooks:// URL for a session",
+                    setting="--tls-required",
                 )
             )
         await loop.connect_accepted_socket(lambda: connection, accepted)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from rollbook.errors import Problem
+from rollbook.errors import over_limit
 from rollbook_registry.transport.http_connection import get_connection
 
 if TYPE_CHECKING:
@@ -38,9 +38,8 @@ class LongPolls:
         if self.ended:
             return
         if self.count >= self._limit:
-            raise Problem(
-                "limit_reached",
-                f"too many concurrent long polls: the limit is {self._limit} (--max-long-polls)",
+            raise over_limit(
+                f"too many concurrent long polls: the limit is {self._limit}", "--max-long-polls", self._limit
             )
         connection = get_connection(request)
         if connection is not None:

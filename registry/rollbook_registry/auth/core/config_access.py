@@ -77,6 +77,7 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
                 f"authentication is required to {access} configurations",
                 field="Authorization",
                 accepted="a service account token or a login, unless --anonymous-configs grants access",
+                setting="--anonymous-configs",
             )
         raise Problem(
             "forbidden",

@@ -62,6 +62,7 @@ def make_missing_token_error() -> Problem:
         "a login is required, but the request contains no token (--nacos-auth)",
         field=TOKEN_OR_AUTHORIZATION,
         accepted=ACCEPTED_LOGIN_TOKEN,
+        setting="--nacos-auth",
     )
 
 

@@ -175,6 +175,8 @@ def check_can_register_in_service(
             "specific Kubernetes namespaces",
             field="service",
             accepted=f"a service that is not reserved; the rule *={key.namespace}/{key.name} opens this one",
+            setting="--kubernetes-namespaces",
+            subject=str(key),
         )
 
 

@@ -59,7 +59,7 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
 
     def check_access(self, identity: ClientIdentity, key: ServiceKey, access: str) -> None:
         if self.is_enforced and not self.can_access(identity, key, access):
-            self._refuse(identity, access, f"service {key}")
+            self._refuse(identity, access, f"service {key}", str(key))
 
     def check_can_write_record(
         self, identity: ClientIdentity, key: ServiceKey, action: str, owner: str = ""
@@ -91,7 +91,7 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
             self._refuse(identity, READ, "services")
         return self.make_filter(identity)
 
-    def _refuse(self, identity: ClientIdentity, access: str, what: str) -> NoReturn:
+    def _refuse(self, identity: ClientIdentity, access: str, what: str, subject: str = "") -> NoReturn:
         self._check_records_known()
         if identity.role in ANONYMOUS_ROLES:
             raise Problem(
@@ -99,12 +99,16 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
                 f"authentication is required to {access} {what} (--service-roles)",
                 field="Authorization",
                 accepted="a service account token or a login, unless a role grants anonymous access",
+                setting="--service-roles",
+                subject=subject,
             )
         raise Problem(
             "forbidden",
             f"{identity.name} is not allowed to {access} {what} (--service-roles)",
             field="service",
             accepted="a service that the client's roles cover (ask an administrator for access)",
+            setting="--service-roles",
+            subject=subject,
         )
 
     def _select_grants(self, role: role_records.RoleRecord) -> Iterable[Grant]:

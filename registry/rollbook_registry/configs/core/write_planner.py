@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from rollbook.errors import Problem
+from rollbook.errors import Problem, over_limit
 from rollbook.model.configs import DEFAULT_CONFIG_TYPE, guess_config_type
 from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.gray_release_matching import MAX_GRAY_VERSIONS
@@ -259,10 +259,10 @@ class ConfigPlanner:
                 )
         is_new = current is None and not self._catalog.has_config(key.config)
         if is_new and len(self._catalog) >= self._max_configs:
-            raise Problem(
-                "limit_reached",
-                f"configuration limit reached: there are already {len(self._catalog)} configurations "
-                "(--max-configs)",
+            raise over_limit(
+                f"configuration limit reached: there are already {len(self._catalog)} configurations",
+                "--max-configs",
+                self._max_configs,
             )
         missing = self._catalog.stored_bytes + size - self._max_bytes
         if missing > 0:

@@ -118,7 +118,10 @@ def make_unsubscribed_frame(
         return protocol.Vanished(namespace=key.namespace, group=key.group, service=key.name)
     if notice is Notice.DENIED:
         problem = Problem(
-            "forbidden", f"the client is no longer allowed to read service {key} (--service-roles)"
+            "forbidden",
+            f"the client is no longer allowed to read service {key} (--service-roles)",
+            setting="--service-roles",
+            subject=str(key),
         )
     else:
         problem = subscription_limit_error(subscriber, f"cannot subscribe to {key}, which matches a pattern")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook.errors import Problem
+from rollbook.errors import Problem, over_limit
 from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION, EncodedList
 from rollbook_registry.naming.service_filter import any_service
 
@@ -99,9 +99,10 @@ class Subscriber:
 
     def check_room_for_pattern(self, pattern: Pattern) -> None:
         if len(self.patterns) >= self.max_patterns and pattern not in self.patterns:
-            raise Problem(
-                "limit_reached",
-                f"a session can subscribe to at most {self.max_patterns} patterns (--max-patterns)",
+            raise over_limit(
+                f"a session can subscribe to at most {self.max_patterns} patterns",
+                "--max-patterns",
+                self.max_patterns,
             )
 
     def has_room_for(self, key: ServiceKey) -> bool:
@@ -110,8 +111,8 @@ class Subscriber:
 
 def subscription_limit_error(subscriber: Subscriber, effect: str) -> Problem:
     limit = subscriber.max_subscriptions
-    return Problem(
-        "limit_reached", f"{effect}: a session can have at most {limit} subscriptions (--max-subscriptions)"
+    return over_limit(
+        f"{effect}: a session can have at most {limit} subscriptions", "--max-subscriptions", limit
     )
 
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from rollbook.errors import Problem, bad_value
+from rollbook.errors import bad_value, over_limit
 from rollbook_registry.naming.service_filter import any_service
 
 if TYPE_CHECKING:
@@ -242,16 +242,16 @@ class UdpSubscriptions:
     def _check_subscription_limits(self, address: str) -> None:
         limits = self._limits
         if self._by_address.get(address, 0) >= limits.max_per_address:
-            raise Problem(
-                "limit_reached",
-                f"{address} has reached the limit of {limits.max_per_address} UDP subscriptions per address "
-                "(--max-udp-per-address)",
+            raise over_limit(
+                f"{address} has reached the limit of {limits.max_per_address} UDP subscriptions per address",
+                "--max-udp-per-address",
+                limits.max_per_address,
             )
         if len(self._last_requested_at) >= limits.max_subscriptions:
-            raise Problem(
-                "limit_reached",
-                f"the registry has reached its limit of {limits.max_subscriptions} UDP subscriptions "
-                "(--max-udp-subscriptions)",
+            raise over_limit(
+                f"the registry has reached its limit of {limits.max_subscriptions} UDP subscriptions",
+                "--max-udp-subscriptions",
+                limits.max_subscriptions,
             )
 
     def _remove_subscription(self, subscription: UdpSubscription) -> None:

@@ -45,7 +45,8 @@ class OperatorCommands:
                 "epoch_superseded",
                 f"operator epoch {epoch} has been superseded by epoch {self.epoch}",
                 field="epoch",
-                accepted=f"at least {self.epoch}",
+                accepted=f"at least {self.epoch}",  # older operators read the number
+                limit=self.epoch,
             )
 
     def check_not_refused_by_operator(self, ref: EntryRef) -> None:

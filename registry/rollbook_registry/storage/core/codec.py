@@ -31,6 +31,8 @@ class UnreadableRecord(NamedTuple):
     key: str
     reason: UnreadableReason
     detail: str
+    accepted: str = ""
+    """The form that an invalid segment of the key must have, if it is known."""
 
 
 class EncodedRecord(KeyChange):
@@ -104,7 +106,7 @@ class RecordCodec:
         try:
             return self._decode_change(change)
         except UnreadableRecordError as error:
-            return UnreadableRecord(change.key, error.reason, str(error))
+            return UnreadableRecord(change.key, error.reason, str(error), error.accepted)
 
     def _decode_change(self, change: KeyChange) -> RecordChange:
         name, _, rest = change.key.partition("/")
@@ -122,7 +124,7 @@ class RecordCodec:
         try:
             key = kind.parse_key(parts)
         except Problem as problem:
-            raise UnreadableRecordError(UnreadableReason.BAD_KEY, problem.detail) from None
+            raise UnreadableRecordError(UnreadableReason.BAD_KEY, problem.detail, problem.accepted) from None
         if change.value is None:
             return kind.change(key, None)
         record = _decode_value(change.value, kind.model)

@@ -32,9 +32,10 @@ class UnreadableReason(StrEnum):
 
 
 class UnreadableRecordError(Exception):
-    def __init__(self, reason: UnreadableReason, detail: str) -> None:
+    def __init__(self, reason: UnreadableReason, detail: str, accepted: str = "") -> None:
         super().__init__(detail)
         self.reason = reason
+        self.accepted = accepted
 
 
 def _accept_any(*_: Any) -> None:

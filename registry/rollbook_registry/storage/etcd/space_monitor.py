@@ -43,7 +43,9 @@ MIN_SURVEY_INTERVAL: Final = 0.05
 SURVEYS_PER_STEP: Final = 4
 """The number of surveys that this replica's writes trigger between two compactions."""
 
-_NO_SPACE_DETAIL: Final = f"nothing was written ({StoreOutcome.DISK_FULL})"
+
+class NoSpaceError(Problem):
+    """etcd has rejected a write because it has reached its quota. Nothing was written."""
 
 
 class SpacePolicy(NamedTuple):
@@ -110,9 +112,7 @@ class SpaceMonitor:
         while True:
             try:
                 return await write()
-            except Problem as problem:
-                if not problem.detail.startswith(_NO_SPACE_DETAIL):
-                    raise
+            except NoSpaceError as problem:
                 # Only preconditions make it safe for a retry to follow writes that were submitted later.
                 may_retry = has_preconditions and await self._wait_for_recovery(deadline)
                 if self.space is not None and self.space.exhausted:

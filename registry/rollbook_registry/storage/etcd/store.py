@@ -38,7 +38,7 @@ from rollbook_registry.storage.etcd.core.connection_settings import EtcdEndpoint
 from rollbook_registry.storage.etcd.linearizable_reads import ReadConfirmer
 from rollbook_registry.storage.etcd.loader import WatchCallbacks
 from rollbook_registry.storage.etcd.local_copy import EtcdCopy
-from rollbook_registry.storage.etcd.space_monitor import SpaceMonitor
+from rollbook_registry.storage.etcd.space_monitor import NoSpaceError, SpaceMonitor
 from rollbook_registry.storage.etcd.watcher import COPY_WAIT, EtcdWatcher
 from rollbook_registry.storage.failure_recovery import StoreHealth
 from rollbook_registry.storage.sqlite.store import check_records_moved
@@ -366,7 +366,8 @@ class EtcdStore(RecordStore):
                     "store_unavailable",
                     f"not acknowledged {text}; the write may have been committed, or may still be",
                 ) from error
-            raise Problem("store_unavailable", f"nothing was {action} {text}") from error
+            kind = NoSpaceError if error.outcome is StoreOutcome.DISK_FULL else Problem
+            raise kind("store_unavailable", f"nothing was {action} {text}") from error
         self._count_outcome(StoreOutcome.COMMITTED)
         return result
 

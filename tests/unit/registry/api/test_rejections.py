@@ -69,7 +69,7 @@ async def run_doctor(registry, *arguments):
 def test_warnings_are_rate_limited_and_reports_expire(logs):
     now, totals = 0.0, collections.Counter()
     rejections = RejectionLog(totals, lambda: now)
-    problem = Problem("not_supported", "disabled (--configs false)")
+    problem = Problem("not_supported", "disabled", setting="--configs")
     for _ in range(1000):
         rejections.record_rejection(problem, "10.0.0.1")
     now = 61.0
@@ -92,7 +92,34 @@ def test_input_that_looks_like_a_flag_is_not_reported():
     rejections = RejectionLog({}, lambda: 0.0)
     rejections.record_rejection(bad_value("name", "x (--configs)", "a name"), "10.0.0.1")
     rejections.record_rejection(Problem("forbidden", "ann cannot read public/g/--configs"), "10.0.0.1")
+    rejections.record_rejection(Problem("forbidden", "ann (--configs) cannot read"), "10.0.0.1")
     assert rejections.list_rejections() == []
+
+
+def test_only_the_service_of_the_doctor_is_exempt():
+    rejections = RejectionLog(collections.Counter(), lambda: 0.0)
+    for name in ("rollbook-doctor", "rollbook-doctor-ui"):
+        problem = Problem("forbidden", "no", setting="--service-roles", subject=f"public/g@@{name}")
+        rejections.record_rejection(problem, "10.0.0.1")
+    assert [rejection.count for rejection in rejections.list_rejections()] == [1]
+
+
+async def test_the_native_api_reports_the_setting_and_its_limit(start):
+    registry = await start(max_configs=0)
+    body = {"configs": [{"data_id": "a", "md5": "", "text": "x"}]}
+    problem = (await registry.request("POST", "/configs", json=body))[1]
+    assert (problem["setting"], problem["limit"]) == ("--max-configs", 0)
+    assert count_rejections(registry) == {"--max-configs": 1}
+    schemas = (await registry.request("GET", "/openapi.json"))[1]["components"]["schemas"]
+    assert {"setting", "limit", "subject"} <= schemas["ProblemDetails"]["properties"].keys()
+
+
+@pytest.mark.parametrize("agent", ["Nacos-Java-Client:v2.5.1", "Rollbook-Bridge:v1"])
+async def test_only_the_bridge_receives_structured_errors_over_grpc(start, agent):
+    registry = await start(max_configs=0)
+    async with connected(registry.server.grpc_port, clientVersion=agent) as client:
+        _, body = await client.ask("ConfigPublishRequest", dataId="a", group="g", content="x")
+    assert ("problem" in body) is agent.startswith("Rollbook")
 
 
 @pytest.mark.parametrize("flag", sorted(SETTINGS))

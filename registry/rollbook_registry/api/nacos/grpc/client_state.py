@@ -20,7 +20,7 @@ import msgspec
 import structlog
 
 from rollbook import protocol
-from rollbook.errors import Problem
+from rollbook.errors import Problem, over_limit
 from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook_common.nacos.messages import NotifySubscriber, encode_message
 from rollbook_common.program.wording import format_count
@@ -405,11 +405,12 @@ class NacosConnection:
     def check_entry_limit(self, key: ServiceKey, count: int) -> None:
         limit = self._context.settings.max_entries
         if self._entry_count - len(self.published_entries.get(key, ())) + count > limit:
-            raise Problem(
-                "limit_reached",
+            raise over_limit(
                 f"cannot register {format_count(count, 'instance')} of {key}: "
                 f"a connection can register at most {limit} "
-                "instances (--max-entries)",
+                "instances",
+                "--max-entries",
+                limit,
             )
 
     def _write_entries(self, key: ServiceKey, entries: Sequence[Entry]) -> None:
@@ -448,10 +449,10 @@ class NacosConnection:
         subscriber = self._subscribers.get(clusters)
         is_subscribed = subscriber is not None and key in subscriber.subscriptions
         if not is_subscribed and sum(len(s.subscriptions) for s in self._subscribers.values()) >= limit:
-            raise Problem(
-                "limit_reached",
-                f"cannot subscribe to {key}: a connection can have at most {limit} subscriptions "
-                "(--max-subscriptions)",
+            raise over_limit(
+                f"cannot subscribe to {key}: a connection can have at most {limit} subscriptions",
+                "--max-subscriptions",
+                limit,
             )
         if subscriber is None:
             if len(self._subscribers) >= MAX_CLUSTER_FILTERS:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Final
 
-from rollbook.errors import Problem
+from rollbook.errors import Problem, over_limit
 from rollbook.model.configs import BETA
 from rollbook_common.nacos import messages
 from rollbook_registry.api.nacos import config_parameters
@@ -151,10 +151,10 @@ class ConfigRequestHandlers:
 
     def _check_subscription_count(self, count: int) -> None:
         if count > self._max_subscriptions:
-            raise Problem(
-                "limit_reached",
-                f"a connection can listen to at most {self._max_subscriptions} configurations "
-                "(--max-subscriptions)",
+            raise over_limit(
+                f"a connection can listen to at most {self._max_subscriptions} configurations",
+                "--max-subscriptions",
+                self._max_subscriptions,
             )
 
     async def handle_fuzzy_watch(

@@ -10,7 +10,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
-from rollbook.errors import Problem, bad_size, bad_value
+from rollbook.errors import bad_size, bad_value, over_limit
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_common.nacos import messages
 from rollbook_registry.runtime.pacing import paced, run_slice
@@ -179,9 +179,10 @@ class FuzzyWatches(ABC, Generic[K, P]):
         """
         pattern = self._make_pattern(*_split_pattern(text))
         if text not in watcher.patterns and len(watcher.patterns) >= self._max_patterns:
-            raise Problem(
-                "limit_reached",
-                f"a connection can watch at most {self._max_patterns} patterns (--max-patterns)",
+            raise over_limit(
+                f"a connection can watch at most {self._max_patterns} patterns",
+                "--max-patterns",
+                self._max_patterns,
                 field="groupKeyPattern",
             )
         watcher.identity = identity

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import structlog
 
-from rollbook.errors import Problem
+from rollbook.errors import Problem, over_limit
 from rollbook_common.grpc.status import GrpcStatus
 from rollbook_common.nacos import messages
 from rollbook_common.nacos.messages import ErrorCode
@@ -490,7 +490,10 @@ class NacosGrpcServer:
             self._count_refusal(problem.code)
             agent = connection.peer.user_agent
             self._record_rejection(problem, connection.peer.ip, agent)
-            return make_error_response(problem, request_id, request.type, agent)
+            rejection = make_error_response(problem, request_id, request.type, agent)
+            if agent.startswith(messages.BRIDGE_USER_AGENT):
+                rejection.problem = problem.details()
+            return rejection
         except Exception:
             self._request_counter.counts[request.type, "failed"] += 1
             log.exception("nacos_request_failed", type=request.type)
@@ -554,8 +557,9 @@ class NacosGrpcServer:
         if len(self._streams) + self._secondary_count >= limit:
             self._count_refusal("registry_full")
             log.warning("nacos_connections_full", connections=limit, setting="--max-nacos-connections")
-            detail = f"the registry has reached its limit of {limit} gRPC clients (--max-nacos-connections)"
-            self._record_rejection(Problem("registry_full", detail), peer.ip, peer.user_agent)
+            detail = f"the registry has reached its limit of {limit} gRPC clients"
+            problem = over_limit(detail, "--max-nacos-connections", limit, code="registry_full")
+            self._record_rejection(problem, peer.ip, peer.user_agent)
             return False
         first = self._streams.get(transport)
         if first is not None and first.connection is not None:

@@ -26,6 +26,7 @@ def make_shared_connection_error() -> Problem:
         "not_supported",
         "another client is already using this connection: port 9848 (--grpc-port) needs TCP forwarding, "
         "not an HTTP/2 proxy",
+        setting="--grpc-port",
     )
 
 

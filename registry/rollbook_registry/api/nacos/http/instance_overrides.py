@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import structlog
 
-from rollbook.errors import Problem
+from rollbook.errors import Problem, over_limit
 from rollbook.model import check_metadata
 from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook_registry.api.nacos import service_names
@@ -49,10 +49,11 @@ class InstanceOverrides:
             self._count = len(self._find_nacos_overrides())
         known = self._registry.catalog.durable_records.overrides.get(ref)
         if known is None and self._count >= self._max_overrides:
-            raise Problem(
-                "limit_reached",
+            raise over_limit(
                 f"cannot update more instances through the Nacos API: {self._count} already have updates, "
-                "which is the limit (--max-nacos-updates)",
+                "which is the limit",
+                "--max-nacos-updates",
+                self._max_overrides,
             )
         self._count += known is None
         try:

@@ -11,7 +11,7 @@ import re
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from rollbook import protocol
-from rollbook.errors import Problem, bad_value
+from rollbook.errors import Problem, bad_value, over_limit
 from rollbook.model.configs import ConfigKey, check_config_tag, make_config_key
 from rollbook.model.identifiers import check_id
 from rollbook_common.api.config_delivery import REPORTED_STATES, clean_reason
@@ -99,10 +99,10 @@ class SessionConfigs:
         if subscriptions is None or key not in subscriptions.configs:
             limit = self._transport.max_subscriptions
             if self._count >= limit:
-                raise Problem(
-                    "limit_reached",
-                    f"cannot subscribe to {key}: a session can watch at most {limit} configurations "
-                    "(--max-subscriptions)",
+                raise over_limit(
+                    f"cannot subscribe to {key}: a session can watch at most {limit} configurations",
+                    "--max-subscriptions",
+                    limit,
                 )
             self._count += 1
         if subscriptions is None:

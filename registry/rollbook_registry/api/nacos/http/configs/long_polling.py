@@ -11,7 +11,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote
 
-from rollbook.errors import Problem
+from rollbook.errors import Problem, over_limit
 from rollbook_registry.api.http.route_types import HttpReply
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.http.configs.pagination import EMPTY_REPLY
@@ -134,10 +134,9 @@ class ConfigPollHandlers:
     async def _parse_keys(self, request: RequestContext) -> dict[ConfigKey, ListenedConfig]:
         text = request.parameters.get_untrimmed(LISTENED_CONFIGS)
         if text.count(_ENTRY_END) > self._max_configs:
-            raise NacosError(
-                f"a request can listen to at most {self._max_configs} configurations (--max-subscriptions)",
-                status=503,
-            )
+            detail = f"a request can listen to at most {self._max_configs} configurations"
+            problem = over_limit(detail, "--max-subscriptions", self._max_configs)
+            raise NacosError(problem.detail, status=503) from problem
         listened = {}
         async for entry in paced(parse_listened_configs(text)):
             try:
