@@ -108,8 +108,8 @@ class GrpcChannel(asyncio.Protocol):
             else:
                 call.handler = event.data
         elif isinstance(event, (RequestEnded, CallCancelled)):
-            failure = self._framing.release_call(call)
-            if call is not self._stream and "too large" in failure:
+            failure, is_too_large = self._framing.release_call(call)
+            if call is not self._stream and is_too_large:
                 call.handler = Problem("bad_value", f"cannot read the response of {self.name}: {failure}")
             if call.handler is None:
                 self.close(failure or f"the server ended the call to {call.method}")

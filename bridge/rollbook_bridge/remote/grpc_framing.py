@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 from urllib.parse import unquote
 
 from h2.errors import ErrorCodes
@@ -21,6 +21,11 @@ if TYPE_CHECKING:
     from rollbook_common.grpc.framing import GrpcEvent
 
 
+class CallFailure(NamedTuple):
+    reason: str = ""
+    is_too_large: bool = False
+
+
 class ClientFraming(GrpcFraming):
     """The protocol state of a connection to a server.
 
@@ -33,7 +38,7 @@ class ClientFraming(GrpcFraming):
     def __init__(self, on_output: Callable[[], object], *, scheme: str, authority: str) -> None:
         super().__init__(on_output)
         self._headers = [(":method", "POST"), (":scheme", scheme), (":authority", authority)]
-        self._failures: dict[int, str] = {}
+        self._failures: dict[int, CallFailure] = {}
 
     def start_call(self, method: str, message: bytes, *, is_unary: bool) -> GrpcCall:
         """Start a call with its first message. Raises ``ProtocolError`` if no stream is available."""
@@ -47,16 +52,16 @@ class ClientFraming(GrpcFraming):
             super().finish_call(call, GrpcStatus.OK, "", drop_unsent=False)
         return call
 
-    def release_call(self, call: GrpcCall) -> str:
+    def release_call(self, call: GrpcCall) -> CallFailure:
         """Forget a call that has ended, and return the reason if it failed."""
         if call.unsent:
             self._reset_stream(call)
         self._forget_call(call)
-        return self._failures.pop(call.stream_id, "")
+        return self._failures.pop(call.stream_id, CallFailure())
 
     def finish_call(self, call: GrpcCall, status: GrpcStatus, text: str, *, drop_unsent: bool) -> None:  # noqa: ARG002
         """Cancel a call whose response is invalid."""
-        self._failures[call.stream_id] = text
+        self._failures[call.stream_id] = CallFailure(text, status is GrpcStatus.RESOURCE_EXHAUSTED)
         self._reset_stream(call)
         self._forget_call(call)
 
@@ -71,10 +76,14 @@ class ClientFraming(GrpcFraming):
     def _read_status(self, event: ResponseReceived | TrailersReceived, _: list[GrpcEvent]) -> None:
         headers = {name: value.decode("latin-1") for name, value in event.headers}
         if (status := headers.get(b":status", "200")) != "200":
-            self._failures[event.stream_id] = f"HTTP status {status}"
+            self._failures[event.stream_id] = CallFailure(f"HTTP status {status}")
         elif (status := headers.get(b"grpc-status", "0")) != "0":
             text = unquote(headers.get(b"grpc-message", ""))
-            self._failures[event.stream_id] = f"gRPC status {status} {text}".strip()
+            # Other servers have no common status for this. Rollbook's own limit is checked before sending.
+            is_too_large = "too large" in text
+            self._failures[event.stream_id] = CallFailure(
+                f"gRPC status {status} {text}".strip(), is_too_large
+            )
 
     _event_handlers: ClassVar[dict[type[Event], Callable[[Any, Any, list[GrpcEvent]], None]]] = {
         **GrpcFraming._event_handlers,  # noqa: SLF001

@@ -10,7 +10,7 @@ import msgspec
 import structlog
 
 from rollbook import __version__
-from rollbook.errors import Problem, bad_size
+from rollbook.errors import Problem, ProblemDetails, bad_size, problem_from_details
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey
 from rollbook_common.grpc.framing import MAX_MESSAGE_BYTES
@@ -91,6 +91,12 @@ class _Incoming(messages.ConfigRequest, kw_only=True):
     encrypted_data_key: str | None = None
     beta: bool | None = None
     changed_configs: list[messages.ConfigListenContext] | None = None
+    problem: ProblemDetails | None = None
+
+    def read_limit_problem(self) -> Problem:
+        """Interpret an ``OVER_THRESHOLD`` response. Only the fixed limits of Rollbook have a ``setting``."""
+        details = self.problem or ProblemDetails(code="limit_reached", detail=self.message or "")
+        return problem_from_details(details)
 
 
 _decode_incoming: Final = msgspec.json.Decoder(_Incoming, strict=False).decode
@@ -127,7 +133,7 @@ class RemoteConnection:
         if response.error_code:
             raise Problem("not_ready", f"{self.channel.name} is not ready: {response.message}")
         setup = messages.ConnectionSetup(
-            client_version=f"Rollbook-Bridge:v{__version__}",
+            client_version=f"{messages.BRIDGE_USER_AGENT}:v{__version__}",
             labels={"source": "sdk", "module": module, "AppName": "rollbook-bridge"},
         )
         self.channel.send_on_stream(_encode("ConnectionSetupRequest", setup))
@@ -308,11 +314,10 @@ class RemoteConnection:
         async def send(token: str) -> _Incoming:
             for delay in (*RATE_LIMIT_DELAYS, 0):
                 type_, response = await self._exchange(name, request, token=token)
-                # Rollbook uses the same code for its fixed limits, and then names the flag.
                 if (
                     response.error_code != ErrorCode.OVER_THRESHOLD
                     or not delay
-                    or "(--max-" in (response.message or "")
+                    or response.read_limit_problem().setting
                 ):
                     break
                 await asyncio.sleep(delay * random.uniform(0.5, 1.5))  # noqa: S311
@@ -342,7 +347,10 @@ class RemoteConnection:
             return Problem("bad_value", detail)
         if code == ErrorCode.NO_HANDLER:
             detail += "; --remote must be Nacos 2.2 or later, with this feature enabled"
-        return Problem("limit_reached" if code == ErrorCode.OVER_THRESHOLD else "internal", detail)
+        if code == ErrorCode.OVER_THRESHOLD:
+            cause = response.read_limit_problem()
+            return Problem("limit_reached", detail, setting=cause.setting, limit=cause.limit)
+        return Problem("internal", detail)
 
     async def _exchange(
         self, name: str, request: msgspec.Struct, *, token: str = "", seconds: float = CALL_TIMEOUT

@@ -95,7 +95,7 @@ class RemoteHttpApi:
                 return response
             detail = self._describe_response(response)
             raise (
-                self.make_denial(detail)
+                self.make_denial(detail).replace(subject=path)
                 if response.status in _DENIED_STATUSES
                 else Problem("registry_unreachable", detail)
             )

@@ -162,7 +162,7 @@ class RemoteServer:
             names = await self._list_items(endpoints, subject)
         except Problem as problem:
             # By default, Nacos 3 requires a login for its admin API, but not for gRPC.
-            if problem.code != "forbidden" or endpoints[1].path not in problem.detail:
+            if problem.code != "forbidden" or problem.subject != endpoints[1].path:
                 raise
             services = await self._list_known_groups(namespace)
             if subject not in self.warnings:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import re
 from typing import TYPE_CHECKING, Final
 
 from rollbook.model.limits import MAX_ENTRIES_PER_FRAME
@@ -11,7 +10,7 @@ from rollbook.model.limits import MAX_ENTRIES_PER_FRAME
 if TYPE_CHECKING:
     from rollbook.errors import Problem
 
-_SESSION_LIMIT: Final = re.compile(r"at most (\d+) \w+ \(--max-(entries|subscriptions)\)")
+_LIMIT_BY_SETTING: Final = {"--max-entries": "entries", "--max-subscriptions": "subscriptions"}
 
 
 @dataclasses.dataclass
@@ -24,15 +23,16 @@ class SessionLimits:
 
     def learn_from(self, problem: Problem) -> bool:
         """Return whether the error reports one of these limits, and apply the limit if it does."""
-        found = _SESSION_LIMIT.search(problem.detail)
-        if found:
-            setattr(self, found[2], min(int(found[1]), getattr(self, found[2])))
-        return bool(found)
+        name = _LIMIT_BY_SETTING.get(problem.setting)
+        if name is None or problem.limit is None:
+            return False
+        setattr(self, name, min(problem.limit, getattr(self, name)))
+        return True
 
 
 def is_rejection(problem: Problem) -> bool:
     """Return whether an error concerns a request's content, so that repeating the request is pointless."""
     if problem.code == "limit_reached":
-        # Unlike a rate limit, a Rollbook quota names its flag.
-        return "--max-" in problem.detail and not _SESSION_LIMIT.search(problem.detail)
+        # Unlike a rate limit, a Rollbook quota comes from a setting.
+        return bool(problem.setting) and problem.setting not in _LIMIT_BY_SETTING
     return problem.code in {"bad_value", "forbidden"}

@@ -8,6 +8,7 @@ import math
 import time
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from tests.support.nacos.fake_server import FakeNacos
 from tests.support.network.ports import free_port
@@ -22,8 +23,11 @@ from rollbook_bridge.remote import grpc_channel as channel
 from rollbook_bridge.remote import grpc_requests as connection
 from rollbook_bridge.remote import http_and_login as http_api
 from rollbook_bridge.remote.listings import RemoteServer
+from rollbook_bridge.services.session_limits import SessionLimits, is_rejection
 from rollbook_bridge.settings import BridgeSettings
 from rollbook_common.nacos.messages import GrpcInstance
+from rollbook_registry.api.nacos.grpc import server as grpc_server
+from rollbook_registry.api.nacos.grpc.errors import make_error_response
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
 STOCK = ServiceKey("public", "SHOP", "stock")
@@ -99,6 +103,27 @@ async def test_batches_replace_instances_and_reach_subscribers(open_rollbook, mo
     assert (found.weight, found.healthy, found.metadata) == (2.5, False, {"zone": "é"})
     await writer.aclose()
     await until(lambda: not pushes[-1].instances)
+
+
+@pytest.mark.parametrize("server", ["reworded", "older"])
+async def test_the_limits_of_rollbook_are_recognized(start, open_rollbook, monkeypatch, server):  # noqa: F811
+    if server == "reworded":
+        monkeypatch.setattr(grpc_server, "make_error_response", make_reworded_response)
+    else:
+        monkeypatch.setattr(Problem, "details", lambda _: msgspec.UNSET)
+    monkeypatch.setattr(connection, "RATE_LIMIT_DELAYS", (3600,))  # a fixed limit must not be retried
+    registry = await start(nacos_grpc=True, grpc_port=free_port(), max_entries=3, max_instances=2)
+    link, limits = await (await open_rollbook(registry)).connect("naming"), SessionLimits()
+    async with asyncio.timeout(30):
+        per_connection = await failure_of(link.set_instances(ORDERS, instances(1, 2, 3, 4)))
+        quota = await failure_of(link.set_instances(ORDERS, instances(1, 2, 3)))
+    assert (limits.learn_from(per_connection), is_rejection(per_connection)) == (True, False)
+    assert (limits.learn_from(quota), is_rejection(quota)) == (False, True)
+    assert limits.entries == 3
+
+
+def make_reworded_response(problem, *arguments):
+    return make_error_response(problem.replace(detail="no"), *arguments)
 
 
 async def test_a_push_is_attributed_to_the_right_namespace(open_rollbook):
