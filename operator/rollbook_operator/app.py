@@ -327,8 +327,7 @@ class OperatorApp:
         match event:
             case events.LeaseRefused(problem) if problem.code == "epoch_superseded":
                 self._superseded_reason = problem.detail
-                # The registry reports its current epoch only in this field, as "at least N".
-                self._registry_epoch = int("0" + "".join(filter(str.isdigit, problem.accepted)))
+                self._registry_epoch = problem.limit or 0
                 self._stop.set()
             case events.LeaseRefused(problem):
                 log.error("session_refused", code=problem.code, detail=problem.detail)

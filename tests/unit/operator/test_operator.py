@@ -582,10 +582,13 @@ async def test_superseded_operator_ends_with_the_reason(kube, kube_server, regis
             await eventually(operator._stop.is_set)
 
 
+@pytest.mark.parametrize(
+    "fields", [{"accepted": "above 8", "limit": 9}, {"accepted": "at least 9"}], ids=["reworded", "older"]
+)
 async def test_deleted_lease_continues_from_the_registrys_epoch(
-    kube, kube_server, registry, tmp_path, eventually
+    kube, kube_server, registry, tmp_path, eventually, fields
 ):
-    registry.refuse_attach = Problem("epoch_superseded", "epoch is 1", accepted="at least 9")
+    registry.refuse_attach = Problem("epoch_superseded", "epoch is 1", **fields)
     with pytest.raises(OperatorSuperseded):
         async with running(kube, kube_server, registry, tmp_path) as operator:
             await eventually(operator._stop.is_set)

@@ -1,19 +1,19 @@
 """Builds the status conditions of custom resources, and decides which transitions produce an Event.
 
-Condition types and reasons are part of the API, whereas messages are meant only for people. The one
-exception is the message of `owner_condition`, which the operator reads back. This module performs no I/O.
+Condition types and reasons are part of the API, whereas messages are meant only for people. This module
+performs no I/O.
 """
 
 from __future__ import annotations
 
 import datetime as dt
-import re
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from rollbook.balance.strategies import STRATEGIES
 from rollbook.model.records import ServiceSettings
 from rollbook_operator.core.registry_errors import TRANSIENT_CODES
 from rollbook_operator.core.resource_kinds import ResourceKind, ResourceName, resource_name
+from rollbook_operator.custom_resources.core.older_status import infer_record_owner
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,7 +28,7 @@ HEALTHY: Final = "Healthy"
 CONFLICTED: Final = "Conflicted"
 
 OWNED_ELSEWHERE: Final = "OwnedByAnotherNamespace"
-_OWNER_MESSAGE: Final = re.compile(r"(?P<record>.+) belongs to (?P<namespace>[^/ ]+)/(?P<name>\S+)")
+OWNER_FIELD: Final = "recordOwner"
 
 MAX_MESSAGE_CHARS: Final = 2048
 
@@ -39,6 +39,7 @@ class ResourceCondition(NamedTuple):
     reason: str
     message: str
     is_warning: bool = False
+    owner: RecordOwner | None = None
 
 
 class RecordOwner(NamedTuple):
@@ -90,15 +91,16 @@ def owner_condition(found: RecordOwner) -> ResourceCondition:
 
     It is separate from ``Ready``, which is replaced during a registry outage.
     """
-    return ResourceCondition(CONFLICTED, "True", OWNED_ELSEWHERE, f"{found.record} belongs to {found.owner}")
+    message = f"{found.record} belongs to {found.owner}"  # see older_status.py before rewording this
+    return ResourceCondition(CONFLICTED, "True", OWNED_ELSEWHERE, message, owner=found)
 
 
 def read_owner_condition(resource: CustomResource) -> RecordOwner | None:
     condition = previous_condition(resource, CONFLICTED)
     if condition is None or condition.reason != OWNED_ELSEWHERE:
         return None
-    match = _OWNER_MESSAGE.fullmatch(condition.message)
-    return RecordOwner(match["record"], ResourceName(match["namespace"], match["name"])) if match else None
+    found = resource["status"].get(OWNER_FIELD) or infer_record_owner(condition.message)
+    return RecordOwner(found["record"], ResourceName(found["namespace"], found["name"])) if found else None
 
 
 def error_condition(problem: Problem) -> ResourceCondition:
@@ -174,6 +176,8 @@ def make_resource_status(
     before = _previous_conditions(resource)
     made = []
     for condition in conditions:
+        if found := condition.owner:
+            more[OWNER_FIELD] = {"record": found.record, **found.owner._asdict()}
         known = before.get(condition.type, {})
         since = known.get("lastTransitionTime") if known.get("status") == condition.status else None
         made.append(
