@@ -47,11 +47,16 @@ def open_http(tls: ssl.SSLContext | bool) -> aiohttp.ClientSession:  # noqa: FBT
 
 
 class UnreachableError(click.ClickException):
-    """The server is unreachable or temporarily unavailable, so a retry may succeed."""
+    """The server is unreachable or temporarily unavailable, so a retry may succeed.
 
-    def __init__(self, cause: str, advice: str = "") -> None:
-        super().__init__(f"{cause}. {advice}" if advice else cause)
+    ``url`` is set if the server did not respond at all.
+    """
+
+    def __init__(self, cause: str, advice: str = "", *, url: str = "") -> None:
+        text = f"cannot reach {url}: {cause}" if url else cause
+        super().__init__(f"{text}. {advice}" if advice else text)
         self.cause = cause
+        self.url = url
         self.advice = advice
 
 
@@ -201,7 +206,7 @@ class ApiClient(HttpClient):
 
     def _make_unreachable_error(self, request: HttpRequest, _: str, error: Exception, /) -> Exception:
         cause, advice = explain_connection_error(request.base_url, error)
-        return UnreachableError(f"cannot reach {request.base_url}: {cause}", advice)
+        return UnreachableError(cause, advice, url=request.base_url)
 
     def _make_decode_error(self, response: HttpResponse) -> Exception:
         advice = CHECK_PORT

@@ -63,8 +63,8 @@ def explain_connection_error(url: str, error: Exception) -> tuple[str, str]:  # 
     if isinstance(error, aiohttp.ClientResponseError):
         return "the server did not send a valid HTTP response", CHECK_PORT + use_tls
     if isinstance(error, WebSocketError):
-        refusals = {"answered 401": LOG_IN, "answered 503": "Check that the registry is ready"}
-        advice = next((v for k, v in refusals.items() if str(error).startswith(k)), CHECK_PORT + use_tls)
+        refusals: dict[int | None, str] = {401: LOG_IN, 503: "Check that the registry is ready"}
+        advice = refusals.get(error.status, CHECK_PORT + use_tls)
         return str(error).replace("answered ", "the server responded with ", 1), advice
     if number and not is_reset:
         return os.strerror(number).lower(), _CHECK_NETWORK
@@ -80,7 +80,8 @@ def explain_session_errors(url: str, report: Callable[[str, str], None]) -> Iter
         # The SDK logs this warning once per outage, while it is handling the exception. The SDK raises a
         # plain ConnectionError only for an unusable token, and that message already names the cause.
         error = sys.exception()
-        if not isinstance(error, OSError) or type(error) is ConnectionError or "connect to" not in record.msg:
+        is_connect_failure = getattr(record, "is_connect_failure", False)
+        if not is_connect_failure or not isinstance(error, OSError) or type(error) is ConnectionError:
             return True
         report(*explain_connection_error(url, error))
         return False

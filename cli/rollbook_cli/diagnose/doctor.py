@@ -293,13 +293,10 @@ class _Server:
     def _explain_failure(self, error: Exception) -> Finding:
         detail = error.message if isinstance(error, click.ClickException) else "the request timed out"
         if isinstance(error, UnreachableError):
-            detail = error.cause
-        detail = detail.replace(f"cannot reach {self._url}: ", "unreachable: ")
+            detail = f"unreachable: {error.cause}" if error.url else error.cause
         if isinstance(error, UnreachableError) and error.advice:
             advice = error.advice
-        elif "certificate" in detail.lower():
-            advice = "Use --registry-ca FILE to specify the CA that signed the registry's certificate."
-        elif "tls_required" in detail:
+        elif isinstance(error, RefusedError) and error.code == "tls_required":
             advice = f"The registry requires TLS. Use --at https://{format_url_host(self._host)}:{self._port}"
         elif isinstance(error, UnreachableError):
             advice = (

@@ -19,6 +19,7 @@ MAX_NAMED_ITEMS: Final = 5
 MAX_PENDING_SECONDS: Final = 30
 
 # Each cause of a failed link has a pattern, advice for the Rollbook side, and advice for the remote side.
+# A link's error often quotes OpenSSL or the remote server, so this is only a guess at the most useful advice.
 _LINK_ADVICE: Final = (
     (
         r"unauthenticated|forbidden|credentials|password|permission|token|log in|(?<!:)\b40[13]\b",

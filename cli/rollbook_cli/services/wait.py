@@ -88,7 +88,8 @@ async def wait_for_instances(
         raise click.UsageError("--gone and --healthy are mutually exclusive")
     goal = Goal(0 if gone else healthy or 1)
     query = {"selector": selector} if selector else {}
-    missing = dict.fromkeys(service, f"no response from {api.url}")
+    # For each service that has not reached the goal, this is its latest list or the reason that it has none.
+    missing: dict[str, ServiceList | str] = dict.fromkeys(service, f"no response from {api.url}")
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout or None):
             await asyncio.gather(
@@ -97,8 +98,9 @@ async def wait_for_instances(
                     for name in missing
                 )
             )
-    if texts := list(filter(None, missing.values())):
-        await print_hints(api, *(name for name, text in missing.items() if text.startswith(f"{name} has ")))
+    if missing:
+        await print_hints(api, *(name for name, found in missing.items() if not isinstance(found, str)))
+        texts = (found if isinstance(found, str) else goal.describe(found) for found in missing.values())
         raise click.ClickException("; ".join(dict.fromkeys(texts)))
 
 
@@ -107,7 +109,7 @@ async def _wait_for_service(
     service: str,
     goal: Goal,
     query: dict[str, str],
-    missing: dict[str, str],
+    missing: dict[str, ServiceList | str],
     *,
     looks_once: bool,
 ) -> None:
@@ -117,10 +119,10 @@ async def _wait_for_service(
         missing[service] = error.message
 
     async for found in poll_instances(api, service, query, note_unreachable):
-        missing[service] = goal.describe(found)
+        missing[service] = found
         if goal.is_reached(found) and not api.is_stale:
-            click.echo(missing[service])
-            missing[service] = ""
+            click.echo(goal.describe(found))
+            del missing[service]
             return
         if looks_once:
             return

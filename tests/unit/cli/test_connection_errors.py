@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import socket
 import struct
 
@@ -14,7 +15,9 @@ from tests.support.network.ports import free_port
 
 from rollbook import __version__
 from rollbook.net import dns
+from rollbook.net.websocket import WebSocketError
 from rollbook_cli import version
+from rollbook_cli.connection_errors import LOG_IN, explain_connection_error, explain_session_errors
 from rollbook_cli.services import register_and_run_app as running_instance
 
 
@@ -77,6 +80,22 @@ async def test_other_servers(cli, response, expected):
 
     async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
         assert expected in await fail(cli, f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+
+
+def test_a_rejected_handshake_is_explained_by_its_status():
+    assert explain_connection_error("http://a", WebSocketError("reworded", 401)) == ("reworded", LOG_IN)
+
+
+def test_the_connection_warning_is_recognized_in_any_wording(caplog):
+    log, causes = logging.getLogger("rollbook.client"), []
+    with explain_session_errors("http://a", lambda cause, _: causes.append(cause)):
+        try:
+            raise TimeoutError  # noqa: TRY301
+        except TimeoutError:
+            log.warning("reworded", extra={"is_connect_failure": True})
+            log.warning("cannot connect to something else")
+    assert causes == ["the request timed out"]
+    assert caplog.messages == ["cannot connect to something else"]
 
 
 async def test_version_of_client_and_server(cli, registry):

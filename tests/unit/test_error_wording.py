@@ -1,0 +1,58 @@
+"""Checks that decisions depend on the fields of an error, and not on its message."""
+
+from __future__ import annotations
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+from rollbook_registry.api.rejected_clients import SETTINGS
+
+ROOT = Path(__file__).parents[2]
+MESSAGE = re.compile(r"\b(problem|refusal|details|found)\.(detail|accepted)\b")
+SEARCH_METHODS = {"startswith", "endswith", "search", "match", "fullmatch", "findall", "partition", "split"}
+REJECTION_CODES = {
+    "unauthenticated",
+    "forbidden",
+    "not_supported",
+    "tls_required",
+    "limit_reached",
+    "registry_full",
+}
+
+
+@pytest.fixture(scope="module")
+def nodes():
+    return [
+        (f"{path.relative_to(ROOT)}:{node.lineno}", node)
+        for path in ROOT.glob("*/rollbook*/**/*.py")
+        for node in ast.walk(ast.parse(path.read_bytes()))
+        if isinstance(node, (ast.Call, ast.Compare))
+    ]
+
+
+def is_search(node):
+    if isinstance(node, ast.Compare):
+        return isinstance(node.ops[0], (ast.In, ast.NotIn))
+    return isinstance(node.func, ast.Attribute) and node.func.attr in SEARCH_METHODS
+
+
+def test_nothing_searches_the_message_of_a_problem(nodes):
+    assert [place for place, node in nodes if is_search(node) and MESSAGE.search(ast.unparse(node))] == []
+
+
+def test_a_rejection_that_names_a_flag_also_has_it_as_its_setting(nodes):
+    missing = [
+        place
+        for place, node in nodes
+        if isinstance(node, ast.Call)
+        and getattr(node.func, "id", "") == "Problem"
+        and place.startswith(("registry", "common"))
+        and "replication" not in place  # peers are not clients
+        and getattr(node.args[0], "value", "") in REJECTION_CODES
+        and SETTINGS.keys() & re.findall("--[a-z-]+", ast.unparse(node))
+        and all(keyword.arg != "setting" for keyword in node.keywords)
+    ]
+    assert missing == []
