@@ -107,23 +107,21 @@ class ConnectionMonitor:
 
     def _make_refusal_error(self, refusal: ConnectionRefusal, address: str) -> Problem:
         limits = self.limiter.limits
+        who, note = "the registry", ""
         match refusal:
             case ConnectionRefusal.REGISTRY_FULL:
-                detail = f"the registry has reached its limit of {limits.max_connections} connections"
-                where = "--max-connections"
+                limit, noun, setting = limits.max_connections, "connections", "--max-connections"
             case ConnectionRefusal.HTTP_FULL:
-                count = self.limiter.counts[HttpPortKind.HTTP]
-                detail = f"the registry has reached its limit of {count} non-session connections"
-                where = "--max-connections minus --max-sessions"
+                limit, noun = self.limiter.counts[HttpPortKind.HTTP], "non-session connections"
+                setting, note = "--max-connections", " minus --max-sessions"
             case ConnectionRefusal.GRPC_FULL:
-                detail = (
-                    f"the registry has reached its limit of {limits.max_grpc_connections} gRPC connections"
-                )
-                where = "--max-nacos-connections"
+                limit, noun = limits.max_grpc_connections, "gRPC connections"
+                setting = "--max-nacos-connections"
             case ConnectionRefusal.ADDRESS_FULL:
-                detail = f"address {address} has reached its limit of {limits.max_per_address} connections"
-                where = "--max-connections-per-address"
-        return Problem("registry_full", f"{detail} ({where})")
+                who, limit, noun = f"address {address}", limits.max_per_address, "connections"
+                setting = "--max-connections-per-address"
+        detail = f"{who} has reached its limit of {limit} {noun} ({setting}{note})"
+        return Problem("registry_full", detail, setting=setting, limit=limit)
 
     def make_parse_error_response(self, error: ParserError) -> web.Response:
         code = "head_too_large" if error.is_too_large else "bad_value"

@@ -202,7 +202,13 @@ class RegistryConnection:
             f"no response within {timeouts.CONNECT_TIMEOUT:g} s" if late else str(error) or repr(error)
         )
         level = logging.WARNING if warn else logging.DEBUG
-        log.log(level, "cannot connect to %s: %s; retrying", url, self.last_error)
+        log.log(
+            level,
+            "cannot connect to %s: %s; retrying",
+            url,
+            self.last_error,
+            extra={"is_connect_failure": True},
+        )
         self._notify_event(Unreachable(url, self.last_error))
 
     async def _run_session(self, ws: ClientWebSocket) -> None:

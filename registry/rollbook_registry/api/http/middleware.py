@@ -118,7 +118,9 @@ def record_http_rejection(request: web.Request, problem: Problem) -> None:
         return
     context = request.app[CONTEXT_KEY]
     if _first_path_segment(request) == "nacos" and not context.settings.serves_nacos_http:
-        problem = Problem("not_supported", "the Nacos HTTP API is disabled (--nacos-http)")
+        problem = Problem(
+            "not_supported", "the Nacos HTTP API is disabled (--nacos-http)", setting="--nacos-http"
+        )
     context.metrics.rejections.record_rejection(problem, request.remote or "", agent)
 
 

@@ -19,7 +19,7 @@ import structlog
 from aiohttp import WSCloseCode
 
 from rollbook import protocol
-from rollbook.errors import Problem, bad_value
+from rollbook.errors import Problem, bad_value, over_limit
 from rollbook.model.limits import MAX_FRAME_BYTES
 from rollbook_registry.api.http.route_types import ResponseSpec, Route
 from rollbook_registry.api.sessions.config_read_queue import ConfigRequestQueue
@@ -145,8 +145,11 @@ class SessionServer:
             )
         limit = self._context.settings.max_sessions
         if len(self._connections) >= limit:
-            raise Problem(
-                "registry_full", f"the registry has reached its limit of {limit} sessions (--max-sessions)"
+            raise over_limit(
+                f"the registry has reached its limit of {limit} sessions",
+                "--max-sessions",
+                limit,
+                code="registry_full",
             )
         offered = [
             p.strip() for p in request.headers.get("Sec-WebSocket-Protocol", "").split(",") if p.strip()
