@@ -208,8 +208,8 @@ async def test_the_documented_examples_are_accepted(resources, definitions, exam
         (ResourceKind.EXTERNAL, INSTANCE | {"ip": "10.0.0.0/8"}, "invalid spec.ip: must be"),
         (
             ResourceKind.EXTERNAL,
-            INSTANCE | {"port": 0},
-            "spec.port in body should be greater than or equal to 1",
+            INSTANCE | {"port": -1},
+            "spec.port in body should be greater than or equal to 0",
         ),
         (
             ResourceKind.EXTERNAL,
@@ -237,11 +237,6 @@ async def test_the_documented_examples_are_accepted(resources, definitions, exam
             "must be no longer than spec.check.interval",
         ),
         (ResourceKind.EXTERNAL, INSTANCE | {"check": {"path": "up"}}, "invalid spec.check.path: must be"),
-        (
-            ResourceKind.POLICY,
-            {"service": "a"},
-            "invalid spec: must set at least one of",
-        ),
         (
             ResourceKind.POLICY,
             {"service": "a", "protectThreshold": 2},

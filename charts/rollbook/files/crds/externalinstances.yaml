@@ -1,5 +1,6 @@
 # The API server validates resources against this schema. The operator parses them in
-# operator/rollbook_operator/custom_resources/core/specs.py.
+# operator/rollbook_operator/custom_resources/core/specs.py. The schema must accept everything that the data
+# model accepts, which tests/unit/cli/manifests/test_round_trips.py checks.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -97,14 +98,14 @@ spec:
                   type: string
                   description: IPv4 address, IPv6 address, or host name of the instance.
                   minLength: 1
-                  maxLength: 253
+                  maxLength: 254
                   x-kubernetes-validations:
-                    - rule: "self.matches('^[0-9A-Za-z]([0-9A-Za-z_.-]*[0-9A-Za-z])?$') || self.matches('^[0-9a-fA-F:.]*:[0-9a-fA-F:.]*$')"
+                    - rule: "self.matches('^[0-9A-Za-z]([0-9A-Za-z_.-]*[0-9A-Za-z])?[.]?$') || self.matches('^[0-9a-fA-F:.]*:[0-9a-fA-F:.]*(%[0-9A-Za-z_.-]+)?$')"
                       message: "invalid spec.ip: must be an IPv4 address, an IPv6 address, or a host name"
                 port:
                   type: integer
-                  description: Port that the instance listens on.
-                  minimum: 1
+                  description: Port that the instance listens on, or 0 if it does not listen.
+                  minimum: 0
                   maximum: 65535
                 cluster:
                   type: string
@@ -127,10 +128,10 @@ spec:
                 metadata:
                   type: object
                   description: Arbitrary key-value pairs that callers can read and filter on.
-                  maxProperties: 127
+                  maxProperties: 1024
                   additionalProperties:
                     type: string
-                    maxLength: 8192
+                    maxLength: 32768
                   x-kubernetes-validations:
                     - rule: "!('rollbook.io/resource' in self)"
                       message: "invalid spec.metadata: the key rollbook.io/resource is reserved for the operator"
@@ -163,7 +164,7 @@ spec:
                       type: string
                       description: Interval between checks.
                       default: 5s
-                      maxLength: 16
+                      maxLength: 400
                       x-kubernetes-validations:
                         - rule: "self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h)$') && duration(self) >= duration('500ms') && duration(self) <= duration('1h')"
                           message: "invalid spec.check.interval: must be a duration between 500ms and 1h, such as 5s"
@@ -171,9 +172,9 @@ spec:
                       type: string
                       description: Timeout for each check. Must not exceed the interval.
                       default: 1s
-                      maxLength: 16
+                      maxLength: 400
                       x-kubernetes-validations:
-                        - rule: "self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h)$') && duration(self) > duration('0s')"
+                        - rule: "self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h)$') && self.matches('[1-9]')"
                           message: "invalid spec.check.timeout: must be a positive duration, such as 500ms or 1s"
                     failures:
                       type: integer

@@ -1,5 +1,6 @@
 # The API server validates resources against this schema. The operator parses them in
-# operator/rollbook_operator/custom_resources/core/specs.py.
+# operator/rollbook_operator/custom_resources/core/specs.py. The schema must accept everything that the data
+# model accepts, which tests/unit/cli/manifests/test_round_trips.py checks.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -69,9 +70,6 @@ spec:
               type: object
               description: The service to configure and its settings. Omitted settings use their defaults.
               required: [service]
-              x-kubernetes-validations:
-                - rule: "has(self.protectThreshold) || has(self.balancing) || has(self.check) || has(self.metadata)"
-                  message: "invalid spec: must set at least one of protectThreshold, balancing, check, or metadata"
               properties:
                 service:
                   type: string
@@ -104,7 +102,6 @@ spec:
                 balancing:
                   type: object
                   description: Default load balancing settings. Callers can override them for each pick.
-                  minProperties: 1
                   properties:
                     strategy:
                       type: string
@@ -121,7 +118,7 @@ spec:
                     slowStart:
                       type: string
                       description: Period over which a new instance ramps up to its full weight.
-                      maxLength: 16
+                      maxLength: 400
                       x-kubernetes-validations:
                         - rule: "self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h)$') && duration(self) <= duration('1h')"
                           message: "invalid spec.balancing.slowStart: must be a duration of at most 1h, such as 30s"
@@ -154,7 +151,7 @@ spec:
                       type: string
                       description: Interval between checks.
                       default: 5s
-                      maxLength: 16
+                      maxLength: 400
                       x-kubernetes-validations:
                         - rule: "self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h)$') && duration(self) >= duration('500ms') && duration(self) <= duration('1h')"
                           message: "invalid spec.check.interval: must be a duration between 500ms and 1h, such as 5s"
@@ -162,9 +159,9 @@ spec:
                       type: string
                       description: Timeout for each check. Must not exceed the interval.
                       default: 1s
-                      maxLength: 16
+                      maxLength: 400
                       x-kubernetes-validations:
-                        - rule: "self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h)$') && duration(self) > duration('0s')"
+                        - rule: "self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h)$') && self.matches('[1-9]')"
                           message: "invalid spec.check.timeout: must be a positive duration, such as 500ms or 1s"
                     failures:
                       type: integer
@@ -181,10 +178,10 @@ spec:
                 metadata:
                   type: object
                   description: Arbitrary key-value pairs that describe the service.
-                  maxProperties: 127
+                  maxProperties: 1024
                   additionalProperties:
                     type: string
-                    maxLength: 8192
+                    maxLength: 32768
                   x-kubernetes-validations:
                     - rule: "!('rollbook.io/resource' in self)"
                       message: "invalid spec.metadata: the key rollbook.io/resource is reserved for the operator"

@@ -175,10 +175,10 @@ spec:
                 metadata:
                   type: object
                   description: Arbitrary key-value pairs that callers can read and filter on.
-                  maxProperties: 127
+                  maxProperties: 1024
                   additionalProperties:
                     type: string
-                    maxLength: 8192
+                    maxLength: 32768
                 instanceId:
                   type: string
                   description: Template for the human-readable instance ID. It can contain the placeholders {service}, {port}, {pod}, {host}, {namespace}, and {node}.

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from rollbook.model.identifiers import (
     DEFAULT_NAMESPACE,
+    MAX_ID_LENGTH,
 )
 from rollbook.model.records import (
     RESOURCE_METADATA_KEY,
@@ -28,15 +29,15 @@ def parse_external_instance(
 ) -> PersistentInstance:
     """Convert an ExternalInstance to a persistent instance. Raises ``Problem`` if a field is invalid."""
     spec = _complete_spec(resource, default_namespace)
-    return parse_instance_spec(spec, f"{spec['service']}:{spec['port']}:{resource_name(resource).name}"[:256])
+    instance_id = f"{spec['service']}:{spec['port']}:{resource_name(resource).name}"
+    return parse_instance_spec(spec, instance_id[:MAX_ID_LENGTH])
 
 
 def parse_service_policy(
     resource: CustomResource, default_namespace: str = DEFAULT_NAMESPACE
 ) -> tuple[ServiceKey, ServiceSettings]:
     """Convert a ServicePolicy to a service key and settings. Raises ``Problem`` if a field is invalid."""
-    spec = _complete_spec(resource, default_namespace)
-    return parse_policy_spec(spec | {"balancing": spec.get("balancing") or None})
+    return parse_policy_spec(_complete_spec(resource, default_namespace))
 
 
 def _complete_spec(resource: CustomResource, default_namespace: str) -> dict[str, Any]:

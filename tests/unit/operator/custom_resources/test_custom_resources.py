@@ -131,13 +131,21 @@ def test_schemas_have_the_registrys_limits():
         )
         assert "default" not in fields["namespace"], "the operator sets it"
         assert fields["group"]["default"] == identifiers.DEFAULT_GROUP
-        assert fields["metadata"]["maxProperties"] < limits.MAX_METADATA_PAIRS, "one is the operator's"
+        assert fields["metadata"]["maxProperties"] == limits.MAX_METADATA_PAIRS
+        assert fields["metadata"]["additionalProperties"]["maxLength"] == limits.MAX_METADATA_BYTES
+        for name, regex in (
+            ("namespace", identifiers.NAMESPACE_REGEX),
+            ("group", identifiers.GROUP_REGEX),
+            ("cluster", identifiers.CLUSTER_REGEX),
+        ):
+            if name in fields:
+                assert fields[name]["x-kubernetes-validations"][0]["rule"] == f"self.matches('^{regex}$')"
         if "weight" in fields:
             assert fields["weight"]["maximum"] == limits.MAX_WEIGHT
             assert fields["cluster"]["maxLength"] == identifiers.MAX_CLUSTER_LENGTH
     fields = schema(ResourceKind.EXTERNAL)
     assert fields["port"]["maximum"] == identifiers.MAX_PORT
-    assert fields["ip"]["maxLength"] == identifiers.MAX_HOST_LENGTH
+    assert fields["ip"]["maxLength"] == identifiers.MAX_HOST_LENGTH + len(".")
     balancing = schema(ResourceKind.POLICY)["balancing"]["properties"]
     assert balancing["strategy"]["maxLength"] == MAX_STRATEGY_NAME_LENGTH
 
