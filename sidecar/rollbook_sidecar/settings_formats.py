@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import ipaddress
 import re
-import string
 from typing import Final, Literal, NamedTuple
 
 import msgspec
 
 from rollbook.errors import bad_value
 from rollbook.model import identifiers
-from rollbook.model.identifiers import DEFAULT_GROUP, MAX_PORT, ServiceKey
+from rollbook.model.identifiers import MAX_PORT
 
 _PORT_NAME: Final = re.compile(r"[0-9A-Za-z][0-9A-Za-z._-]*")
 # Reject a leading "//", so that the URL `http://HOST/path` is not mistaken for the form `http:/path`.
@@ -26,7 +25,8 @@ _METADATA_FORMAT: Final = (
     'a JSON object of strings such as {"version": "2"}, or a list such as version=2,zone=a'
 )
 
-ID_TEMPLATE_PLACEHOLDERS: Final = ("service", "port", "host", "pod", "node", "namespace")
+ID_TEMPLATE_PLACEHOLDERS: Final = identifiers.ID_TEMPLATE_PLACEHOLDERS
+parse_service: Final = identifiers.parse_service_name
 
 
 class NamedPort(NamedTuple):
@@ -98,30 +98,7 @@ def parse_health_check(text: str, field: str = "--health-check") -> HealthCheckO
 
 
 def check_instance_id_template(text: str, field: str = "--instance-id") -> str:
-    accepted = "a template that uses only the placeholders " + ", ".join(
-        f"{{{name}}}" for name in ID_TEMPLATE_PLACEHOLDERS
-    )
-    try:
-        parts = list(string.Formatter().parse(text))
-    except ValueError:
-        raise bad_value(field, text, accepted) from None
-    for _, name, spec, conversion in parts:
-        if name is not None and (name not in ID_TEMPLATE_PLACEHOLDERS or spec or conversion):
-            raise bad_value(field, text, accepted)
-    return text
-
-
-def parse_service(text: str, field: str, home_namespace: str) -> ServiceKey:
-    # Accepts "orders", "group@@orders" or "namespace/group@@orders".
-    namespace, slash, rest = text.rpartition("/")
-    group, name = identifiers.split_grouped_name(rest)
-    if group == "" or (slash and not (group and namespace)):
-        raise bad_value(field, text, "a name of the form service, group@@service or namespace/group@@service")
-    return ServiceKey(
-        identifiers.check_namespace(namespace or home_namespace, f"{field} (its namespace)"),
-        identifiers.check_group(group or DEFAULT_GROUP, f"{field} (its group)"),
-        identifiers.check_service(name, field),
-    )
+    return identifiers.check_id_template(text, field)
 
 
 def parse_network(

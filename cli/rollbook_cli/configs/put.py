@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rollbook.model.configs import (
-    CONFIG_TYPES,
-)
+from rollbook.errors import Problem
+from rollbook.model.config_details import check_config_details
+from rollbook.model.configs import CONFIG_TYPES
 from rollbook_cli.configs.content import (
     STANDARD_INPUT,
     data_id_argument,
@@ -57,6 +57,10 @@ async def put_config(
     """
     text = read_text_argument(file)
     details = {"type": config_type, "description": description}
+    try:
+        check_config_details(details, "--")
+    except Problem as problem:
+        raise click.ClickException(problem.detail) from None
     with note_query(note) as query:
         query |= {name: value for name, value in details.items() if value is not None}
         published = await publish_text(api, data_id, text, expected_md5=expected_md5, details=query)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from rollbook.errors import Problem
-from rollbook.model.identifiers import check_group, check_namespace
+from rollbook.model.identifiers import check_config_group, check_namespace
 from rollbook_cli.manifests.changes import Change, plan_changes, write_change, write_changes
 from rollbook_cli.manifests.prune_inventory import SET_NAME, PruneSet
 
@@ -27,7 +27,8 @@ def check_prune_options(name: str, *, namespace: str, group: str) -> None:
         )
     try:
         check_namespace(namespace, "--namespace")
-        check_group(group, "--group")
+        if group not in {".", ".."}:  # These are the only service groups that are not configuration groups.
+            check_config_group(group, "--group")
     except Problem as problem:
         raise click.UsageError(problem.detail) from None
 

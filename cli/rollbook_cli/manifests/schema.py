@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, TypeAlias
 import msgspec
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model.configs import BETA, TAG_PREFIX, guess_config_type
+from rollbook.model.configs import BETA, TAG_PREFIX, check_gray_ips, guess_config_type
 from rollbook.model.identifiers import (
     DEFAULT_CLUSTER,
     DEFAULT_GROUP,
@@ -25,9 +25,9 @@ from rollbook.model.identifiers import (
     check_ip,
     format_instance_key,
     parse_instance_key,
-    unmap_ipv4,
 )
 from rollbook.model.records import (
+    CheckType,
     ClusterSettings,
     ServiceSettings,
     check_cluster_settings,
@@ -45,7 +45,7 @@ class _Spec(msgspec.Struct, frozen=True, kw_only=True, rename="camel", forbid_un
 
 
 class CheckSpec(_Spec, frozen=True, kw_only=True):
-    type: Literal["tcp", "http", "https", "none"] = "tcp"
+    type: CheckType = "tcp"
     path: str = "/"
     port: int | None = None
     interval: str | float = "5s"
@@ -237,7 +237,7 @@ class GrayRelease(_Spec, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         with contextlib.suppress(Problem):
-            msgspec.structs.force_setattr(self, "ips", [check_ip(unmap_ipv4(ip)) for ip in self.ips])
+            msgspec.structs.force_setattr(self, "ips", [*check_gray_ips(self.ips)])
 
     @property
     def gray_name(self) -> str:

@@ -11,16 +11,17 @@ from typing import Any, Final
 import msgspec
 
 from rollbook.errors import Problem, bad_value, missing_value, prefix_problem_field, problem_from_validation
-from rollbook.model import check_metadata, check_weight
-from rollbook.model.configs import CONFIG_TYPES, check_config_tag, guess_config_type
+from rollbook.model.config_details import check_config_details, check_encrypted_data_key
+from rollbook.model.configs import check_config_tag, check_gray_ips, guess_config_type
 from rollbook.model.identifiers import (
     MAX_DATA_ID_LENGTH,
+    MAX_PORT,
+    check_client_ip,
+    check_config_group,
     check_data_id,
-    check_group,
-    check_ip,
     check_namespace,
-    check_service,
 )
+from rollbook.model.records import Override, check_override
 from rollbook_cli.manifests.documents import join_field
 from rollbook_cli.manifests.schema import (
     API_VERSION,
@@ -37,7 +38,7 @@ from rollbook_cli.manifests.schema import (
     make_settings,
     make_spec,
 )
-from rollbook_common.api.record_specs import parse_instance_spec
+from rollbook_common.api.record_specs import parse_instance_spec, parse_service_spec
 
 _MAX_INTEGER: Final = 2**63 - 1
 
@@ -48,7 +49,7 @@ _REQUIRED_FIELDS: Final = {
     "kind": f"one of {', '.join(KINDS)}",
     "service": "the name of a service",
     "ip": "an IP address",
-    "port": "an integer between 1 and 65535",
+    "port": f"a port number up to {MAX_PORT}",
     "instance": "an instance key such as 10.0.0.7:5432",
     "dataId": "the name of a configuration, such as app.yaml",
     "access": "read, write or write-only",
@@ -156,17 +157,17 @@ def _is_unicode(text: str) -> bool:
 
 def check_record(record: Record) -> None:
     """Validate a record locally, so that errors are found before anything is sent to the registry."""
-    if not isinstance(record, Namespace | Role):
-        check_namespace(record.namespace, "spec.namespace")
-        check_group(record.group, "spec.group")
     match record:
         case ExternalInstance():
             parse_instance_spec(make_spec(record))
         case ServicePolicy():
-            check_service(record.service, "spec.service")
             make_settings(record)
         case InstanceOverride():
-            _check_override(record)
+            parse_service_spec(make_spec(record))
+            override = Override(
+                enabled=record.enabled, weight=record.weight, metadata=record.metadata, reason=record.reason
+            )
+            check_override(override, "spec.")
         case Namespace():
             check_namespace(record.name, "metadata.name")
         case Role():
@@ -176,31 +177,22 @@ def check_record(record: Record) -> None:
             _check_configuration(record)
 
 
-def _check_override(record: InstanceOverride) -> None:
-    check_service(record.service, "spec.service")
-    check_metadata(record.metadata, "spec.metadata")
-    if record.weight is not None:
-        check_weight(record.weight, "spec.weight")
-    if record.enabled is None and record.weight is None and not record.metadata:
-        raise bad_value("spec", {}, "an object that sets enabled, weight or metadata")
-
-
 def _check_configuration(record: Configuration | GrayRelease) -> None:
+    check_namespace(record.namespace, "spec.namespace")
+    check_config_group(record.group, "spec.group")
     if not _is_path_segment(record.data_id):
         check_data_id(record.data_id, "spec.dataId")
-    # The key of a gray release is sent in a header, where the HTTP client rejects other characters.
-    if not (record.encrypted_data_key.isascii() and record.encrypted_data_key.isprintable()):
-        raise bad_value("spec.encryptedDataKey", "(not shown)", "a string of visible ASCII characters")
+    check_encrypted_data_key(record.encrypted_data_key, "spec.encryptedDataKey")
     if isinstance(record, Configuration):
-        if record.type and record.type not in CONFIG_TYPES:
-            raise bad_value("spec.type", record.type, f"one of {', '.join(CONFIG_TYPES)}")
+        check_config_details(make_spec(record), "spec.")
         return
     if bool(record.ips) == bool(record.tag):
         raise Problem("bad_value", "spec must set exactly one of ips and tag", field="spec")
     if record.tag:
         check_config_tag(record.tag, "spec.tag")
     for n, ip in enumerate(record.ips):
-        check_ip(ip, f"spec.ips[{n}]")
+        check_client_ip(ip, f"spec.ips[{n}]")
+    check_gray_ips(record.ips, "spec.ips")
 
 
 def _is_path_segment(name: str) -> bool:

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 import msgspec
 
-from rollbook.model.records import Check
+from rollbook.model.identifiers import MAX_PORT
+from rollbook.model.records import CHECK_TYPES, Check
 from rollbook_common.settings.declarations import option_type
 
 if TYPE_CHECKING:
@@ -25,13 +26,13 @@ ACCEPTED_PAIR: Final = "KEY=VALUE to set a key, or KEY- to remove one"
 _CHECK_OPTIONS: Final = (
     click.option(
         "--check",
-        type=click.Choice(["tcp", "http", "https", "none"]),
+        type=click.Choice(CHECK_TYPES),
         help="Type of health check, or `none` to disable health checks. Defaults to tcp.",
     ),
     click.option("--check-path", help="Path that an http or https health check requests. Defaults to /."),
     click.option(
         "--check-port",
-        type=option_type(int, minimum=1, maximum=65535),
+        type=option_type(int, minimum=1, maximum=MAX_PORT),
         help="Port that the health check connects to. Defaults to the instance's port.",
     ),
     click.option(

@@ -18,8 +18,13 @@ from rollbook.model.identifiers import (
     DEFAULT_CLUSTER,
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,
-    make_service_key,
+    NO_PORT,
+    ServiceKey,
+    check_group,
+    check_namespace,
+    check_service,
 )
+from rollbook.model.limits import check_fraction
 from rollbook.model.records import (
     Check,
     PersistentInstance,
@@ -30,8 +35,6 @@ from rollbook_common.settings.parsing import parse_duration
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
-
-    from rollbook.model.identifiers import ServiceKey
 
 
 def parse_instance_spec(spec: Mapping[str, Any], instance_id: str = "") -> PersistentInstance:
@@ -48,19 +51,24 @@ def parse_instance_spec(spec: Mapping[str, Any], instance_id: str = "") -> Persi
         instance_id=instance_id,
         ephemeral=False,
     )
-    return PersistentInstance(entry=check_entry(entry, "spec."), check=parse_check_spec(spec.get("check")))
+    entry = check_entry(entry, "spec.", least_port=NO_PORT)
+    return PersistentInstance(entry=entry, check=parse_check_spec(spec.get("check")))
+
+
+def parse_service_spec(spec: Mapping[str, Any]) -> ServiceKey:
+    return ServiceKey(
+        check_namespace(spec.get("namespace", DEFAULT_NAMESPACE), "spec.namespace"),
+        check_group(spec.get("group", DEFAULT_GROUP), "spec.group"),
+        check_service(spec["service"], "spec.service"),
+    )
 
 
 def parse_policy_spec(spec: Mapping[str, Any]) -> tuple[ServiceKey, ServiceSettings]:
-    key = make_service_key(
-        spec["service"],
-        namespace=spec.get("namespace", DEFAULT_NAMESPACE),
-        group=spec.get("group", DEFAULT_GROUP),
-    )
+    key = parse_service_spec(spec)
     metadata = spec.get("metadata", {})
     check_metadata(metadata, "spec.metadata")
     return key, ServiceSettings(
-        protect_threshold=_parse_fraction("spec.protectThreshold", spec.get("protectThreshold")),
+        protect_threshold=check_fraction(spec.get("protectThreshold"), "spec.protectThreshold"),
         metadata=metadata,
         balancing=_parse_balancing_spec(spec.get("balancing")),
         check=parse_check_spec(spec.get("check")),
@@ -92,7 +100,7 @@ def _parse_balancing_spec(spec: Mapping[str, Any] | None) -> Balancing | None:
         raise bad_value(field, text, f"a duration between 0s and {MAX_SLOW_START_SECONDS:g}s")
     balancing = Balancing(
         strategy=spec.get("strategy"),
-        prefer_zone=_parse_fraction("spec.balancing.preferZone", spec.get("preferZone")),
+        prefer_zone=check_fraction(spec.get("preferZone"), "spec.balancing.preferZone"),
         slow_start=slow_start,
     )
     return check_balancing(balancing, "spec.balancing.")
@@ -103,9 +111,3 @@ def _parse_duration(field: str, text: str) -> float:
         return parse_duration(text)
     except ValueError as error:
         raise bad_value(field, text, str(error)) from None
-
-
-def _parse_fraction(field: str, value: float | None) -> float | None:
-    if value is not None and not 0 <= value <= 1:
-        raise bad_value(field, value, "a number between 0 and 1")
-    return None if value is None else float(value)

@@ -33,7 +33,7 @@ _RULE_REGEX: Final = re.compile(
     rf"([a-z0-9-]{{1,63}}|\*)=([0-9A-Za-z_-]{{1,{MAX_NAMESPACE_LENGTH}}}|\*|\.)/([^/,=]+)"
 )
 
-_KUBERNETES_NAMESPACE_REGEX: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+KUBERNETES_NAMESPACE_REGEX: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
 class NamespaceRule(NamedTuple):
@@ -99,7 +99,7 @@ class NamespaceRules(NamedTuple):
                 namespace = rule.registry_namespace(rule.kubernetes_namespace)
                 reserved |= namespace in {patterns.WILDCARD, key.namespace}
             elif rule.namespace == SAME_NAMESPACE:
-                is_possible = _KUBERNETES_NAMESPACE_REGEX.fullmatch(key.namespace) is not None
+                is_possible = KUBERNETES_NAMESPACE_REGEX.fullmatch(key.namespace) is not None
                 reserved |= is_possible and key.namespace != DEFAULT_NAMESPACE
             elif rule.namespace in {patterns.WILDCARD, key.namespace}:
                 return False

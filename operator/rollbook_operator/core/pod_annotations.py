@@ -11,17 +11,17 @@ import dataclasses
 import difflib
 import ipaddress
 import re
-import string
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook.model import (
-    HEARTBEAT_INTERVAL_KEY,
     MAX_TIMING_MS,
-    REMOVE_AFTER_KEY,
-    UNHEALTHY_AFTER_KEY,
+    TIMING_KEYS,
+    check_metadata,
+    check_weight,
     identifiers,
     limits,
+    read_timing_ms,
 )
 from rollbook.model.configs import ACCEPTED_CONFIG_TAG, check_config_tag
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
@@ -75,17 +75,10 @@ CONFIGS_RELOAD: Final = f"{PREFIX}configs-reload"
 CONFIGS_TAG: Final = f"{PREFIX}configs-tag"
 CONFIG_ANNOTATIONS: Final = (CONFIGS, CONFIGS_PATH, CONFIGS_CONTAINERS, CONFIGS_RELOAD, CONFIGS_TAG)
 
-INSTANCE_ID_PLACEHOLDERS: Final = ("service", "port", "pod", "host", "namespace", "node")
-"""Placeholders allowed in an instance ID template. The sidecar supports the same set.
-
-``host`` is the pod name, and ``namespace`` is the Rollbook namespace.
-"""
-
 DEFAULT_INSTANCE_ID: Final = "{service}:{port}:{pod}"
 DEFAULT_CONFIGS_PATH: Final = "/etc/rollbook/configs"
 ACCEPTED_DURATION: Final = "a duration such as 500ms, 15s or 2m"
 MAX_HOOK_SECONDS: Final = 3600  # the maximum that the sidecar accepts
-TIMING_KEYS: Final = (HEARTBEAT_INTERVAL_KEY, UNHEALTHY_AFTER_KEY, REMOVE_AFTER_KEY)
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -211,13 +204,6 @@ def _parse_bool(text: str) -> bool:
     return {"true": True, "false": False}[text]
 
 
-def _parse_weight(text: str) -> float:
-    weight = float(text)
-    if not 0 <= weight <= limits.MAX_WEIGHT:
-        raise ValueError(text)
-    return weight
-
-
 def _parse_limited_duration(text: str, highest: float = MAX_TIMING_MS / 1000, label: str = "24h") -> float:
     seconds = parse_duration(text)
     if seconds > highest:
@@ -237,12 +223,10 @@ def _parse_heartbeat_timing(text: str) -> float:
 
 
 def _parse_id_template(text: str) -> str:
-    for _, name, spec, conversion in string.Formatter().parse(text):
-        if name is not None and (name not in INSTANCE_ID_PLACEHOLDERS or spec or conversion):
-            raise ValueError(text)
+    identifiers.check_id_template(text)
     if not text or len(text) > identifiers.MAX_ID_LENGTH:
         raise _InvalidValue(
-            f"{_FORMATS[INSTANCE_ID].accepted}, and is 1 to {identifiers.MAX_ID_LENGTH} characters long"
+            f"{identifiers.ACCEPTED_ID_TEMPLATE}, and is 1 to {identifiers.MAX_ID_LENGTH} characters long"
         )
     return text
 
@@ -270,14 +254,8 @@ def _parse_resources(text: str) -> dict[tuple[str, str], str]:
 def _parse_subscriptions(text: str) -> tuple[str, ...]:
     result = tuple(filter(None, (part.strip() for part in text.split(","))))
     for part in result:
-        namespace, slash, rest = part.rpartition("/")
-        group, name = identifiers.split_grouped_name(rest)
-        if group == "" or (slash and not (group and namespace)):
-            raise ValueError(text)
         try:
-            identifiers.make_service_key(
-                name, namespace=namespace or DEFAULT_NAMESPACE, group=group or DEFAULT_GROUP
-            )
+            identifiers.parse_service_name(part, SUBSCRIBE)
         except Problem:
             raise ValueError(text) from None
     return result
@@ -320,13 +298,10 @@ _FORMATS: Final = {
     NAMESPACE: _Format("namespace", identifiers.check_namespace),
     GROUP: _Format("group", identifiers.check_group),
     CLUSTER: _Format("cluster", identifiers.check_cluster),
-    WEIGHT: _Format("weight", _parse_weight, f"a number between 0 and {limits.MAX_WEIGHT:g}"),
-    INSTANCE_ID: _Format(
-        "instance_id",
-        _parse_id_template,
-        "a template that uses only the placeholders "
-        + ", ".join(f"{{{name}}}" for name in INSTANCE_ID_PLACEHOLDERS),
+    WEIGHT: _Format(
+        "weight", lambda text: check_weight(float(text)), f"a number between 0 and {limits.MAX_WEIGHT:g}"
     ),
+    INSTANCE_ID: _Format("instance_id", _parse_id_template),
     PREFERRED_NETWORKS: _Format(
         "preferred_networks", _parse_preferred_networks, "a list of CIDR ranges such as 10.0.0.0/8,fd00::/8"
     ),
@@ -498,14 +473,14 @@ def _read_metadata(annotations: Mapping[str, str], values: Mapping[str, Any]) ->
 def _find_metadata_problems(annotations: Mapping[str, str]) -> Iterator[AnnotationProblem]:
     metadata = _read_metadata(annotations, {})
     for key in TIMING_KEYS:
-        value = metadata.get(key, "1")
-        if not (value.isascii() and value.isdigit() and 1 <= int(value[:10]) <= MAX_TIMING_MS):
-            accepted = f"an integer between 1 and {MAX_TIMING_MS} (milliseconds)"
-            yield AnnotationProblem(f"{METADATA_PREFIX}{key}", value, accepted)
-    size = sum(len(key.encode()) + len(value.encode()) for key, value in metadata.items())
-    if len(metadata) > limits.MAX_METADATA_PAIRS or size > limits.MAX_METADATA_BYTES:
-        yield AnnotationProblem(
-            f"{METADATA_PREFIX}*",
-            f"{format_count(len(metadata), 'pair')}, {size} bytes",
-            f"at most {limits.MAX_METADATA_PAIRS} pairs and {limits.MAX_METADATA_BYTES} bytes in total",
-        )
+        try:
+            read_timing_ms(metadata, key)
+        except Problem as problem:
+            yield AnnotationProblem(f"{METADATA_PREFIX}{key}", metadata[key], problem.accepted)
+    try:
+        check_metadata(metadata)
+    except Problem as problem:
+        if problem.field == "metadata":
+            size = sum(len(key.encode()) + len(value.encode()) for key, value in metadata.items())
+            shown = f"{format_count(len(metadata), 'pair')}, {size} bytes"
+            yield AnnotationProblem(f"{METADATA_PREFIX}*", shown, limits.ACCEPTED_METADATA)

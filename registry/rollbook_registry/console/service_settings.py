@@ -9,7 +9,7 @@ import msgspec
 from rollbook.balance.strategies import DEFAULT_STRATEGY, STRATEGIES
 from rollbook.model.balancing_settings import Balancing
 from rollbook.model.identifiers import check_cluster, make_service_key
-from rollbook.model.records import Check, ClusterSettings, ServiceSettings
+from rollbook.model.records import CHECK_TYPES, Check, ClusterSettings, ServiceSettings
 from rollbook_registry.console.action_form import Action, compute_version
 from rollbook_registry.console.allowed_actions import Abilities
 from rollbook_registry.console.api_calls import make_service_call
@@ -40,7 +40,7 @@ def make_check_fields(check: Check | None) -> tuple[FormField, ...]:
             name="check.type",
             label="Health check",
             kind="choice",
-            choices=("", "tcp", "http", "https", "none"),
+            choices=("", *CHECK_TYPES),
             value=check.type if check is not None else "",
             help="How the registry checks the health of persistent instances.",
         ),

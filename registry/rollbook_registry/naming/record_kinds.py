@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model import Entry, EntryRef, check_entry, check_metadata, identifiers
+from rollbook.model import Entry, EntryRef, check_entry, check_metadata, check_weight, identifiers
 from rollbook.model.balancing_settings import check_balancing
-from rollbook.model.limits import MAX_DESCRIPTION_LENGTH, MAX_WEIGHT
+from rollbook.model.limits import check_fraction, check_length
 from rollbook.model.records import (
     MIN_CHECK_INTERVAL,
     Check,
@@ -93,13 +93,12 @@ def _parse_instance_key(parts: list[str]) -> EntryRef:
 
 
 def check_description(field: str, value: str) -> None:
-    if len(value) > MAX_DESCRIPTION_LENGTH:
-        raise bad_value(field, value, f"a string of at most {MAX_DESCRIPTION_LENGTH} characters")
+    check_length(value, field)
 
 
 def check_namespace_limits(record: Namespace) -> None:
     for field in ("title", "description"):
-        check_description(field, getattr(record, field))
+        check_length(getattr(record, field), field)
     for field in ("max_services", "max_instances"):
         quota = getattr(record, field)
         if quota is not None and not 0 <= quota <= MAX_QUOTA:
@@ -108,7 +107,7 @@ def check_namespace_limits(record: Namespace) -> None:
 
 def _check_override_limits(override: Override) -> None:
     check_metadata(override.metadata)
-    check_description("reason", override.reason)
+    check_length(override.reason, "reason")
 
 
 def _check_settings_limits(settings: ServiceSettings) -> None:
@@ -128,16 +127,12 @@ def _check_stored_instance(ref: EntryRef, definition: PersistentInstance) -> Non
 
 
 def _check_stored_override(_: EntryRef, override: Override) -> None:
-    if override.weight is not None and not 0 <= override.weight <= MAX_WEIGHT:
-        raise Problem(
-            "bad_value", f"invalid weight {override.weight}: must be a number between 0 and {MAX_WEIGHT:g}"
-        )
+    if override.weight is not None:
+        check_weight(override.weight)
 
 
 def _check_stored_settings(_: ServiceKey, settings: ServiceSettings) -> None:
-    threshold = settings.protect_threshold
-    if threshold is not None and not 0 <= threshold <= 1:
-        raise Problem("bad_value", f"invalid protect_threshold {threshold}: must be a number between 0 and 1")
+    check_fraction(settings.protect_threshold, "protect_threshold")
     _check_stored_health_check(settings.check, "check")
     for name, cluster in settings.clusters.items():
         _check_stored_health_check(cluster.check, f"clusters.{name}.check")
@@ -159,11 +154,8 @@ def _check_stored_health_check(check: Check | None, field: str) -> None:
             raise Problem(
                 "bad_value", f"invalid {field}.{name} {getattr(check, name)}: must be a positive number"
             )
-    if check.port is not None and not 1 <= check.port <= identifiers.MAX_PORT:
-        raise Problem(
-            "bad_value",
-            f"invalid {field}.port {check.port}: must be an integer between 1 and {identifiers.MAX_PORT}",
-        )
+    if check.port is not None:
+        identifiers.check_port(check.port, f"{field}.port")
 
 
 # --- kinds -----------------------------------------------------------------------------------------------

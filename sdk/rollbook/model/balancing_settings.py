@@ -9,6 +9,7 @@ from typing import Annotated, Final
 import msgspec
 
 from rollbook.errors import bad_value
+from rollbook.model.limits import check_fraction
 
 MAX_STRATEGY_NAME_LENGTH: Final = 63
 
@@ -61,7 +62,7 @@ DEFAULT_BALANCING: Final = Balancing()
 
 def check_balancing(balancing: Balancing, field: str = "") -> Balancing:
     """Validate the settings. Unknown strategy names are allowed, because plugins may provide them."""
-    strategy, zone, slow = balancing.strategy, balancing.prefer_zone, balancing.slow_start
+    strategy, slow = balancing.strategy, balancing.slow_start
     if strategy is not None and not (
         len(strategy) <= MAX_STRATEGY_NAME_LENGTH and _STRATEGY_NAME.fullmatch(strategy)
     ):
@@ -70,8 +71,7 @@ def check_balancing(balancing: Balancing, field: str = "") -> Balancing:
             strategy,
             f"a name of up to {MAX_STRATEGY_NAME_LENGTH} lowercase letters, digits or hyphens",
         )
-    if zone is not None and not 0 <= zone <= 1:
-        raise bad_value(f"{field}prefer_zone", zone, "a number between 0 and 1")
+    check_fraction(balancing.prefer_zone, f"{field}prefer_zone")
     if slow is not None and not (math.isfinite(slow) and 0 <= slow <= MAX_SLOW_START_SECONDS):
         raise bad_value(
             f"{field}slow_start", slow, f"a number of seconds between 0 and {MAX_SLOW_START_SECONDS:g}"

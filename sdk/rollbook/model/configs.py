@@ -5,16 +5,20 @@ from __future__ import annotations
 import functools
 import hashlib
 import re
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook.errors import bad_value
+from rollbook.errors import bad_size, bad_value
 from rollbook.model.identifiers import (
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,
+    check_client_ip,
     check_config_group,
     check_data_id,
     check_namespace,
 )
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 MAX_TAG_LENGTH: Final = 16
 ACCEPTED_CONFIG_TAG: Final = f"1 to {MAX_TAG_LENGTH} letters, digits, '-', '_', '.' or ':'"
@@ -25,6 +29,8 @@ BETA: Final = "beta"
 """The name of the gray release that selects clients by IP address."""
 TAG_PREFIX: Final = "tag_"
 """Precedes the tag in the name of a gray release that selects clients by tag."""
+GRAY_NAME_REGEX: Final = rf"{BETA}|{TAG_PREFIX}{TAG_REGEX.removesuffix('+')}{{1,{MAX_TAG_LENGTH}}}"
+MAX_GRAY_IPS: Final = 10_000
 
 TYPE_HEADER: Final = "Config-Type"
 """Response header that carries the configuration type. The registry, the sidecar and Nacos all use it."""
@@ -80,6 +86,13 @@ def check_config_tag(value: str, field: str = "tag") -> str:
     if len(value) > MAX_TAG_LENGTH or not _TAG.fullmatch(value):
         raise bad_value(field, value, ACCEPTED_CONFIG_TAG)
     return value
+
+
+def check_gray_ips(ips: Sequence[str], field: str = "ips") -> tuple[str, ...]:
+    """Validate the client addresses of a gray release, and return them in canonical form."""
+    if len(ips) > MAX_GRAY_IPS:
+        raise bad_size(field, f"{len(ips)} items", f"a list of at most {MAX_GRAY_IPS} items")
+    return tuple(check_client_ip(ip, field) for ip in ips)
 
 
 def make_precondition(expected_md5: str | None) -> dict[str, str]:

@@ -6,9 +6,11 @@ The only exception is that names cannot contain ``/``, because they are used in 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import ipaddress
 import re
+import string
 import sys
 import unicodedata
 from typing import Final, NamedTuple, NewType
@@ -57,6 +59,12 @@ ZONE_REGEX: Final = r"%[0-9A-Za-z_.-]{1,64}"
 """The zone of an IPv6 address, as in ``fe80::1%eth0``. It names a network interface of the instance."""
 ID_REGEX: Final = r"[0-9A-Za-z._:/#@-]+"
 OWNER_REGEX: Final = r"[0-9A-Za-z._-]+"
+
+ID_TEMPLATE_PLACEHOLDERS: Final = ("service", "port", "pod", "host", "namespace", "node")
+"""In a pod, ``host`` is the pod name. ``namespace`` is the Rollbook namespace."""
+ACCEPTED_ID_TEMPLATE: Final = "a template that uses only the placeholders " + ", ".join(
+    f"{{{name}}}" for name in ID_TEMPLATE_PLACEHOLDERS
+)
 
 _IPV4_BYTE_REGEX: Final = r"(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
 
@@ -132,6 +140,14 @@ def check_ip(value: str, field: str = "ip") -> str:
     return value if _IPV4.fullmatch(value) else _normalize_ip(value, field)
 
 
+def check_client_ip(value: str, field: str = "ip") -> str:
+    """Like :func:`check_ip`, but convert an IPv4-mapped address to IPv4, however it is spelled."""
+    if _IPV4.fullmatch(unmapped := unmap_ipv4(value)):
+        return unmapped
+    ip = check_ip(value, field)
+    return str(ipaddress.IPv6Address(ip).ipv4_mapped or ip) if ":" in ip else ip
+
+
 match_ipv4_address: Final = _IPV4.fullmatch
 """Match an IPv4 address in canonical form. Returns ``None`` for any other string."""
 
@@ -200,6 +216,30 @@ def split_grouped_name(text: str) -> tuple[str | None, str]:
     return (group, name) if separator else (None, text)
 
 
+def parse_service_name(text: str, field: str, default_namespace: str = DEFAULT_NAMESPACE) -> ServiceKey:
+    """Parse ``service``, ``group@@service`` or ``namespace/group@@service``."""
+    namespace, slash, rest = text.rpartition("/")
+    group, name = split_grouped_name(rest)
+    if group == "" or (slash and not (group and namespace)):
+        raise bad_value(field, text, "a name of the form service, group@@service or namespace/group@@service")
+    return ServiceKey(
+        check_namespace(namespace or default_namespace, f"{field} (its namespace)"),
+        check_group(group or DEFAULT_GROUP, f"{field} (its group)"),
+        check_service(name, field),
+    )
+
+
+def check_id_template(text: str, field: str = "instance_id") -> str:
+    """Validate a template for instance IDs, such as ``{service}:{port}``."""
+    with contextlib.suppress(ValueError):
+        if all(
+            name is None or (name in ID_TEMPLATE_PLACEHOLDERS and not spec and not conversion)
+            for _, name, spec, conversion in string.Formatter().parse(text)
+        ):
+            return text
+    raise bad_value(field, text, ACCEPTED_ID_TEMPLATE)
+
+
 def format_url_host(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
@@ -211,7 +251,7 @@ def format_instance_key(*, ip: str, port: int, cluster: str, owner: str = "") ->
 
 _INSTANCE_KEY = re.compile(
     rf"(?P<ip>\[[0-9A-Fa-f:.]+(?:{ZONE_REGEX})?\]|[^:\[\]]+):(?P<port>[0-9]{{1,5}})"
-    r"(?::(?P<cluster>[0-9A-Za-z-]+)(?::(?P<owner>[0-9A-Za-z._-]+))?)?(?:~[0-9a-f]+)?"
+    rf"(?::(?P<cluster>{CLUSTER_REGEX})(?::(?P<owner>{OWNER_REGEX}))?)?(?:~[0-9a-f]+)?"
 )
 
 

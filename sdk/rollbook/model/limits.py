@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from rollbook.errors import Problem, bad_value
+
 MAX_METADATA_PAIRS: Final = 1024
 """Nacos limits only the total length, by default to 1,024 characters, which allows for this many keys."""
 
@@ -39,3 +41,27 @@ MAX_CONFIG_BYTES: Final = 1024 * 1024
 MAX_SELECTOR_LENGTH: Final = 1024
 
 MAX_SELECTOR_TERMS: Final = 32
+
+CONTENT_LIMIT: Final = f"a configuration's content must be at most {MAX_CONFIG_BYTES} bytes"
+ACCEPTED_METADATA: Final = f"at most {MAX_METADATA_PAIRS} pairs and {MAX_METADATA_BYTES} bytes in total"
+METADATA_LIMIT: Final = f"metadata must be {ACCEPTED_METADATA}"
+
+
+def request_too_large(limit: str) -> Problem:
+    """Build the error for a request that is too large to be read.
+
+    The size of an encoded request means little to its sender, so ``limit`` states the rule for the field that
+    can be large, such as :data:`CONTENT_LIMIT`.
+    """
+    return Problem("too_large", f"the request is too large: {limit}", field="body")
+
+
+def check_length(value: str, field: str, limit: int = MAX_DESCRIPTION_LENGTH) -> None:
+    if len(value) > limit:
+        raise bad_value(field, value, f"a string of at most {limit} characters")
+
+
+def check_fraction(value: float | None, field: str) -> float | None:
+    if value is not None and not 0 <= value <= 1:
+        raise bad_value(field, value, "a number between 0 and 1")
+    return value

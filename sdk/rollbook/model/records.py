@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 import re
-from typing import TYPE_CHECKING, Annotated, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal, get_args
 
 import msgspec
 
-from rollbook.errors import bad_size, bad_value
-from rollbook.model import Entry, check_metadata, identifiers
-from rollbook.model.balancing_settings import Balancing
+from rollbook.errors import Problem, bad_size, bad_value
+from rollbook.model import Entry, check_metadata, check_weight, identifiers
+from rollbook.model.balancing_settings import Balancing, check_balancing
+from rollbook.model.limits import check_fraction, check_length
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -29,6 +30,10 @@ NACOS_OVERRIDE_REASON: Final = "changed over Nacos' API"
 
 This string is stored in records and compared verbatim, so it must not be reworded.
 """
+
+CheckType = Literal["tcp", "http", "https", "none"]
+CHECK_TYPES: Final[tuple[str, ...]] = get_args(CheckType)
+ACCEPTED_CHECK_TYPE: Final = "tcp, http, https, or none"
 
 MIN_CHECK_INTERVAL: Final = 0.5
 MAX_CHECK_INTERVAL: Final = 3600.0
@@ -58,7 +63,7 @@ class Check(
         successes: the number of consecutive successes that make the instance healthy again.
     """
 
-    type: Literal["tcp", "http", "https", "none"] = "tcp"
+    type: CheckType = "tcp"
     path: Annotated[
         str,
         msgspec.Meta(
@@ -79,8 +84,8 @@ class Check(
 
 
 def validate_health_check(check: Check, field: str = "check") -> Check:
-    if check.type not in {"tcp", "http", "https", "none"}:
-        raise bad_value(f"{field}.type", check.type, "tcp, http, https or none")
+    if check.type not in CHECK_TYPES:
+        raise bad_value(f"{field}.type", check.type, ACCEPTED_CHECK_TYPE)
     if not MIN_CHECK_INTERVAL <= check.interval <= MAX_CHECK_INTERVAL:
         raise bad_value(
             f"{field}.interval",
@@ -165,6 +170,16 @@ class ServiceSettings(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_
     made_by: str = ""
 
 
+def check_service_settings(settings: ServiceSettings) -> None:
+    check_fraction(settings.protect_threshold, "protect_threshold")
+    check_metadata(settings.metadata)
+    if settings.check is not None:
+        validate_health_check(settings.check)
+    check_cluster_settings(settings.clusters)
+    if settings.balancing is not None:
+        check_balancing(settings.balancing, "balancing.")
+
+
 class Override(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
     """An administrator's changes to an instance, which take precedence over the registered values.
 
@@ -179,6 +194,18 @@ class Override(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
     metadata: dict[str, str] = {}
     reason: str = ""
     at: float = 0.0
+
+
+def check_override(override: Override, prefix: str = "") -> None:
+    """Validate an override. ``prefix`` precedes field names in errors."""
+    check_length(override.reason, f"{prefix}reason")
+    if override.weight is not None:
+        check_weight(override.weight, f"{prefix}weight")
+    check_metadata(override.metadata, f"{prefix}metadata")
+    if override.enabled is None and override.weight is None and not override.metadata:
+        accepted = "an object with at least one of enabled, weight and metadata"
+        detail = f"an override cannot be empty: must be {accepted}; delete the override to remove it"
+        raise Problem("bad_value", detail, field=prefix.removesuffix(".") or "body", accepted=accepted)
 
 
 class Namespace(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook.model.config_content_validation import check_config_content
+from rollbook.model.config_details import MAX_SEARCH_TAG_LENGTH, MAX_TAGS
 from rollbook.model.configs import (
     BRIDGE_SOURCE_PREFIX,
     CONFIG_TYPES,
@@ -36,8 +37,6 @@ HANDOVER: Final = "handover"
 """The reason of a step that reverses the ownership of a configuration."""
 MAPPING_GROUP: Final = "mapping"
 
-MAX_TAGS: Final = 5
-MAX_TAG_LENGTH: Final = 64
 MAX_NACOS_DESCRIPTION: Final = 128
 
 _APPLICATION_NAMES: Final = re.compile(r"\s*+[\w.-]*+\s*+(?:,\s*+[\w.-]*+\s*+)*+")
@@ -78,7 +77,7 @@ class Policy(NamedTuple):
 
     @property
     def tag(self) -> str:
-        return f"rollbook:{self.name}"[:MAX_TAG_LENGTH]
+        return f"rollbook:{self.name}"[:MAX_SEARCH_TAG_LENGTH]
 
     @property
     def mapping_directions(self) -> frozenset[str]:
@@ -191,7 +190,7 @@ def _make_imported(remote: Version, local: Version | None, policy: Policy) -> Ve
     description = local.description if remote.description is None else remote.description
     tags = local.tags
     if remote.tags is not None:
-        tags = tuple(tag for tag in remote.tags if tag != policy.tag and len(tag) <= MAX_TAG_LENGTH)[
+        tags = tuple(tag for tag in remote.tags if tag != policy.tag and len(tag) <= MAX_SEARCH_TAG_LENGTH)[
             :MAX_TAGS
         ]
     if policy.tag in (remote.tags or ()):

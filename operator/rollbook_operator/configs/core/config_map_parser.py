@@ -14,16 +14,19 @@ import base64
 import binascii
 import dataclasses
 import hashlib
-import re
 import zlib
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rollbook.errors import Problem, bad_size, bad_value
+from rollbook.errors import Problem, bad_value
 from rollbook.model.config_content_validation import check_config_content
-from rollbook.model.configs import CONFIG_TYPES, ConfigKey, compute_md5, guess_config_type, make_config_key
+from rollbook.model.config_details import check_config_details
+from rollbook.model.configs import ConfigKey, compute_md5, guess_config_type, make_config_key
 from rollbook.model.identifiers import DEFAULT_GROUP, check_config_group, check_namespace
 from rollbook_common.kubernetes import pod_service_and_ports
-from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
+from rollbook_common.kubernetes.namespace_registration_rules import (
+    KUBERNETES_NAMESPACE_REGEX,
+    NO_NAMESPACE_RULES,
+)
 from rollbook_common.settings.parsing import ACCEPTED_BOOLEAN, parse_boolean
 from rollbook_operator.core.config_source_field import SOURCE_PREFIX, PublishedConfig
 from rollbook_operator.core.resource_kinds import ResourceName, precedence_key, resource_name
@@ -51,11 +54,6 @@ KNOWN_ANNOTATIONS: Final = (
 
 MAX_REPORTED_PROBLEMS: Final = 20
 """Maximum number of problems that are described for one ConfigMap. The rest are only counted."""
-
-MAX_TAGS_LENGTH: Final = 1024
-"""Limits the work per key, since the tags apply to every key. The registry's limits on tags are lower."""
-
-_KUBERNETES_NAMESPACE: Final = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
 
 
 def compute_digest(configs: Iterable[tuple[ConfigKey, PublishedConfig | None]]) -> bytes:
@@ -166,10 +164,9 @@ def parse_config_map(
         group = annotations.get(pod_service_and_ports.GROUP, "").strip() or DEFAULT_GROUP
         check_config_group(group, f"annotation {pod_service_and_ports.GROUP}")
         given_type = annotations.get(TYPE, "").strip().lower()
-        if given_type and given_type not in CONFIG_TYPES:
-            raise bad_value(f"annotation {TYPE}", given_type, f"one of {', '.join(CONFIG_TYPES)}")
+        tags = tuple(tag.strip() for tag in annotations.get(TAGS, "").split(",") if tag.strip())
+        check_config_details({"type": given_type or None, "tags": tags}, f"annotation {PREFIX}config-")
         overwrite = _parse_flag("annotation", OVERWRITE, annotations.get(OVERWRITE, "false"))
-        tags = _parse_tags(annotations.get(TAGS, ""))
         transfer_to = _parse_transfer_target(annotations.get(TRANSFER_TO, ""))
     except Problem as problem:
         problems.add(problem.detail)
@@ -215,17 +212,9 @@ def _parse_flag(what: str, name: str, text: str) -> bool:
         raise bad_value(f"{what} {name}", text, ACCEPTED_BOOLEAN) from None
 
 
-def _parse_tags(text: str) -> tuple[str, ...]:
-    if len(text) > MAX_TAGS_LENGTH:
-        raise bad_size(
-            f"annotation {TAGS}", f"{len(text)} characters", f"at most {MAX_TAGS_LENGTH} characters"
-        )
-    return tuple(tag.strip() for tag in text.split(",") if tag.strip())
-
-
 def _parse_transfer_target(text: str) -> str:
     namespace = text.strip()
-    if namespace and not _KUBERNETES_NAMESPACE.fullmatch(namespace):
+    if namespace and not KUBERNETES_NAMESPACE_REGEX.fullmatch(namespace):
         raise bad_value(f"annotation {TRANSFER_TO}", namespace, "the name of a Kubernetes namespace")
     return namespace
 

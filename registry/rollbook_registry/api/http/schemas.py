@@ -12,7 +12,9 @@ from rollbook import model
 from rollbook.model import identifiers, limits
 from rollbook.model.identifiers import DATA_ID_REGEX, MAX_GROUP_LENGTH
 
-CLUSTER_PATTERN: Final = f"[0-9A-Za-z-]{{1,{identifiers.MAX_CLUSTER_LENGTH}}}"
+CLUSTER_PATTERN: Final = (
+    f"{identifiers.CLUSTER_REGEX.removesuffix('+')}{{1,{identifiers.MAX_CLUSTER_LENGTH}}}"
+)
 
 _PORT_PATTERN: Final = (
     r"(?:0|[1-9][0-9]{0,3}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5])"

@@ -12,11 +12,12 @@ from rollbook.model.configs import (
     BETA,
     CONFIG_TYPES,
     DEFAULT_CONFIG_TYPE,
+    MAX_GRAY_IPS,
     TAG_PREFIX,
     check_config_tag,
     make_config_key,
 )
-from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_ip, unmap_ipv4
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_client_ip, unmap_ipv4
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES
 from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 from rollbook_registry.configs.core.records import FORMAL, GrayRule
@@ -34,7 +35,7 @@ CAS_CONFLICT: Final = "Cas publish fail, server md5 may have changed."
 
 MAX_CLAIMED_NAME: Final = 128
 
-MAX_LIST_ITEMS: Final = 10_000
+MAX_LIST_ITEMS: Final = MAX_GRAY_IPS
 """Maximum number of items in a comma-separated parameter, counted before duplicates are removed."""
 
 
@@ -116,7 +117,7 @@ def make_config_client(ip: str, tag: str = "", *, requested_tag: str = "") -> Co
 
 
 def _parse_ip(text: str, field: str) -> str:
-    return check_ip(unmap_ipv4(text.strip().strip("[]")), field)
+    return check_client_ip(text.strip().strip("[]"), field)
 
 
 def find_gray_version(catalog: ConfigCatalog, key: ConfigKey, tag: str) -> str:

@@ -20,12 +20,13 @@ from rollbook.model.identifiers import (
     DATA_ID_REGEX,
     DEFAULT_NAMESPACE,
     MAX_DATA_ID_LENGTH,
+    MAX_GROUP_LENGTH,
     MAX_NAME_LENGTH,
     MAX_NAMESPACE_LENGTH,
     NAMESPACE_REGEX,
     SERVICE_REGEX,
 )
-from rollbook.model.limits import MAX_DESCRIPTION_LENGTH
+from rollbook.model.limits import check_length
 from rollbook.patterns import WILDCARD
 from rollbook_registry.auth.core.user_records import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
 from rollbook_registry.storage.core.record_kind import RecordKind
@@ -61,7 +62,7 @@ GROUP_PATTERN: Final = DATA_ID_PATTERN
 
 _GRANT_FIELDS: Final = {
     "namespace": (re.compile(NAMESPACE_PATTERN), MAX_NAMESPACE_LENGTH),
-    "group": (re.compile(GROUP_PATTERN), MAX_NAMESPACE_LENGTH),
+    "group": (re.compile(GROUP_PATTERN), MAX_GROUP_LENGTH),
     "data_id": (re.compile(DATA_ID_PATTERN), MAX_DATA_ID_LENGTH),
     "service": (re.compile(SERVICE_REGEX), MAX_NAME_LENGTH),
 }
@@ -204,10 +205,7 @@ def check_role_limits(role: RoleRecord) -> None:
         count = len(getattr(role, field))
         if count > limit:
             raise bad_size(field, f"{count} items", f"a list of at most {limit} items")
-    if len(role.description) > MAX_DESCRIPTION_LENGTH:
-        raise bad_value(
-            "description", role.description, f"a string of at most {MAX_DESCRIPTION_LENGTH} characters"
-        )
+    check_length(role.description, "description")
 
 
 ROLES: Final = RecordKind(

@@ -21,7 +21,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model.configs import BETA, TAG_PREFIX, ConfigKey, compute_md5, make_config_key
+from rollbook.model.config_details import MAX_ENCRYPTED_DATA_KEY as MAX_ENCRYPTED_DATA_KEY  # noqa: PLC0414
+from rollbook.model.config_details import check_encrypted_data_key
+from rollbook.model.configs import BETA, GRAY_NAME_REGEX, TAG_PREFIX, ConfigKey, compute_md5, make_config_key
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_registry.storage.core.record_kind import RecordKind
 
@@ -40,11 +42,8 @@ LARGE_TEXT: Final = 256 * 1024
 TINY_TEXT: Final = 64
 """Diffs of up to this many bytes are stored without compression."""
 
-_GRAY_NAME: Final = re.compile(rf"{BETA}|{TAG_PREFIX}[0-9A-Za-z_.:-]{{1,16}}")
+_GRAY_NAME: Final = re.compile(GRAY_NAME_REGEX)
 _MAX_VERSION_DIGITS: Final = 15
-
-MAX_ENCRYPTED_DATA_KEY: Final = 4096
-_HEADER_VALUE: Final = re.compile(r"[!-~]*")
 
 
 class VersionKey(NamedTuple):
@@ -295,15 +294,6 @@ def _compress(data: bytes) -> bytes:
 def check_gray_name(value: str, field: str = "gray") -> str:
     if value != FORMAL and not _GRAY_NAME.fullmatch(value):
         raise bad_value(field, value, f"{FORMAL}, {BETA}, or {TAG_PREFIX}NAME")
-    return value
-
-
-def check_encrypted_data_key(value: str, field: str = "encrypted_data_key") -> str:
-    """Validate a data key. It must be safe to send in an HTTP header."""
-    if len(value) > MAX_ENCRYPTED_DATA_KEY or not _HEADER_VALUE.fullmatch(value):
-        raise bad_value(
-            field, value, f"a string of at most {MAX_ENCRYPTED_DATA_KEY} visible ASCII characters"
-        )
     return value
 
 

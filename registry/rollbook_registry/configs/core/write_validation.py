@@ -1,14 +1,18 @@
-"""Limits on what a write can contain: its change note, description, tags, and number of configurations."""
+"""Limits on what a write can contain: its change note, details, and number of configurations."""
 
 from __future__ import annotations
 
 import re
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from rollbook.errors import bad_value
 from rollbook.model.config_content_validation import check_config_content
-from rollbook.model.configs import CONFIG_TYPES
-from rollbook_registry.configs.core.records import check_encrypted_data_key
+from rollbook.model.config_details import MAX_SEARCH_TAG_LENGTH as MAX_SEARCH_TAG_LENGTH  # noqa: PLC0414
+from rollbook.model.config_details import MAX_TAGS as MAX_TAGS  # noqa: PLC0414
+from rollbook.model.config_details import check_config_details
+from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_registry.storage.core.interface import MAX_CHANGES
 
 if TYPE_CHECKING:
@@ -17,17 +21,10 @@ if TYPE_CHECKING:
 MAX_WRITES: Final = MAX_CHANGES // 3
 """Maximum number of configurations in one atomic write. Each one needs up to three records."""
 
-_DETAIL_LIMITS: Final = {
-    "description": 1024,
-    "app": 128,
-    "use": 32,
-    "effect": 32,
-    "schema": 32_768,
-}
+BATCH_LIMIT: Final = f"publish at most {MAX_CONFIG_BYTES} bytes of content at a time"
+
 MAX_NOTE_LENGTH: Final = 256
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
-MAX_TAGS: Final = 5
-MAX_SEARCH_TAG_LENGTH: Final = 64
 
 
 def check_note(note: str) -> str:
@@ -39,23 +36,7 @@ def check_note(note: str) -> str:
 
 
 def check_details(details: ConfigDetails) -> None:
-    if details.type is not None and details.type not in CONFIG_TYPES:
-        raise bad_value("type", details.type, f"one of {', '.join(CONFIG_TYPES)}")
-    for field, limit in _DETAIL_LIMITS.items():
-        value = getattr(details, field)
-        if value is not None and len(value) > limit:
-            raise bad_value(field, value, f"a string of at most {limit} characters")
-    check_encrypted_data_key(details.encrypted_data_key or "")
-    tags = details.tags or ()
-    if len(tags) > MAX_TAGS or not all(
-        0 < len(tag) <= MAX_SEARCH_TAG_LENGTH and "," not in tag for tag in tags
-    ):
-        raise bad_value(
-            "tags",
-            tags,
-            f"a list of at most {MAX_TAGS} tags, each 1 to {MAX_SEARCH_TAG_LENGTH} characters long and "
-            "without commas",
-        )
+    check_config_details(msgspec.structs.asdict(details))
 
 
 def check_write(write: ConfigWrite) -> None:

@@ -16,6 +16,7 @@ from rollbook.errors import Problem
 from rollbook.model import EntryRef
 from rollbook.model.identifiers import MAX_PORT
 from rollbook.model.limits import MAX_WEIGHT
+from rollbook.model.records import ACCEPTED_CHECK_TYPE
 from rollbook_common.settings.declarations import find_closest_name
 from rollbook_registry.naming.record_kinds import PERSISTENT_INSTANCES
 from rollbook_registry.record_kinds import RECORD_CODEC
@@ -30,7 +31,7 @@ _FIELD_FORMATS: Final = {
     "protect_threshold": "a number between 0 and 1",
     "weight": f"a number between 0 and {MAX_WEIGHT:g}",
     "port": f"an integer between 0 and {MAX_PORT}",
-    "type": "tcp, http, https, or none",
+    "type": ACCEPTED_CHECK_TYPE,
     "interval": "a number of seconds",
     "timeout": "a number of seconds",
     "metadata": "an object with string values",

@@ -129,7 +129,7 @@ def test_what_cannot_be_published_is_explained_without_its_text():
         ({"notes": {"rollbook.io/group": "a/b"}}, "rollbook.io/group"),
         ({"notes": {TYPE: "yml"}}, "properties"),
         ({"notes": {OVERWRITE: "maybe"}}, OVERWRITE),
-        ({"notes": {TAGS: "a," * 1000}}, "at most 1024 characters"),
+        ({"notes": {TAGS: "a," * 1000}}, "at most 5 tags"),
         ({"notes": {TRANSFER_TO: "preview/orders"}}, "the name of a Kubernetes namespace"),
     ],
 )

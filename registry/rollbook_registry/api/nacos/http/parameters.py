@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import MAX_PORT, NO_PORT
-from rollbook.model.limits import MAX_METADATA_BYTES
+from rollbook.model.limits import MAX_METADATA_BYTES, MAX_WEIGHT
 from rollbook_registry.api.nacos import lenient_json, service_names
 from rollbook_registry.api.nacos.context import page_slice
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, illegal_parameter
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
 
 FORM_CONTENT_TYPE: Final = "application/x-www-form-urlencoded"
-
-MAX_WEIGHT: Final = 10_000.0
 
 SPRING_BOOLEANS: Final = ("enabled", "ephemeral", "healthy", "healthyOnly")
 """Boolean parameters that Nacos parses with Spring in v2 and v3.
