@@ -23,6 +23,7 @@ import structlog
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model.config_content_validation import check_config_content
+from rollbook.model.limits import request_too_large
 from rollbook_registry.configs.core.catalog import CatalogGrowth
 from rollbook_registry.configs.core.history_retention import find_expired_deletions
 from rollbook_registry.configs.core.records import (
@@ -44,7 +45,12 @@ from rollbook_registry.configs.core.write_request import (
     ConfigWrite,
     get_details,
 )
-from rollbook_registry.configs.core.write_validation import MAX_WRITES, check_details, check_write
+from rollbook_registry.configs.core.write_validation import (
+    BATCH_LIMIT,
+    MAX_WRITES,
+    check_details,
+    check_write,
+)
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.storage.core.interface import MAX_CHANGES, StoreExhaustedError
 
@@ -157,7 +163,12 @@ class ConfigWriter:
 
         for n, write in enumerate(writes):
             _name_write(n, functools.partial(check_write, write))
-        return await self._write(keys, plan_all)
+        try:
+            return await self._write(keys, plan_all)
+        except Problem as problem:
+            if problem.code == "too_large":  # The batch does not fit into one transaction of the store.
+                raise request_too_large(BATCH_LIMIT) from None
+            raise
 
     async def delete(
         self,

@@ -145,9 +145,9 @@ async def test_largest_text_passes_and_one_byte_more_is_refused(nacos):
     assert answer.status == 413
     assert f"content is {MAX_CONFIG_BYTES + 1} bytes" in answer.body
     answer = await nacos.ask("POST", "/cs/configs", form=APP | {"content": "杭" * (MAX_CONFIG_BYTES // 2)})
-    assert (answer.status, "the form exceeds the limit" in answer.body) == (413, True)
+    assert (answer.status, f"content must be at most {MAX_CONFIG_BYTES} bytes" in answer.body) == (413, True)
     answer = await nacos.ask("POST", "/ns/instance", form={"metadata": "x" * MAX_CONFIG_BYTES})
-    assert (answer.status, "the request body exceeds the limit" in answer.body) == (413, True)
+    assert (answer.status, "metadata must be at most 1024 pairs" in answer.body) == (413, True)
 
 
 @pytest.mark.parametrize("path", ["v1/cs/configs", "v2/cs/config", "v3/admin/cs/config"])

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_registry.api.http.route_types import HttpReply
 from rollbook_registry.api.nacos.http.response_formats import RequestContext, V1Codec
 from rollbook_registry.auth.core.identity import ClientIdentity
@@ -57,7 +58,8 @@ class NacosCall:
         admin_only: Whether the endpoint is restricted to administrators when login is required.
         handles_refused_logins: Whether a request without a valid login still reaches the handler, with the
             identity `REFUSED_NACOS_CLIENT`.
-        max_form_bytes: The size limit for a form, if it differs from the general limit on request bodies.
+        max_form_bytes: The size limit for a form.
+        size_limit: The rule to report when a form exceeds ``max_form_bytes``.
         reads_upload: Decides from the query parameters whether the handler reads a multipart body itself.
             Otherwise, the router converts the parts to parameters.
     """
@@ -70,7 +72,8 @@ class NacosCall:
     is_public: bool = False
     admin_only: bool = False
     handles_refused_logins: bool = False
-    max_form_bytes: int | None = None
+    max_form_bytes: int = MAX_BODY_BYTES
+    size_limit: str = ""
     reads_upload: Callable[[Parameters], bool] | None = None
 
     @property

@@ -8,7 +8,6 @@ from __future__ import annotations
 import enum
 from typing import TYPE_CHECKING, Final
 
-from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_registry.api.nacos import service_names
 
 if TYPE_CHECKING:
@@ -96,8 +95,6 @@ def problem_to_nacos_error(problem: Problem) -> NacosError:
     if problem.code == "conflict" and problem.field == "ephemeral":
         # This is the Nacos message for an ephemeral/persistent mismatch, including its trailing space.
         return NacosError(f"errCode: 400, errMsg: {problem.detail} ", status=400)
-    if problem.code == "too_large" and not problem.field:
-        return NacosError(f"the request body exceeds the limit of {MAX_BODY_BYTES} bytes", status=413)
     text = problem.detail
     if problem.code == "bad_value" and problem.accepted not in text:
         text = f"{text}; expected {problem.accepted}"

@@ -20,7 +20,7 @@ from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
-from rollbook.model.limits import MAX_BODY_BYTES
+from rollbook.model.limits import METADATA_LIMIT, request_too_large
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_registry.api.http.middleware import CONTEXT_KEY, read_request_body, record_http_rejection
 from rollbook_registry.api.http.multipart_forms import MULTIPART, read_multipart_form
@@ -437,20 +437,29 @@ async def _read_form(request: web.Request, call: NacosCall) -> str:
         request.headers.get("Content-Type", "")
     ):
         return ""
-    if call.max_form_bytes is None:
-        return (await read_request_body(request)).decode("latin-1")
+    limit = call.max_form_bytes
     try:
-        form = await read_request_body(request.clone(client_max_size=call.max_form_bytes))
+        form = await read_request_body(
+            request if limit == request.client_max_size else request.clone(client_max_size=limit)
+        )
     except web.HTTPRequestEntityTooLarge:
-        raise NacosError(f"the form exceeds the limit of {call.max_form_bytes} bytes", status=413) from None
+        raise _make_size_error(request, call) from None
     return form.decode("latin-1")
+
+
+def _make_size_error(request: web.Request, call: NacosCall) -> Problem:
+    default = (
+        METADATA_LIMIT if "/ns/" in request.path else f"a form must be at most {call.max_form_bytes} bytes"
+    )
+    return request_too_large(call.size_limit or default)
 
 
 async def _read_multipart_parameters(request: web.Request, call: NacosCall) -> dict[str, str]:
     """Read a multipart form, as sent by ``curl -F``. Uploaded files are decoded as strings too."""
     fields = await read_multipart_form(
         request,
-        max_bytes=call.max_form_bytes or MAX_BODY_BYTES,
+        max_bytes=call.max_form_bytes,
+        too_large=_make_size_error(request, call),
         timeout=request.app[CONTEXT_KEY].settings.request_timeout,
     )
     parameters = {}

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from rollbook.model.limits import CONTENT_LIMIT
 from rollbook_registry.api.http.route_types import HttpReply
 from rollbook_registry.api.nacos.http.call_types import Handler, NacosCall
 from rollbook_registry.api.nacos.http.configs.bulk_operations import ConfigTransferHandlers
@@ -42,6 +43,7 @@ def make_config_calls(
         configs.publish_config,
         handle_form=configs.publish_form,
         max_form_bytes=MAX_PUBLISH_BYTES,
+        size_limit=CONTENT_LIMIT,
     )
     polls = ConfigPollHandlers(center, long_polls, max_configs=max_subscriptions)
     return {
@@ -63,6 +65,7 @@ def make_config_calls(
             ),
             handle_form=configs.publish_form,
             max_form_bytes=MAX_PUBLISH_BYTES,
+            size_limit=CONTENT_LIMIT,
             reads_upload=lambda parameters: "import" in parameters,
         ),
         "DELETE /v1/cs/configs": _choose_by_parameter(
