@@ -104,7 +104,10 @@ async def plan_changes(api: ApiClient, wanted: dict[str, Record], gone: frozense
 
 
 def _keep_details(record: Record, present: Record) -> Record:
-    """Preserve the optional fields of an existing configuration that its manifest does not set."""
+    """Preserve the optional fields of an existing record that its manifest does not set."""
+    if isinstance(record, ExternalInstance) and isinstance(present, ExternalInstance):
+        is_unchanged = record.alive in {None, present.alive is not False}
+        return msgspec.structs.replace(record, alive=present.alive) if is_unchanged else record
     if not isinstance(record, Configuration) or not isinstance(present, Configuration):
         return record
     kept = present.optional_details

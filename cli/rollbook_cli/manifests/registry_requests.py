@@ -191,6 +191,7 @@ async def _fetch_instances(api: ApiClient) -> AsyncIterator[StoredRecord]:
             cluster=entry.cluster,
             weight=entry.weight,
             enabled=entry.enabled,
+            alive=False if entry.alive is False else None,
             metadata=_drop_mark(entry.metadata),
             check=_make_check_spec(stored.check),
         )

@@ -81,13 +81,14 @@ class _ServiceSpec(_Spec, frozen=True, kw_only=True):
 
 
 class ExternalInstance(_ServiceSpec, frozen=True, kw_only=True):
-    """A persistent instance."""
+    """A persistent instance. If the manifest omits ``alive``, the value in the registry is preserved."""
 
     ip: str
     port: int
     cluster: str = DEFAULT_CLUSTER
     weight: float = 1.0
     enabled: bool = True
+    alive: bool | None = None
     metadata: dict[str, str] = {}
     check: CheckSpec | None = None
 

@@ -49,6 +49,7 @@ def parse_instance_spec(spec: Mapping[str, Any], instance_id: str = "") -> Persi
         enabled=spec.get("enabled", True),
         metadata=spec.get("metadata", {}),
         instance_id=instance_id,
+        alive=spec.get("alive", True),
         ephemeral=False,
     )
     entry = check_entry(entry, "spec.", least_port=NO_PORT)

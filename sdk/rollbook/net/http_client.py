@@ -43,6 +43,7 @@ _INSTANCE_FIELDS: Final = (
     "enabled",
     "metadata",
     "instance_id",
+    "alive",
     "ephemeral",
 )
 

@@ -125,6 +125,9 @@ spec:
                   type: boolean
                   description: Whether the instance is allowed to receive traffic.
                   default: true
+                alive:
+                  type: boolean
+                  description: Whether the instance is healthy until its first health check, or permanently if the check type is none. Defaults to true.
                 metadata:
                   type: object
                   description: Arbitrary key-value pairs that callers can read and filter on.
