@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import functools
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
-from urllib.parse import quote
 
 import msgspec
 
@@ -62,9 +61,6 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 MAX_PARALLEL_REQUESTS: Final = 16
-
-_MAX_QUERY_LENGTH: Final = 4000
-"""Leaves room for the data ID, namespace and group within the registry's limit on the request line."""
 
 _NAMESPACE_FIELDS: Final = ("title", "description", "max_services", "max_instances")
 
@@ -409,10 +405,9 @@ async def write_record(api: ApiClient, record: Record, present: StoredRecord | N
 
 def _make_details(record: Configuration) -> dict[str, Any]:
     details = {"type": record.effective_type, "description": record.description}
-    # write_config() prefers query parameters, which are limited in length and carry tags as a comma-separated
-    # list. Setting a field that has no parameter makes it send a JSON body instead.
-    is_long = len(quote("".join([record.description, record.app, *record.tags]))) > _MAX_QUERY_LENGTH
-    if is_long or any(not tag or tag != tag.strip() or "," in tag for tag in record.tags):
+    # write_config() prefers query parameters, in which the registry trims tags. Setting a field that has no
+    # parameter makes it send a JSON body instead.
+    if any(tag != tag.strip() for tag in record.tags):
         details["use"] = record.use
     return _get_scope(record) | details | record.optional_details
 

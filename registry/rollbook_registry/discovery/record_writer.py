@@ -12,12 +12,13 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import Counter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model import check_metadata
+from rollbook.model.limits import request_too_large
 from rollbook.model.records import ServiceSettings
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role, format_record_creator
@@ -32,6 +33,7 @@ from rollbook_registry.naming.record_kinds import (
     PersistentInstanceChange,
     ServiceSettingsChange,
 )
+from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -45,6 +47,11 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.record_kinds import Namespace
     from rollbook_registry.runtime.pausable_computations import Steps
     from rollbook_registry.storage.record_service import RecordService
+
+# An update sends both the old and the new record to the store.
+_SETTINGS_LIMIT: Final = (
+    f"a service's settings, including cluster metadata, must be at most {MAX_BATCH_BYTES // 2} bytes"
+)
 
 
 class RecordWriter:
@@ -191,7 +198,12 @@ class RecordWriter:
             )
 
         with self._reserve_service_quota(key):
-            await self._record_service.update_record(ServiceSettingsChange(key, None), update_stored)
+            try:
+                await self._record_service.update_record(ServiceSettingsChange(key, None), update_stored)
+            except Problem as problem:
+                if problem.code == "too_large":
+                    raise request_too_large(_SETTINGS_LIMIT) from None
+                raise
 
     async def delete_service_settings(self, key: ServiceKey) -> None:
         self._check_may_change(self._records.service_settings.get(key))

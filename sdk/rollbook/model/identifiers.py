@@ -145,7 +145,7 @@ def check_client_ip(value: str, field: str = "ip") -> str:
     if _IPV4.fullmatch(unmapped := unmap_ipv4(value)):
         return unmapped
     ip = check_ip(value, field)
-    return str(ipaddress.IPv6Address(ip).ipv4_mapped or ip) if ":" in ip else ip
+    return str(ipaddress.IPv6Address(ip).ipv4_mapped or ip) if ip.startswith("::ffff:") else ip
 
 
 match_ipv4_address: Final = _IPV4.fullmatch

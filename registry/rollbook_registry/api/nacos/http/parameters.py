@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import MAX_PORT, NO_PORT
-from rollbook.model.limits import MAX_METADATA_BYTES, MAX_WEIGHT
+from rollbook.model.limits import ACCEPTED_METADATA, MAX_METADATA_BYTES, MAX_WEIGHT
 from rollbook_registry.api.nacos import lenient_json, service_names
 from rollbook_registry.api.nacos.context import page_slice
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, illegal_parameter
@@ -215,8 +215,8 @@ def _parse_metadata_text(text: str) -> dict[str, str]:
         return {}
     if len(text) > MAX_METADATA_LENGTH:
         raise NacosError(
-            f"invalid metadata ({len(text)} characters): must be at most {MAX_METADATA_BYTES} bytes of keys "
-            f"and values, encoded in at most {MAX_METADATA_LENGTH} characters",
+            f"invalid metadata ({len(text)} characters): must be {ACCEPTED_METADATA}, "
+            f"encoded in at most {MAX_METADATA_LENGTH} characters",
             code=NacosErrorCode.INVALID,
         )
     metadata = _parse_metadata_json(text)
