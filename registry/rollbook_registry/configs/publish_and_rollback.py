@@ -167,7 +167,7 @@ class ConfigWriter:
             return await self._write(keys, plan_all)
         except Problem as problem:
             if problem.code == "too_large":  # The batch does not fit into one transaction of the store.
-                raise request_too_large(BATCH_LIMIT) from None
+                raise request_too_large(BATCH_LIMIT, problem.accepted) from None
             raise
 
     async def delete(

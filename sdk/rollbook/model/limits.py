@@ -47,13 +47,13 @@ ACCEPTED_METADATA: Final = f"at most {MAX_METADATA_PAIRS} pairs and {MAX_METADAT
 METADATA_LIMIT: Final = f"metadata must be {ACCEPTED_METADATA}"
 
 
-def request_too_large(limit: str) -> Problem:
+def request_too_large(limit: str, accepted: str = "") -> Problem:
     """Build the error for a request that is too large to be read.
 
     The size of an encoded request means little to its sender, so ``limit`` states the rule for the field that
     can be large, such as :data:`CONTENT_LIMIT`.
     """
-    return Problem("too_large", f"the request is too large: {limit}", field="body")
+    return Problem("too_large", f"the request is too large: {limit}", field="body", accepted=accepted)
 
 
 def check_length(value: str, field: str, limit: int = MAX_DESCRIPTION_LENGTH) -> None:
