@@ -19,9 +19,10 @@ from benchmarks.harness import sample_instances
 from benchmarks.harness.report import Result, Row, Spread, once
 from rollbook.model import Entry, EntryRef
 from rollbook.model.identifiers import LeaseId
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.events import LeaseChanged, LeaseDeadline
-from rollbook_registry.naming.expiry import ENTRIES_PER_STEP, LeaseExpiry
+from rollbook_registry.naming.expiry import LeaseExpiry
 from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 from rollbook_registry.naming.quotas import Quotas
@@ -216,8 +217,8 @@ def _expire(measured: MeasuredCatalog, count: int) -> float:
         mine = [_lease(number) for number in range(first, first + count)]
         rest = set(due) - set(mine)
         began = time.process_time()
-        for start in range(0, count, ENTRIES_PER_STEP):
-            measured.catalog.expiry.expire_leases(mine[start : start + ENTRIES_PER_STEP], measured.now)
+        for start in range(0, count, ITEMS_PER_STEP):
+            measured.catalog.expiry.expire_leases(mine[start : start + ITEMS_PER_STEP], measured.now)
         took += time.process_time() - began
         measured.drain()
         measured.catalog.expiry.find_overdue_leases(rest, measured.now)

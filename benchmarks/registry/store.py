@@ -130,16 +130,14 @@ async def _snapshot_rows(directory: Path, per_lease: int, options: Options) -> l
     header = snapshot_format.SnapshotHeader(saved=0.0, boot="b", ordinal=0, generation=1)
     for _ in range(options.rounds):
         longest = 0.0
-        slices = snapshot_format.encode_snapshot(
-            header, leases=catalog.leases.split_lease_writes(snapshot_format.MAX_SLICE_RECORDS), pods=[]
-        )
+        slices = snapshot_format.encode_snapshot(header, leases=catalog.leases.split_lease_writes(), pods=[])
         while True:
             began = time.thread_time()
             if next(slices, None) is None:
                 break
             longest = max(longest, time.thread_time() - began)
         figures.setdefault("slice", []).append(longest * 1000)
-        saving = make_manager(lambda: catalog.leases.split_lease_writes(snapshot_format.MAX_SLICE_RECORDS))
+        saving = make_manager(catalog.leases.split_lease_writes)
         await saving.load_state()
         began = time.perf_counter()
         await saving.save_snapshot()

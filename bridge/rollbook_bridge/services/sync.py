@@ -21,6 +21,7 @@ from rollbook_bridge.services.local_sessions import LocalSide, find_invalid_valu
 from rollbook_bridge.services.outage_grace import OutageGrace
 from rollbook_bridge.services.remote_connection_pool import RemoteSide, measure_metadata
 from rollbook_bridge.status import Planned, Skipped
+from rollbook_common.program.pacing import Pacer
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
@@ -69,6 +70,7 @@ class ServiceSync:
         self._listing_problem: Problem | None = None
         self._services: dict[ServiceKey, BridgedService] = {}
         self._queue: asyncio.Queue[ServiceKey] = asyncio.Queue()
+        self._pacer = Pacer()
         self._dirty: set[ServiceKey] = set()
         self._busy: set[ServiceKey] = set()
         self._pending: dict[ServiceKey, float] = {}  # the time of each service's oldest uncopied change
@@ -230,7 +232,7 @@ class ServiceSync:
             if key in self._dirty:
                 self._pending.setdefault(key, began)
                 self._queue.put_nowait(key)
-            await asyncio.sleep(0)
+            await self._pacer.pause_if_due()
 
     async def _reconcile(self, service: BridgedService) -> bool:
         """Bring both sides up to date, and return false if that has to wait for a connection."""

@@ -22,6 +22,7 @@ import structlog
 
 from rollbook import events
 from rollbook.errors import Problem
+from rollbook_common.program.pacing import Pacer
 from rollbook_operator import retry
 from rollbook_operator.concurrency import run_concurrently
 from rollbook_operator.configs.core import config_map_parser
@@ -127,6 +128,7 @@ class ConfigPublisher:
         """The ConfigMaps whose latest change may not have reached the registry yet."""
         self._in_progress: dict[asyncio.Event, set[ConfigKey]] = {}
         """The keys of each ConfigMap that is being published, with an event that is set when it is done."""
+        self._pacer = Pacer()
         self._attempts: dict[ResourceName, _Attempt] = {}
         self._ended_sources: set[str] = set()
         """Sources whose ConfigMaps were seen being deleted, and are therefore exempt from the removal limit.
@@ -268,7 +270,7 @@ class ConfigPublisher:
         ]
         self._in_progress[done] = keys
         try:
-            await asyncio.sleep(0)  # a pass that finds no differences would otherwise never yield
+            await self._pacer.pause_if_due()  # a pass that finds no differences would otherwise never yield
             for event in earlier:
                 await event.wait()
             await self._publish_differences(summary)

@@ -24,6 +24,7 @@ from rollbook.protocol import GonePod
 from rollbook_common.kubernetes.debug_pods import has_no_owner_or_labels
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
+from rollbook_common.program.pacing import Pacer
 from rollbook_operator import retry
 from rollbook_operator.core import desired_state, pod_annotations
 from rollbook_operator.core.desired_state import PodState, diff_entries
@@ -298,11 +299,12 @@ class PodController:
         return len(self._queue) + len(self._tasks)
 
     async def process_queue(self) -> None:
+        pacer = Pacer()
         try:
             while True:
                 self._process_batch(await self._queue.take_batch(MAX_BATCH_PODS))
                 self._progress.set()
-                await asyncio.sleep(0)
+                await pacer.pause_if_due()
         finally:
             for task in self._tasks:
                 task.cancel()

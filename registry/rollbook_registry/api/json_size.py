@@ -10,9 +10,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
+from rollbook_common.program.pausable_computations import BYTES_PER_STEP
 
 if TYPE_CHECKING:
-    from rollbook_registry.runtime.pausable_computations import Steps
+    from rollbook_common.program.pausable_computations import Steps
 
 MAX_JSON_VALUES: Final = 50_000
 """The default limit on the number of values in a document."""
@@ -26,7 +27,6 @@ MAX_OBJECT_FIELDS: Final = 5000
 MAX_UNCHECKED_BYTES: Final = 16 * 1024
 """Documents up to this size cannot exceed the limits, so callers can skip the check."""
 
-_BYTES_PER_STEP: Final = 256 * 1024
 _NOT_PUNCTUATION: Final = bytes(set(range(256)) - set(b'",:[{}'))
 _TOO_MANY_FIELDS: Final = b":," * MAX_OBJECT_FIELDS
 
@@ -36,8 +36,8 @@ def check_json_size(data: bytes, max_values: int = MAX_JSON_VALUES) -> Steps[Non
     values = containers = 0
     recent = escape = b""
     is_in_string = False
-    for start in range(0, len(data), _BYTES_PER_STEP):
-        part = (escape + data[start : start + _BYTES_PER_STEP]).replace(b"\\\\", b"").replace(b'\\"', b"")
+    for start in range(0, len(data), BYTES_PER_STEP):
+        part = (escape + data[start : start + BYTES_PER_STEP]).replace(b"\\\\", b"").replace(b'\\"', b"")
         escape = b"\\" if part.endswith(b"\\") else b""
         # Dropping adjacent quotes does not change what is inside a string, and leaves little to split.
         pieces = part.translate(None, _NOT_PUNCTUATION).replace(b'""', b"").split(b'"')

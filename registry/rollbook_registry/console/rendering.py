@@ -6,7 +6,6 @@ templates cannot use inline scripts or styles.
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import time
 from contextvars import ContextVar, copy_context
@@ -22,6 +21,8 @@ from markupsafe import Markup, escape
 from rollbook.model.identifiers import format_url_host, parse_instance_key
 from rollbook_common.api.config_delivery import describe_state
 from rollbook_common.api.store_failures import get_store_advice
+from rollbook_common.program.pacing import paced
+from rollbook_common.program.pausable_computations import BYTES_PER_STEP
 from rollbook_common.program.wording import format_count
 from rollbook_registry.configs.parse_and_diff_queue import run_in_worker
 from rollbook_registry.console.views.code_examples import make_config_examples, make_service_examples
@@ -50,7 +51,6 @@ SECURITY_HEADERS: Final = {
 
 _CONTENT_MARK: Final = Markup("<!-- content -->")
 """Marks the place of a configuration's content in a page. Escaped input can never produce it."""
-_CONTENT_CHUNK: Final = 64 * 1024
 
 _MINUTE: Final = 60
 _HOUR: Final = 3600
@@ -155,7 +155,7 @@ class Renderer:
         head, mark, tail = text.encode().partition(_CONTENT_MARK.encode())
         if not mark:
             body: bytes | AsyncIterator[bytes] = head
-        elif len(content) <= _CONTENT_CHUNK:
+        elif len(content) <= BYTES_PER_STEP:
             body = head + _escape_content(content) + tail
         else:
             body = _stream_page(head, content, tail)
@@ -186,9 +186,9 @@ def _spans_namespaces() -> bool:
 
 async def _stream_page(head: bytes, content: bytes, tail: bytes) -> AsyncIterator[bytes]:
     yield head
-    for start in range(0, len(content), _CONTENT_CHUNK):
-        yield _escape_content(content[start : start + _CONTENT_CHUNK])
-        await asyncio.sleep(0)  # writing to a fast client never suspends
+    # Writing to a fast client never suspends the task.
+    async for start in paced(range(0, len(content), BYTES_PER_STEP)):
+        yield _escape_content(content[start : start + BYTES_PER_STEP])
     yield tail
 
 

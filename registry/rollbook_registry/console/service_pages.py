@@ -6,7 +6,6 @@ instance, so they yield to the event loop between batches.
 
 from __future__ import annotations
 
-import asyncio
 from typing import TYPE_CHECKING, NamedTuple
 
 from aiohttp import web
@@ -24,6 +23,7 @@ from rollbook.model.identifiers import (
     parse_instance_key,
 )
 from rollbook.selector import parse_selector
+from rollbook_common.program.pacing import run_paced
 from rollbook_registry.api.http.diagnostics import collect_rejections
 from rollbook_registry.api.http.service_access import prepare_filter
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
@@ -48,7 +48,6 @@ from rollbook_registry.console.views.service_list import (
 from rollbook_registry.console.views.subscribers import MAX_SUBSCRIBERS
 from rollbook_registry.naming.event_history import REMOVAL_REASONS
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
-from rollbook_registry.runtime.pacing import run_paced
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
@@ -223,8 +222,7 @@ class ServicePages:
     async def _scan_nodes(self, request: PageRequest, node: str = "") -> NodeScan:
         await prepare_filter(request.can_read, self._registry.catalog.services)
         scan = NodeScan(node)
-        for _ in scan.scan_steps(self._registry.catalog, request.can_read):
-            await asyncio.sleep(0)
+        await run_paced(scan.scan_steps(self._registry.catalog, request.can_read))
         return scan
 
     async def show_search(self, request: PageRequest) -> web.Response:

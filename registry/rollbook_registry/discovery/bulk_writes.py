@@ -9,8 +9,9 @@ The caller must keep the lease's client from making other changes until the step
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
+from rollbook_common.program.pausable_computations import split_into_steps
 from rollbook_registry.naming.events import EventReason
 
 if TYPE_CHECKING:
@@ -18,22 +19,14 @@ if TYPE_CHECKING:
 
     from rollbook.model import Entry, EntryRef
     from rollbook.model.identifiers import LeaseId
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.quotas import Demand
-    from rollbook_registry.runtime.pausable_computations import Steps
 
-T = TypeVar("T")
 
 MAX_ENTRIES_AT_ONCE: Final = 500
 """Writes up to this size are a single command."""
-
-_ENTRIES_PER_STEP: Final = 200
-"""Batch size. Keeps each step to a few milliseconds, because several can share an event loop iteration."""
-
-
-def split_into_steps(items: Sequence[T]) -> list[Sequence[T]]:
-    return [items[start : start + _ENTRIES_PER_STEP] for start in range(0, len(items), _ENTRIES_PER_STEP)]
 
 
 def register_in_steps(

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import structlog
 
 from rollbook.errors import Problem
+from rollbook_common.program.pacing import Pacer, run_paced
 from rollbook_common.program.wording import format_count
 from rollbook_registry.discovery.initial_sync import InitialSync
 from rollbook_registry.discovery.metrics import DiscoveryMetrics, add_catalog_metrics
@@ -44,11 +45,12 @@ from rollbook_registry.naming.timer_wheel import TimerWheel
 from rollbook_registry.runtime.metrics import MetricsRegistry
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Iterator
+    from collections.abc import Awaitable, Callable, Collection
     from typing import Protocol
 
     from rollbook.model import Entry, EntryRef
     from rollbook.model.identifiers import LeaseId, ServiceKey
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.discovery.outage_detection import OutageState
     from rollbook_registry.discovery.settings import DiscoverySettings
 
@@ -292,7 +294,7 @@ class Registry:
             tasks.create_task(self._run_expiry_loop(), name="expiry")
             tasks.create_task(self._run_deferred_commands(), name="deferred")
 
-    def maintenance_steps(self) -> Iterator[None]:
+    def maintenance_steps(self) -> Steps[None]:
         now = self._read_clock()
         was_active = self.expiry.self_preservation.active
         for _ in self.expiry.expiry_steps(now):
@@ -326,13 +328,13 @@ class Registry:
             due = self._clock() + tick
             await asyncio.sleep(tick)
             self.metrics.loop_lag.set(max(0.0, self._clock() - due))
-            for _ in self.maintenance_steps():
-                await asyncio.sleep(0)
+            await run_paced(self.maintenance_steps())
 
     async def _run_deferred_commands(self) -> None:
         while True:
             await self._command_deferred.wait()
             self._command_deferred.clear()
+            pacer = Pacer()
             while self._deferred_commands:
                 command, entries = self._deferred_commands.popleft()
                 self._deferred_entries -= entries
@@ -340,7 +342,7 @@ class Registry:
                     self.apply(command)
                 except Problem as problem:
                     log.info("heartbeat_not_registered", code=problem.code, detail=problem.detail)
-                await asyncio.sleep(0)
+                await pacer.pause_if_due()
 
     def _dispatch_events(self, *, commit: bool = True) -> None:
         events = self.catalog.take_combined_events()

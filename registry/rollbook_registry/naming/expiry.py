@@ -10,8 +10,9 @@ next one is computed from the lease's last heartbeat.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.naming.events import (
     Event,
     EventReason,
@@ -30,9 +31,6 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.state.entry_table import EntryTable
     from rollbook_registry.naming.state.lease_table import LeaseTable
     from rollbook_registry.naming.timer_wheel import TimerWheel
-
-ENTRIES_PER_STEP: Final = 256
-"""Batch size that keeps each expiry step to a few milliseconds, even if every entry is removed."""
 
 
 class ExpiryCommands:
@@ -171,14 +169,14 @@ class LeaseExpiry:
             yield
 
     def _split_leases(self, leases: Iterable[LeaseId]) -> Iterator[list[LeaseId]]:
-        """Split the leases into batches of about ``ENTRIES_PER_STEP`` entries."""
+        """Split the leases into batches of about ``ITEMS_PER_STEP`` entries."""
         step: list[LeaseId] = []
         size = 0
         for id_ in leases:
             lease = self._commands.get_lease(id_)
             step.append(id_)
             size += len(lease.entries) if lease is not None else 1
-            if size >= ENTRIES_PER_STEP:
+            if size >= ITEMS_PER_STEP:
                 yield step
                 step, size = [], 0
         if step:

@@ -24,6 +24,7 @@ from aiohttp import WSMsgType, web
 from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
 from rollbook_common.program.log_throttle import LogThrottle
+from rollbook_common.program.pacing import Pacer
 from rollbook_registry.replication.core import peer_handshake
 from rollbook_registry.replication.core.messages import RefusalReason
 from rollbook_registry.replication.core.peer_handshake import (
@@ -167,15 +168,14 @@ class PeerConnection:
             await self._close_websocket()
 
     async def _read_messages(self, on_message: Callable[[bytes], None]) -> None:
-        while True:
+        pacer = Pacer()
+        while not self.end_reason:
             message = await self._socket.receive()
             if message.type is not WSMsgType.BINARY:
                 self.closed_abruptly = not self.end_reason and message.type is not WSMsgType.CLOSE
                 return
             on_message(message.data)
-            # Yield explicitly. receive() returns buffered messages without suspending, so a backlog would
-            # block the event loop.
-            await asyncio.sleep(0)
+            await pacer.pause_if_due()
 
     async def _write_messages(self) -> None:
         while True:

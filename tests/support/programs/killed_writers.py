@@ -16,7 +16,6 @@ from pathlib import Path
 from rollbook.errors import Problem
 from rollbook.model import Entry
 from rollbook.model.identifiers import LeaseId
-from rollbook_registry.discovery.snapshots.core.snapshot_format import MAX_SLICE_RECORDS
 from rollbook_registry.discovery.snapshots.save_and_load import (
     SnapshotDirectory,
     SnapshotEvent,
@@ -143,7 +142,7 @@ def make_snapshot_manager(catalog, directory, **options):
         "interval": 3600.0,
         "boot": "boot",
         "ordinal": 0,
-        "leases": lambda: catalog.leases.split_lease_writes(MAX_SLICE_RECORDS),
+        "leases": catalog.leases.split_lease_writes,
         "pods": lambda: catalog.pods.iterate_pod_records(0.0),
         "wall": time.time,
     }

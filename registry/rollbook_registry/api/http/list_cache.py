@@ -16,8 +16,9 @@ import msgspec
 
 from rollbook.filters import NO_FILTER, InstanceFilter
 from rollbook.model import ServiceList, is_protected
+from rollbook_common.program.pacing import paced
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, split_into_steps
 from rollbook_registry.naming.metadata_size import metadata_size
-from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Sequence
@@ -33,14 +34,13 @@ MAX_CACHED_QUERIES: Final = 64
 ENTRY_OVERHEAD_BYTES: Final = 512
 """The approximate memory used by a cache entry, excluding the encoded list."""
 
-MAX_INSTANCES_AT_ONCE: Final = 5000
-MAX_METADATA_AT_ONCE: Final = 8 * 1024 * 1024
+LARGE_LIST_INSTANCES: Final = 5000
+LARGE_LIST_METADATA_BYTES: Final = 8 * 1024 * 1024
 """A service with more instances or more bytes of metadata than this has a large list."""
 
 MAX_CACHED_LARGE_BYTES: Final = 16 * 1024 * 1024
 """A large list is shared and cached up to this size. Beyond it, each response encodes the list as it goes."""
 
-_INSTANCES_PER_PART: Final = 250
 
 Query = TypeVar("Query")
 
@@ -80,12 +80,12 @@ class EncodedListCache(Generic[Query]):
 
     def is_large_list(self, key: ServiceKey) -> bool:
         service = self._registry.catalog.get_service(key)
-        if service is None or len(service.instances) <= _INSTANCES_PER_PART:
+        if service is None or len(service.instances) <= ITEMS_PER_STEP:
             return False
-        if len(service.instances) > MAX_INSTANCES_AT_ONCE:
+        if len(service.instances) > LARGE_LIST_INSTANCES:
             return True
         sizes = accumulate(metadata_size(instance.metadata) for instance in service.instances.values())
-        return any(size > MAX_METADATA_AT_ONCE for size in sizes)
+        return any(size > LARGE_LIST_METADATA_BYTES for size in sizes)
 
     def find_encoded_list(self, key: ServiceKey, query: Query) -> bytes | None:
         """Return an encoded list, or ``None`` if the caller must use :meth:`load_large_list`."""
@@ -178,8 +178,8 @@ def select_in_parts(
 ) -> Generator[bytes, None, list[Instance]]:
     """Filter instances, yielding an empty part wherever the caller can pause."""
     selected = []
-    for start in range(0, len(instances), _INSTANCES_PER_PART):
-        selected += select(instances[start : start + _INSTANCES_PER_PART])
+    for part in split_into_steps(instances):
+        selected += select(part)
         yield b""
     return selected
 
@@ -193,9 +193,9 @@ def insert_instances(
     """Encode ``envelope`` in parts, with the converted instances in place of its empty list ``field``."""
     head, _, tail = msgspec.json.encode(envelope).partition(b'"%b":[]' % field)
     yield b'%b"%b":[' % (head, field)
-    for start in range(0, len(instances), _INSTANCES_PER_PART):
-        items = msgspec.json.encode(convert(instances[start : start + _INSTANCES_PER_PART]))[1:-1]
-        yield b"," + items if start else items
+    for n, part in enumerate(split_into_steps(instances)):
+        items = msgspec.json.encode(convert(part))[1:-1]
+        yield b"," + items if n else items
     yield b"]" + tail
 
 

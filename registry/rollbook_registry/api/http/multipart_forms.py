@@ -11,6 +11,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.multipart import BodyPartReader, MultipartReader
 
 from rollbook.errors import Problem
+from rollbook_common.program.pacing import Pacer
 
 if TYPE_CHECKING:
     from collections.abc import Container
@@ -25,7 +26,6 @@ _CHUNK_BYTES: Final = 65_536
 _MAX_LINE_BYTES: Final = 8192
 _LINES_PER_FIELD: Final = 8
 _LINE_BYTES_PER_FIELD: Final = 2048
-_LINES_PER_ITERATION: Final = 16
 
 
 class _LineLimiter:
@@ -41,6 +41,7 @@ class _LineLimiter:
         self._max_lines = max_fields * _LINES_PER_FIELD
         self._max_bytes = max_fields * _LINE_BYTES_PER_FIELD
         self._lines = self._bytes = 0
+        self._pacer = Pacer()
 
     async def readline(self, *, max_line_length: int | None = None) -> bytes:
         line = await self._stream.readline(max_line_length=max_line_length or _MAX_LINE_BYTES)
@@ -48,8 +49,7 @@ class _LineLimiter:
         self._bytes += len(line)
         if self._lines > self._max_lines or self._bytes > self._max_bytes:
             raise _too_large(f"{self._max_lines} lines or {self._max_bytes} bytes of boundaries and headers")
-        if self._lines % _LINES_PER_ITERATION == 0:
-            await asyncio.sleep(0)
+        await self._pacer.pause_if_due()
         return line
 
 

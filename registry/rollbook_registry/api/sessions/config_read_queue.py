@@ -7,20 +7,18 @@ share that round trip, for example when all clients reconnect after a restart.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import structlog
 
 from rollbook.errors import Problem
+from rollbook_common.program.pacing import paced
 
 if TYPE_CHECKING:
     from rollbook_registry.api.sessions.core.config_subscriptions import ConfigRequest
     from rollbook_registry.configs.config_center import ConfigCenter
 
 log = structlog.get_logger("rollbook.session")
-
-REQUESTS_PER_ITERATION: Final = 256
-"""Batch size. Keeps each event loop iteration to a few milliseconds."""
 
 
 class ConfigRequestQueue:
@@ -55,7 +53,7 @@ class ConfigRequestQueue:
             is_current = await self._center.confirm_current()
         except Problem as reason:
             problem = reason
-        for n, request in enumerate(requests, 1):
+        async for request in paced(requests):
             try:
                 if problem is None:
                     request.subscriptions.answer_request(request, is_current=is_current)
@@ -64,5 +62,3 @@ class ConfigRequestQueue:
             except Exception:
                 # One session's error must not affect the others.
                 log.exception("config_request_failed", config=str(request.key))
-            if n % REQUESTS_PER_ITERATION == 0:
-                await asyncio.sleep(0)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
+from rollbook_common.program.pausable_computations import Steps, finish_steps
 from rollbook_registry.configs.core.gray_release_matching import (
     ANY_CLIENT,
     select_gray_release,
@@ -362,27 +363,30 @@ class ConfigCatalog:
             Problem: 500 ``internal`` if the content cannot be reconstructed, for example because a later
                 history entry is missing.
         """
-        self._check_loaded(key.config)
+        return finish_steps(self.restore_in_steps(key))
+
+    def restore_in_steps(self, key: HistoryKey) -> Steps[StoredConfig | None]:
+        """Restore a version, yielding after each history entry. Later writes do not affect the result."""
+        entries = self.list_entries_to_replay(key)
         version = self._configs.get(key.config, {}).get(key.gray)
         current = version.served if version is not None else None
         if current is not None and current.record.version == key.version:
             return current
+        if not entries or entries[-1].version != key.version or entries[-1].is_deleted:
+            return None
         content = current.content if current is not None else b""
-        for entry in self.history(VersionKey(key.config, key.gray)):
-            if entry.version < key.version:
-                break
-            if entry.is_deleted:
-                content = b""
-                continue
+        for entry in entries:
             try:
-                content = restore_content(entry, content)
+                content = b"" if entry.is_deleted else restore_content(entry, content)
             except Problem:
                 content = b""  # keep going: older versions may not depend on this content
-            if entry.version == key.version:
-                if compute_md5(content) != entry.md5:
-                    raise Problem("internal", f"the stored content of version {key.version} is corrupted")
-                return StoredConfig(VersionKey(key.config, key.gray), entry, content)
-        return None
+            yield
+        if compute_md5(content) != entries[-1].md5:
+            raise Problem("internal", f"the stored content of version {key.version} is corrupted")
+        return StoredConfig(VersionKey(key.config, key.gray), entries[-1], content)
+
+    def list_entries_to_replay(self, key: HistoryKey) -> list[HistoryRecord]:
+        return [e for e in self.history(VersionKey(key.config, key.gray)) if e.version >= key.version]
 
     def expired_history(self, key: VersionKey, now: float) -> list[HistoryKey]:
         """Return the history entries that exceed the retention limits, oldest first."""

@@ -9,9 +9,10 @@ requests. Changes made during a round are coalesced into one further round.
 from __future__ import annotations
 
 from collections import Counter, deque
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.configs.core.listener import ListenerState
 from rollbook_registry.configs.core.returning_long_polls import AnsweredPolls
 from rollbook_registry.configs.core.rollout_time import Rollouts
@@ -23,9 +24,6 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.core.catalog import ConfigCatalog
     from rollbook_registry.configs.core.listener import ConfigListener
-
-LISTENERS_PER_ITERATION: Final = 256
-"""Batch size for notifications. Keeps each event loop iteration to a few milliseconds."""
 
 
 class ConfigSubscriptions:
@@ -136,7 +134,7 @@ class ConfigSubscriptions:
         self.notify_changes(list(self._listeners))
 
     def _notify_some(self) -> None:
-        left = LISTENERS_PER_ITERATION
+        left = ITEMS_PER_STEP
         try:
             while self._pending and left:
                 key, listeners = next(iter(self._pending.items()))

@@ -27,6 +27,7 @@ from rollbook.model.configs import ConfigKey, compute_md5
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_common.files.text_encoding import convert_to_utf8
+from rollbook_common.program.pausable_computations import split_into_steps
 from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.http.configs.zip_exports import describe_gray_releases, pack_configs
 from rollbook_registry.api.nacos.http.configs.zip_uploads import check_may_import, open_archive, read_upload
@@ -77,7 +78,6 @@ MAX_COMPARED_BYTES: Final = 256 * 1024
 MAX_COMPARED_LINES: Final = 10_000
 """Limits on the old and new content of all diffs together."""
 
-_COMPARISONS_PER_ITERATION: Final = 200
 
 _NUMBERED_FIELD: Final = re.compile(r"configs\[(\d+)\]\S*: ")
 
@@ -279,8 +279,7 @@ class ConfigImport:
         self, request: PageRequest, namespace: str, archive: ConfigArchive
     ) -> list[ImportedConfig]:
         configs = []
-        for start in range(0, len(archive.configs), _COMPARISONS_PER_ITERATION):
-            batch = archive.configs[start : start + _COMPARISONS_PER_ITERATION]
+        for batch in split_into_steps(archive.configs):
             examined = await asyncio.to_thread(_examine, archive, namespace, batch)
             configs += [changed for config in examined if (changed := self._compare(request, config))]
         return configs
@@ -307,7 +306,7 @@ class ConfigImport:
     ) -> tuple[list[ConfigKey], Problem | None]:
         """Publish the configurations in atomic batches, stopping at the first batch that fails."""
         published: list[ConfigKey] = []
-        for step in await asyncio.to_thread(_split_into_steps, configs):
+        for step in await asyncio.to_thread(_split_into_batches, configs):
             try:
                 call = await asyncio.to_thread(_make_step_call, archive, step)
                 await self._api.call_api(request.http, call, request.viewer)
@@ -388,7 +387,7 @@ def _make_preview(
     return ImportPreview(
         configs=publishable[:MAX_LISTED],
         publishable=len(publishable),
-        step_count=len(_split_into_steps(publishable)),
+        step_count=len(_split_into_batches(publishable)),
         skipped=[(name[:_MAX_SHOWN_NAME_LENGTH], reason) for name, reason in skipped[:MAX_LISTED]],
         skipped_count=len(archive.losses) + len(refused),
         notes=[*notes, *sorted(archive.notes)],
@@ -397,7 +396,7 @@ def _make_preview(
     )
 
 
-def _split_into_steps(configs: list[ImportedConfig]) -> list[list[ImportedConfig]]:
+def _split_into_batches(configs: list[ImportedConfig]) -> list[list[ImportedConfig]]:
     """Split configurations into batches that fit the count and size limits of a write."""
     steps: list[list[ImportedConfig]] = []
     size = 0

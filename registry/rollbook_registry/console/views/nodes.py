@@ -9,15 +9,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_registry.console.views.publishers import Publisher, describe_publisher, find_operator_entry
-from rollbook_registry.console.views.search import INSTANCES_PER_STEP
 from rollbook_registry.console.views.service_list import paginate
 from rollbook_registry.naming.service_filter import any_service
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.console.views.service_list import PageNumbers
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.service_filter import ServiceFilter
@@ -68,9 +66,8 @@ class NodeScan:
         self._places: dict[str, _PodPlace] = {}
         self._found: list[tuple[ServiceKey, Instance]] = []
 
-    def scan_steps(self, catalog: Catalog, can_read: ServiceFilter = any_service) -> Iterator[None]:
-        """Scan all instances, yielding after each batch so that the caller can let other tasks run."""
-        scanned = 0
+    def scan_steps(self, catalog: Catalog, can_read: ServiceFilter = any_service) -> Steps[None]:
+        """Scan all instances, yielding after each service so that the caller can let other tasks run."""
         for service in list(catalog.services):
             for instance in list(service.instances.values()) if can_read(service.key) else ():
                 entry = find_operator_entry(catalog, instance)
@@ -86,10 +83,7 @@ class NodeScan:
                 place.healthy += instance.healthy
                 if place.found is not None:
                     place.found.append((service.key, instance))
-            scanned += 1 + len(service.instances)
-            if scanned >= INSTANCES_PER_STEP:
-                scanned = 0
-                yield
+            yield
 
     def list_nodes(self) -> list[NodeRow]:
         """Return all nodes, sorted by number of unhealthy instances in descending order."""

@@ -8,26 +8,23 @@ from __future__ import annotations
 import ipaddress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.console.views.publishers import find_operator_entry
 from rollbook_registry.console.views.service_list import list_with_down, make_service_row
 from rollbook_registry.naming.service_filter import any_service
-from rollbook_registry.runtime.pausable_computations import sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.console.views.service_list import ServiceRow
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.runtime.pausable_computations import Steps
 
 MAX_FOUND: Final = 50
 """Maximum number of results of each kind."""
-
-INSTANCES_PER_STEP: Final = 2000
-"""Batch size for scans that do little work per instance. Keeps each step to about a millisecond."""
 
 
 class FoundInstance(NamedTuple):

@@ -27,6 +27,7 @@ from rollbook_common.files.durable_files import (
     remove_temporary_files,
     rename_damaged_file,
 )
+from rollbook_common.program.pacing import paced
 from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_format
 from rollbook_registry.discovery.snapshots.core.journal_format import JournalEntry, LeaseRemoval, Removals
 from rollbook_registry.discovery.snapshots.core.snapshot_format import (
@@ -103,7 +104,7 @@ class SnapshotManager:
 
     Args:
         interval: Maximum seconds between snapshots.
-        leases: Yields the leases in pieces of at most :data:`~.snapshot_format.MAX_SLICE_RECORDS` entries.
+        leases: Yields the leases in pieces that are small enough to encode in one step.
         pods: Yields the terminating and fenced pods.
         positions: Returns the current position in each replica's write stream.
         is_catalog_complete: Returns false while a starting replica is still copying the catalog from its
@@ -291,14 +292,11 @@ class SnapshotManager:
         file = await self._run_in_disk_thread(self._disk.begin_snapshot)
         try:
             buffer = bytearray()
-            for part in slices:
+            async for part in paced(slices):
                 buffer += part
                 if len(buffer) >= WRITE_SIZE:
                     full, buffer = buffer, bytearray()
                     await self._run_in_disk_thread(functools.partial(file.write_chunk, full))
-                else:
-                    # Let other tasks run between slices.
-                    await asyncio.sleep(0)
             await self._run_in_disk_thread(lambda: file.write_chunk(buffer))
             await self._run_in_disk_thread(file.commit_file)
         finally:

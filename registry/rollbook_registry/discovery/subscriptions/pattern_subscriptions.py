@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING
 
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, finish_steps, sort_in_steps
 from rollbook_common.program.wording import format_count
 from rollbook_registry.discovery.subscriptions.initial_list_queue import Notice
 from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import (
@@ -21,7 +22,6 @@ from rollbook_registry.discovery.subscriptions.subscribers_and_limits import (
     KnownList,
     subscription_limit_error,
 )
-from rollbook_registry.runtime.pausable_computations import finish_steps, sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -29,16 +29,13 @@ if TYPE_CHECKING:
     from rollbook.errors import Problem
     from rollbook.model.identifiers import ServiceKey
     from rollbook.patterns import Pattern
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.discovery.subscriptions.access_changes import RestrictedSubscribers
     from rollbook_registry.discovery.subscriptions.initial_list_queue import NoticeQueue
     from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import PatternWork
     from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
     from rollbook_registry.discovery.subscriptions.subscription_table import SubscriptionTable
     from rollbook_registry.naming.services import Service
-    from rollbook_registry.runtime.pausable_computations import Steps
-
-SUBSCRIPTIONS_STARTED_AT_ONCE = 1000
-"""The number of subscriptions that a pattern can start before it postpones the rest."""
 
 
 class PatternSubscriptions:
@@ -149,7 +146,7 @@ class PatternSubscriptions:
             elif key in known_lists or not subscriber.admit_match(key):
                 continue
             elif started < room:
-                if postponed is None or started < SUBSCRIPTIONS_STARTED_AT_ONCE:
+                if postponed is None or started < ITEMS_PER_STEP:
                     self._table.start_subscription(subscriber, key, NO_LIST)
                 else:
                     postponed.append(key)

@@ -11,6 +11,7 @@ import math
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.naming.events import Event, EventReason, LeaseChanged, LeaseDeadline, LeaseWritten
 from rollbook_registry.naming.leases import (
     Lease,
@@ -66,7 +67,7 @@ class LeaseTable:
             lease, put=[make_entry_record(lease_entry) for lease_entry in lease.entries.values()], whole=True
         )
 
-    def split_lease_writes(self, max_entries: int) -> Iterator[tuple[int, LeaseWrite]]:
+    def split_lease_writes(self, max_entries: int = ITEMS_PER_STEP) -> Iterator[tuple[int, LeaseWrite]]:
         """Yield every replicated lease with its owner's ordinal, in pieces of up to ``max_entries`` entries.
 
         The catalog can change during iteration. Each piece carries the version that its lease had when the

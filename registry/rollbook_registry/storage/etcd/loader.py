@@ -16,10 +16,9 @@ An empty sink is not serving yet, so the first load delivers the records as they
 
 from __future__ import annotations
 
-import asyncio
-import time
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook_common.program.pacing import Pacer
 from rollbook_registry.storage.etcd.core.json_codec import decode_key_change
 
 if TYPE_CHECKING:
@@ -34,8 +33,6 @@ MAX_BUFFERED_BYTES: Final = 4 * 1024 * 1024
 """Limit on the differences that are held in memory before they are delivered."""
 _RECORD_OVERHEAD: Final = 256
 
-TIME_SLICE: Final = 0.01
-"""Seconds after which a long delivery lets other tasks run."""
 
 COPY_WAIT: Final = 5.0
 """Maximum seconds that a load waits for the local copy to write a batch."""
@@ -47,18 +44,6 @@ class WatchCallbacks(NamedTuple):
     on_changes: Callable[[Sequence[KeyChange]], None]
     on_outdated: Callable[[Sequence[str]], None]
     on_reloaded: Callable[[], None]
-
-
-class TimeSlicer:
-    """Yields to the event loop by elapsed time, because the size of a compressed record hides its cost."""
-
-    def __init__(self) -> None:
-        self._started = time.monotonic()
-
-    async def pause_if_due(self) -> None:
-        if time.monotonic() - self._started > TIME_SLICE:
-            await asyncio.sleep(0)
-            self._started = time.monotonic()
 
 
 class RecordLoader:
@@ -78,7 +63,7 @@ class RecordLoader:
         self._copy = copy
         self._callbacks = callbacks
         self._chunk_size = chunk_size
-        self._slicer = TimeSlicer()
+        self._pacer = Pacer()
         self._buffer: list[tuple[bytes, bytes | None]] = []
         self._buffered_bytes = 0
         self.change_count = 0
@@ -123,7 +108,7 @@ class RecordLoader:
             del outdated[-self._chunk_size :]
             self._synced.forget_values(keys)
             self._callbacks.on_outdated([c.key for key in keys for c in decode_key_change(key, None)])
-            await self._slicer.pause_if_due()
+            await self._pacer.pause_if_due()
         return unread, list(unseen)
 
     def _add_to_buffer(self, key: bytes, value: bytes) -> None:
@@ -137,4 +122,4 @@ class RecordLoader:
                 self._callbacks.on_changes(changes)
                 self.change_count += len(changes)
             await self._copy.wait_for_room(COPY_WAIT)
-            await self._slicer.pause_if_due()
+            await self._pacer.pause_if_due()

@@ -26,11 +26,12 @@ import msgspec
 import structlog
 
 from rollbook.backoff import compute_backoff
+from rollbook_common.program.pacing import Pacer, paced
 from rollbook_registry.storage.core.interface import StoreOutcome
 from rollbook_registry.storage.etcd.client import EtcdError
 from rollbook_registry.storage.etcd.core import json_codec
 from rollbook_registry.storage.etcd.core.synced_records import SyncedRecords
-from rollbook_registry.storage.etcd.loader import RecordLoader, TimeSlicer
+from rollbook_registry.storage.etcd.loader import RecordLoader
 from rollbook_registry.storage.etcd.paging import RecordPages
 from rollbook_registry.storage.generated_records import are_all_generated, is_generated
 
@@ -312,14 +313,14 @@ class EtcdWatcher:
         self.loaded_page_count += 1
 
     async def _read_watch_stream(self, url: str, stream: aiohttp.StreamReader) -> None:
-        lines = json_codec.LineSplitter()
+        lines, pacer = json_codec.LineSplitter(), Pacer()
         try:
             async for data in stream.iter_any():
                 for line in lines.feed(data):
                     await self._apply_watch_line(url, json_codec.decode_watch_line(line))
                     # While this waits, flow control leaves the rest of a backlog in etcd.
                     await self._copy.wait_for_room(COPY_WAIT)
-                    await asyncio.sleep(0)
+                    await pacer.pause_if_due()
         except (aiohttp.ClientError, OSError, ValueError, msgspec.MsgspecError) as error:
             raise EtcdError(StoreOutcome.UNREACHABLE, f"{url}: the watch failed: {error}") from error
         raise EtcdError(StoreOutcome.UNREACHABLE, f"{url} closed the watch")
@@ -338,12 +339,11 @@ class EtcdWatcher:
                 StoreOutcome.REFUSED,
                 f"{url} canceled the watch: {response.cancel_reason or 'no reason given'}",
             )
-        slicer = TimeSlicer()
-        for changes in self.synced_records.apply_watch_events(
+        commits = self.synced_records.apply_watch_events(
             response.events, prefix_length=len(self._prefix), partial=response.fragment
-        ):
+        )
+        async for changes in paced(commits):
             self._on_changes(changes)
-            await slicer.pause_if_due()
         if response.events:
             self._notify_progress()
 

@@ -24,6 +24,7 @@ from rollbook_common.grpc.framing import (
 )
 from rollbook_common.grpc.http2 import DEFAULT_WINDOW
 from rollbook_common.grpc.status import GrpcStatus
+from rollbook_common.program.pausable_computations import BYTES_PER_STEP
 from rollbook_registry.transport.connection_monitor import LINGER_TIMEOUT, MonitoredConnection
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from rollbook_registry.transport.grpc.backpressure import ResponseQueue, UploadQueue
@@ -42,8 +43,6 @@ log = structlog.get_logger("rollbook.connections")
 IDLE_TIMEOUT: Final = 30.0
 """Seconds after which a connection with no calls is closed."""
 
-MAX_BYTES_AT_ONCE: Final = 32 * 1024
-"""Input is processed in slices of this size, so that a flood of tiny frames is detected early."""
 
 PING_AFTER: Final = 120.0
 PING_TIMEOUT: Final = 60.0
@@ -155,8 +154,9 @@ class GrpcServerConnection(MonitoredConnection):
     def data_received(self, data: bytes) -> None:
         framing = self._framing
         self.last_received_at = self.monitor.now
-        for start in range(0, len(data), MAX_BYTES_AT_ONCE):
-            self._handle_events(framing.receive_bytes(data[start : start + MAX_BYTES_AT_ONCE]))
+        # Work in slices, so that a flood of tiny frames is detected early.
+        for start in range(0, len(data), BYTES_PER_STEP):
+            self._handle_events(framing.receive_bytes(data[start : start + BYTES_PER_STEP]))
         self._flush()
         if framing.is_closed and self._linger_timer is None:
             self._close_reason = "the client violated the protocol"

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rollbook.errors import Problem
+from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.api import json_size
-from rollbook_registry.runtime.pausable_computations import finish_steps
 
 
 def check(value, max_values=json_size.MAX_JSON_VALUES):
@@ -20,7 +20,7 @@ def check(value, max_values=json_size.MAX_JSON_VALUES):
 @given(st.lists(st.text('\\",:[{a'), min_size=2), st.integers(1, 9))
 def test_values_are_counted_wherever_a_step_ends(strings, step):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(json_size, "_BYTES_PER_STEP", step)
+        patch.setattr(json_size, "BYTES_PER_STEP", step)
         check(strings, len(strings))
         with pytest.raises(Problem, match=f"at most {len(strings) - 1} values"):
             check(strings, len(strings) - 1)

@@ -13,6 +13,7 @@ from tests.support.storage.fake_etcd import serve_scripted_etcd
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
 from rollbook.model.limits import MAX_CONFIG_BYTES
+from rollbook_common.program import pacing
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.configs.core.search import ConfigFilter
 from rollbook_registry.configs.core.write_request import ConfigWrite
@@ -60,7 +61,7 @@ def read_contents(catalog):
 @pytest.mark.parametrize("buffered_bytes", [0, 10**6], ids=["streamed", "buffered"])
 async def test_a_reload_never_mixes_revisions_or_holds_both(etcd, tmp_path, monkeypatch, buffered_bytes):
     monkeypatch.setattr(loader, "MAX_BUFFERED_BYTES", buffered_bytes)
-    monkeypatch.setattr(loader, "TIME_SLICE", 0)
+    monkeypatch.setattr(pacing, "SLICE_SECONDS", 0)
     emulated, url = etcd
     # Configurations are created, grow, shrink, and are deleted, in the order that needs the most memory.
     old = {KEY: b"same"} | dict.fromkeys(KEYS[5:15], b"old") | dict.fromkeys(KEYS[15:], b"o" * 9000)

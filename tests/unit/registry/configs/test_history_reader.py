@@ -8,6 +8,7 @@ import pytest
 from tests.support.configs.config_center import ALICE, KEY, open_config_center
 
 from rollbook.errors import Problem
+from rollbook_common.program import pacing
 from rollbook_registry.configs import history_reader
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey
 from rollbook_registry.configs.parse_and_diff_queue import (
@@ -20,7 +21,8 @@ from rollbook_registry.configs.parse_and_diff_queue import (
 @pytest.fixture
 async def center(tmp_path, monkeypatch):
     """A configuration with nine versions, of which the fifth is a deletion. Every entry takes one step."""
-    monkeypatch.setattr(history_reader, "BYTES_PER_STEP", 1)
+    monkeypatch.setattr(history_reader, "MAX_UNQUEUED_BYTES", 1)
+    monkeypatch.setattr(pacing, "SLICE_SECONDS", 0)
     async with open_config_center(tmp_path) as center:
         for number in range(1, 10):
             if number == 5:

@@ -8,7 +8,7 @@ import pytest
 from tests.support.registry.catalog import TICK, SimulatedCatalog, a_ref, an_entry
 
 from rollbook.errors import Problem
-from rollbook_registry.naming.expiry import ENTRIES_PER_STEP
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.naming.heartbeat_timeouts import MIN_HTTP_TIMEOUT
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.naming.self_preservation import SelfPreservationLimits
@@ -349,7 +349,7 @@ def steps_of_a_tick(state):
     return step
 
 
-@pytest.mark.parametrize(("leases", "entries"), [(3 * ENTRIES_PER_STEP, 1), (6, ENTRIES_PER_STEP // 2)])
+@pytest.mark.parametrize(("leases", "entries"), [(3 * ITEMS_PER_STEP, 1), (6, ITEMS_PER_STEP // 2)])
 def test_other_commands_run_between_the_steps_of_a_tick(state, leases, entries):
     crowd(state, leases, entries)
     step = steps_of_a_tick(state)
@@ -368,14 +368,14 @@ def test_all_entries_that_fall_silent_in_one_step_are_one_change_of_their_servic
 
 
 def test_a_heartbeat_before_the_removal_prevents_it(state):
-    crowd(state, 3 * ENTRIES_PER_STEP)
+    crowd(state, 3 * ITEMS_PER_STEP)
     state.wait(15.0)  # all have turned, and are due to go with the next tick
     step = steps_of_a_tick(state)
     for _ in range(3):
         assert step()  # all have been looked at
     assert step()  # the first are out
-    left = [f"s{n}" for n in range(3 * ENTRIES_PER_STEP) if state.catalog.get_lease(f"s{n}") is not None]
-    assert len(left) == 2 * ENTRIES_PER_STEP
+    left = [f"s{n}" for n in range(3 * ITEMS_PER_STEP) if state.catalog.get_lease(f"s{n}") is not None]
+    assert len(left) == 2 * ITEMS_PER_STEP
     state.send_heartbeat(left[0])
     while step():
         pass
@@ -401,15 +401,15 @@ def test_ends_are_remembered_for_ten_minutes_and_of_the_last_hundred_thousand(st
 
 
 def test_a_heartbeat_between_two_steps_ends_the_silence(state):
-    crowd(state, 3 * ENTRIES_PER_STEP)
+    crowd(state, 3 * ITEMS_PER_STEP)
     state.wait(15.0)  # all have turned, and are due to go with the next tick
     step = steps_of_a_tick(state)
     assert step()
-    for n in range(3 * ENTRIES_PER_STEP):
+    for n in range(3 * ITEMS_PER_STEP):
         state.send_heartbeat(f"s{n}")
     while step():
         pass
-    assert len(state.catalog.get_service(an_entry().service_key).instances) == 3 * ENTRIES_PER_STEP
+    assert len(state.catalog.get_service(an_entry().service_key).instances) == 3 * ITEMS_PER_STEP
     assert (state.protection.active, state.protection.kept_count, state.protection._expired_count) == (
         False,
         0,

@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from rollbook.errors import Problem
+from rollbook_common.program.pausable_computations import BYTES_PER_STEP
 from rollbook_registry.api.json_size import MAX_JSON_CONTAINERS, MAX_OBJECT_FIELDS, check_json_size
 
 if TYPE_CHECKING:
-    from rollbook_registry.runtime.pausable_computations import Steps
+    from rollbook_common.program.pausable_computations import Steps
 
 MAX_UNCHECKED_FRAME_BYTES: Final = 256 * 1024
 """Frames up to this size are decoded within a few milliseconds, whatever they contain."""
@@ -21,7 +22,6 @@ MAX_UNCHECKED_FRAME_BYTES: Final = 256 * 1024
 MAX_FRAME_VALUES: Final = 500_000
 """Limit on list items and fields. It allows for 10,000 instances with 30 metadata pairs each."""
 
-_BYTES_PER_STEP: Final = 16 * 1024
 
 # The MessagePack formats, by their first byte. See https://github.com/msgpack/msgpack/blob/master/spec.md.
 _FIXED_SIZES: Final = {
@@ -69,7 +69,7 @@ def _check_msgpack_size(data: bytes) -> Steps[None]:
     position = values = containers = 0
     unread = 1
     while unread and position < len(data):
-        pause_at = min(position + _BYTES_PER_STEP, len(data))
+        pause_at = min(position + BYTES_PER_STEP, len(data))
         while unread and position < pause_at:
             unread -= 1
             marker = data[position]

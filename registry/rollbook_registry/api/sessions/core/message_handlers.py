@@ -27,6 +27,7 @@ from rollbook.model.identifiers import (
     make_service_key,
 )
 from rollbook.model.limits import MAX_ENTRIES_PER_FRAME, MAX_HELD_PER_FRAME, MAX_SERVICES_PER_BARRIER
+from rollbook_common.program.pausable_computations import split_into_steps
 from rollbook_registry.api.sessions.core.config_subscriptions import SessionConfigs
 from rollbook_registry.api.sessions.core.frame_size import (
     MAX_UNCHECKED_FRAME_BYTES,
@@ -41,7 +42,6 @@ from rollbook_registry.discovery.bulk_writes import (
     MAX_ENTRIES_AT_ONCE,
     deregister_in_steps,
     register_in_steps,
-    split_into_steps,
 )
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import KnownList
 from rollbook_registry.naming.events import EventReason
@@ -52,6 +52,7 @@ if TYPE_CHECKING:
 
     from rollbook.model import Entry, EntryRef
     from rollbook.patterns import Pattern
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.sessions.core.config_subscriptions import ConfigServices
     from rollbook_registry.api.sessions.core.transport import SessionTransport, Timer
@@ -59,7 +60,6 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.leases import Lease
-    from rollbook_registry.runtime.pausable_computations import Steps
 
 log = structlog.get_logger("rollbook.session")
 

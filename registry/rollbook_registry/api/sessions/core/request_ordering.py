@@ -11,14 +11,13 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook import protocol
 from rollbook.model.limits import MAX_FRAME_BYTES
+from rollbook_common.program.pausable_computations import BYTES_PER_STEP
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 ORDERED_FRAMES: Final = (protocol.Follow, protocol.Unfollow, protocol.Subscribe, protocol.Unsubscribe)
 
-RELEASED_BYTES_PER_ITERATION: Final = 64 * 1024
-"""Batch size for handling the waiting requests. Keeps each event loop iteration to a few milliseconds."""
 
 _FRAME_OVERHEAD_BYTES: Final = 256
 
@@ -52,7 +51,7 @@ class HeldRequests:
 
     def take_frames(self) -> Iterator[protocol.ClientFrame]:
         """Remove and yield one batch of requests, stopping early if one of them blocks the rest."""
-        left = RELEASED_BYTES_PER_ITERATION
+        left = BYTES_PER_STEP
         while self._frames and left > 0 and not self.is_blocked:
             frame, size = self._frames.popleft()
             self._bytes -= size

@@ -24,6 +24,7 @@ import msgspec
 import xxhash
 
 from rollbook.model.unknown_fields import TolerantDecoder
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.naming.leases import LeaseWrite, PodRecord
 
 if TYPE_CHECKING:
@@ -131,7 +132,7 @@ def _encode_snapshot_parts(
     for piece in leases:
         taken.append(piece)
         size += 1 + len(piece[1].put)
-        if size >= MAX_SLICE_RECORDS:
+        if size >= ITEMS_PER_STEP:
             yield _encode_snapshot_frame(_SnapshotBlock(leases=taken))
             taken, size = [], 0
     if taken:
@@ -139,7 +140,7 @@ def _encode_snapshot_parts(
     marked: list[PodRecord] = []
     for pod in pods:
         marked.append(pod)
-        if len(marked) >= MAX_SLICE_RECORDS:
+        if len(marked) >= ITEMS_PER_STEP:
             yield _encode_snapshot_frame(_SnapshotBlock(pods=marked))
             marked = []
     if marked:

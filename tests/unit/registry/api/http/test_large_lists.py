@@ -28,7 +28,7 @@ def register(registry, port):
 @pytest.fixture
 async def registry(start, monkeypatch):
     """A registry with a protected service whose list counts as large."""
-    monkeypatch.setattr(list_cache, "MAX_INSTANCES_AT_ONCE", 300)
+    monkeypatch.setattr(list_cache, "LARGE_LIST_INSTANCES", 300)
     registry = await start(nacos_grpc=True, grpc_port=0, max_list_cache=1024 * 1024)
     for port in range(1, 601):
         register(registry, port)
@@ -56,7 +56,7 @@ async def test_a_large_list_matches_the_ordinary_encoding(registry, monkeypatch,
     with monkeypatch.context() as patch:
         patch.setattr(list_cache, "MAX_CACHED_LARGE_BYTES", 0)
         streamed = await registry.text(path)
-    monkeypatch.setattr(list_cache, "MAX_INSTANCES_AT_ONCE", 1000)
+    monkeypatch.setattr(list_cache, "LARGE_LIST_INSTANCES", 1000)
     assert joined == streamed == await registry.text(path)
 
 

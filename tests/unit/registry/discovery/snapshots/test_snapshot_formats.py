@@ -10,10 +10,10 @@ from tests.support.registry.catalog import a_ref, an_entry
 
 from rollbook.model import EntryRef
 from rollbook.model.identifiers import LeaseId
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_format
 from rollbook_registry.discovery.snapshots.core.journal_format import JournalEntry, LeaseRemoval, Removals
 from rollbook_registry.discovery.snapshots.core.snapshot_format import (
-    MAX_SLICE_RECORDS,
     FileFault,
     SnapshotHeader,
     UnusableFileError,
@@ -70,16 +70,16 @@ def test_slices_are_limited_and_encoded_one_by_one():
     encoded_leases = []
 
     def lease_writes():
-        for n in range(5 * MAX_SLICE_RECORDS):
+        for n in range(5 * ITEMS_PER_STEP):
             encoded_leases.append(n)
             yield 0, a_write(str(n), ports=[1])
 
     before = 0
     for part in snapshot_format.encode_snapshot(HEADER, leases=lease_writes(), pods=[]):
-        assert len(encoded_leases) - before <= MAX_SLICE_RECORDS
-        assert len(part) < 500 * MAX_SLICE_RECORDS
+        assert len(encoded_leases) - before <= ITEMS_PER_STEP
+        assert len(part) < 500 * ITEMS_PER_STEP
         before = len(encoded_leases)
-    assert before == 5 * MAX_SLICE_RECORDS
+    assert before == 5 * ITEMS_PER_STEP
 
 
 @given(st.data())

@@ -18,8 +18,9 @@ from tests.support.registry.catalog import a_ref, an_entry
 
 from rollbook.model.identifiers import LeaseId
 from rollbook_common.files import durable_files
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.discovery.snapshots import save_and_load
-from rollbook_registry.discovery.snapshots.core.snapshot_format import MAX_SLICE_RECORDS, SnapshotHeader
+from rollbook_registry.discovery.snapshots.core.snapshot_format import SnapshotHeader
 from rollbook_registry.discovery.snapshots.save_and_load import SnapshotDirectory, SnapshotEvent
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
@@ -198,12 +199,9 @@ async def test_ages_continue_during_downtime_and_never_decrease(begin):
 
 async def test_a_large_lease_is_saved_in_pieces_and_restored_whole(begin):
     harness = await begin()
-    ports = range(1, 4 * MAX_SLICE_RECORDS)
+    ports = range(1, 4 * ITEMS_PER_STEP)
     harness.register("a", *ports)
-    assert all(
-        len(write.put) <= MAX_SLICE_RECORDS
-        for _, write in harness.catalog.leases.split_lease_writes(MAX_SLICE_RECORDS)
-    )
+    assert all(len(write.put) <= ITEMS_PER_STEP for _, write in harness.catalog.leases.split_lease_writes())
     assert await harness.snapshots.save_snapshot()
     again = await begin()
     assert len(again.saved.writes) == 1

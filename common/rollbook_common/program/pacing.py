@@ -1,0 +1,84 @@
+"""Spreads long loops over several event loop iterations, so that one request cannot delay all the others.
+
+The loops pause after a fixed time rather than a fixed number of items, because the client often controls what
+an item costs. Matching one name can take 0.1 or 30 microseconds depending on the pattern, and searching one
+configuration can take a thousand times longer than searching another.
+
+Other tasks can change the program's state during a pause.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from rollbook_common.program.pausable_computations import sort_in_steps
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+
+    from rollbook_common.program.pausable_computations import Steps
+
+T = TypeVar("T")
+
+SLICE_SECONDS: Final = 0.005
+"""How long a loop runs before it lets other tasks run."""
+
+
+class Pacer:
+    """Paces a loop that has no iterable, such as one that reads a queue. Several tasks can share a pacer.
+
+    Awaiting a queue or a stream does not suspend a task while data is buffered, so a backlog would otherwise
+    block the event loop.
+    """
+
+    def __init__(self) -> None:
+        self.deadline = time.perf_counter() + SLICE_SECONDS
+
+    async def pause_if_due(self) -> None:
+        """Let other tasks run if the time slice is used up."""
+        deadline = self.deadline
+        if time.perf_counter() >= deadline:
+            await asyncio.sleep(0)
+            if self.deadline == deadline:  # tasks that paused together share the next slice
+                self.deadline = time.perf_counter() + SLICE_SECONDS
+
+
+async def paced(items: Iterable[T]) -> AsyncIterator[T]:
+    """Iterate over items, and let other tasks run whenever the loop has used up its time slice.
+
+    Pass a copy of any collection that other tasks can change.
+    """
+    pacer = Pacer()
+    for item in items:
+        yield item
+        if time.perf_counter() >= pacer.deadline:  # avoids creating a coroutine for each item
+            await pacer.pause_if_due()
+
+
+async def run_paced(steps: Steps[T]) -> T:
+    """Run a computation to its end, and let other tasks run whenever it has used up its time slice."""
+    pacer = Pacer()
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        if time.perf_counter() >= pacer.deadline:
+            await pacer.pause_if_due()
+
+
+def run_slice(steps: Iterator[None]) -> bool:
+    """Run a computation for one time slice, and return whether it has finished."""
+    deadline = time.perf_counter() + SLICE_SECONDS
+    return all(time.perf_counter() < deadline for _ in steps)
+
+
+async def select_paced(
+    items: Iterable[T], matches: Callable[[T], object], *, sort_key: Callable[[T], Any] | None = None
+) -> list[T]:
+    """Return the matching items, sorted if there is a ``sort_key``. The items are copied first."""
+    found = [item async for item in paced(list(items)) if matches(item)]
+    return found if sort_key is None else await run_paced(sort_in_steps(found, sort_key))
