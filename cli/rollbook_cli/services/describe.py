@@ -10,7 +10,8 @@ from urllib.parse import quote
 import click
 import msgspec
 
-from rollbook.model import ServiceList
+from rollbook.model import ServiceCount, ServiceList
+from rollbook.model.identifiers import ServiceKey
 from rollbook.model.records import ServiceSettings
 from rollbook.net.http_client import instance_url_path, service_url_path
 from rollbook_cli import exit_codes
@@ -89,8 +90,9 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
 
 def _format_description(found: dict[str, Any]) -> str:
     instances, outage = found["instances"], found["outage"]
-    healthy, offline = sum(i.healthy for i in instances), sum(not i.enabled for i in instances)
-    state = format_service_state(healthy, len(instances), offline)
+    key = ServiceKey(found["namespace"], found["group"], found["service"])
+    count = ServiceCount.from_instances(key, instances)
+    state = format_service_state(count.healthy, count.instances, count.offline)
     lines = [f"{title + ':':<11} {found[title.lower()]}" for title in ("Service", "Namespace", "Group")]
     lines.append(f"State:      {describe_outage(outage) if outage else state}")
     if outage and outage.instances and not instances:

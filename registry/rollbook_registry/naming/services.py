@@ -72,6 +72,7 @@ class Service:
         "healthy",
         "instances",
         "key",
+        "offline",
         "persistent",
         "persistent_healthy",
         "pod_instances",
@@ -82,6 +83,7 @@ class Service:
         self.key = key
         self.instances: dict[InstanceKey, Instance] = {}
         self.healthy = 0
+        self.offline = 0
         self.pod_instances = 0
         self.persistent = 0
         self.persistent_healthy = 0
@@ -139,6 +141,8 @@ class Service:
             totals.ownerless += sign
             totals.ownerless_metadata += size
         self.healthy += sign * instance.healthy
+        if not instance.enabled:
+            self.offline += sign
         if not instance.ephemeral:
             self.persistent += sign
             self.persistent_healthy += sign * instance.healthy

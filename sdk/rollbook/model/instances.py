@@ -7,7 +7,7 @@ validation functions, so the SDK can reject an invalid entry before sending it.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -20,6 +20,9 @@ from rollbook.model.identifiers import (
     InstanceKey,
     ServiceKey,
 )
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
 
 # Per-instance timeouts are stored in the metadata, in milliseconds, under the keys that Nacos clients use
 # (com.alibaba.nacos.api.naming.PreservedMetadataKeys).
@@ -200,6 +203,18 @@ class ServiceCount(msgspec.Struct, kw_only=True, omit_defaults=True):
     healthy: int
     offline: int = 0
     """The number of disabled instances, whether or not they are healthy."""
+
+    @classmethod
+    def from_instances(cls, key: ServiceKey, instances: Collection[Instance]) -> ServiceCount:
+        """Count the instances in a service's list."""
+        return cls(
+            namespace=key.namespace,
+            group=key.group,
+            service=key.name,
+            instances=len(instances),
+            healthy=sum(i.healthy for i in instances),
+            offline=sum(not i.enabled for i in instances),
+        )
 
 
 class ServicePage(msgspec.Struct, kw_only=True):

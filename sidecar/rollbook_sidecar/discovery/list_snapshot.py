@@ -67,15 +67,7 @@ class ListSnapshot:
         return self.select_candidates().eligible
 
     def count_instances(self) -> ServiceCount:
-        namespace, group, name = self.service
-        return ServiceCount(
-            namespace=namespace,
-            group=group,
-            service=name,
-            instances=len(self.instances),
-            healthy=sum(i.healthy for i in self.instances),
-            offline=sum(not i.enabled for i in self.instances),
-        )
+        return ServiceCount.from_instances(self.service, self.instances)
 
     def _encode_service_list(self, instance_filter: InstanceFilter) -> bytes:
         namespace, group, name = self.service

@@ -8,7 +8,7 @@ import sys
 import msgspec
 
 from rollbook.errors import Problem
-from rollbook.model import Entry, EntryRef, Instance
+from rollbook.model import Entry, EntryRef, Instance, ServiceCount
 from rollbook.model.digest import compute_list_digest
 from rollbook.model.identifiers import InstanceKey, LeaseId, ServiceKey
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
@@ -306,7 +306,8 @@ class SimulatedCatalog:
         assert self.mirror.get(service, {}) == listed
         if found is not None:
             assert found.digest == compute_list_digest(listed.values())
-            assert found.healthy == sum(i.healthy for i in listed.values())
+            count = ServiceCount.from_instances(found.key, listed.values())
+            assert (found.healthy, found.offline) == (count.healthy, count.offline)
         return listed
 
     def only(self, service: ServiceKey = ORDERS) -> Instance:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.console.views.event_texts import EVENT_TEXTS, group_events
 from rollbook_registry.console.views.instance import put_decisive_reason_first
 from rollbook_registry.console.views.instance_search import InstanceSearch
@@ -18,7 +19,6 @@ from rollbook_registry.naming.explanations import explain_instance
 from rollbook_registry.naming.merge import group_key
 from rollbook_registry.naming.overrides import instance_ref
 from rollbook_registry.naming.service_filter import any_service
-from rollbook_registry.runtime.pausable_computations import finish_steps
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -129,7 +129,7 @@ def build_service_view(
     missing = _find_missing(catalog, events, now)
     healthy = service.healthy if service is not None else 0
     stored = catalog.durable_records.service_settings.get(key)
-    offline = sum(not i.enabled for i in instances)
+    offline = service.offline if service is not None else 0
     verdict, tone = _summarize(
         healthy, len(instances), missing, shares, known=service is not None or bool(events)
     )

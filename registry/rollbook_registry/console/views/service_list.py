@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model import is_protected
 from rollbook.patterns import compile_wildcards
+from rollbook_common.program.pausable_computations import finish_steps, sort_in_steps
 from rollbook_registry.configs.core.search import make_name_pattern
 from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.naming.services import Service, ServiceTotals
-from rollbook_registry.runtime.pausable_computations import finish_steps, sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.durable_records import DurableRecords
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.runtime.pausable_computations import Steps
 
 SERVICES_PER_PAGE: Final = 50
 
@@ -103,8 +103,9 @@ def make_service_row(
 ) -> ServiceRow:
     healthy, threshold = service.healthy, records.subscriber_settings(service.key).protect_threshold
     protected = healthy < len(service.instances) and is_protected(service.instances.values(), threshold)
-    offline = sum(not i.enabled for i in service.instances.values())
-    return ServiceRow(service.key, len(service.instances), healthy, protected, offline, service.key in down)
+    return ServiceRow(
+        service.key, len(service.instances), healthy, protected, service.offline, service.key in down
+    )
 
 
 def limit_to_namespace(can_read: ServiceFilter, namespace: str) -> ServiceFilter:
