@@ -41,7 +41,7 @@ from rollbook_cli.services.fetching import (
 from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.services.tables_and_states import format_instances, format_service_state, make_instance_rows
 from rollbook_cli.subcommand_base import api_command
-from rollbook_common.program.tables import format_table, measure_text, shows_headers, use_colors
+from rollbook_common.program.tables import format_table, make_visible, measure_text, shows_headers, use_colors
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -71,7 +71,7 @@ class Listing(NamedTuple):
     is_found: bool = True
 
     def format(self) -> str:
-        return _format_rows(list(self.rows.values())) if self.rows else self.nothing
+        return _format_rows(list(self.rows.values()), {}) if self.rows else self.nothing
 
     def print(self, output: str) -> None:
         print_result(output, self.result, self.format, names=lambda: self.names)
@@ -346,8 +346,8 @@ async def _print_changes(listings: AsyncIterator[Listing], output: str) -> None:
     """Print the first listing, and then only the changes. JSON and YAML repeat the whole list."""
     shown: Listing | None = None
     header = ""
-    # The widest cell of each column so far. Columns never shrink, and the header is repeated if one grows.
-    widest = {"STATE": _RECOVERED}
+    # Columns never shrink, and the header is repeated if one grows.
+    widths = {"STATE": len(_RECOVERED)}
     async for listing in listings:
         before = shown.rows if shown is not None else {}
         rows = {key: row for key, row in listing.rows.items() if row != before.get(key)}
@@ -363,11 +363,10 @@ async def _print_changes(listings: AsyncIterator[Listing], output: str) -> None:
                 is_outage = before[key].get("ADDRESS") == "-"
                 rows[key] = before[key] | {"STATE": _RECOVERED if is_outage else "removed"}
             if rows:
-                widest = {
-                    column: max((row.get(column, "") for row in (widest, *rows.values())), key=measure_text)
-                    for column in max(rows.values(), key=len)
-                }
-                *lines, _ = _format_rows([*rows.values(), widest]).splitlines()
+                for row in rows.values():
+                    for column, cell in row.items():
+                        widths[column] = max(widths.get(column, 0), measure_text(make_visible(cell)))
+                lines = _format_rows([*rows.values()], widths).splitlines()
                 start = int(shows_headers() and lines[0] == header)
                 header = lines[0]
                 click.echo("\n".join(lines[start:]), color=use_colors())
@@ -376,6 +375,7 @@ async def _print_changes(listings: AsyncIterator[Listing], output: str) -> None:
         shown = listing
 
 
-def _format_rows(rows: Sequence[dict[str, str]]) -> str:
+def _format_rows(rows: Sequence[dict[str, str]], widths: dict[str, int]) -> str:
     head = [*max(rows, key=len)]
-    return format_table([head, *([row.get(column, "") for column in head] for row in rows)])
+    cells = [[row.get(column, "") for column in head] for row in rows]
+    return format_table([head, *cells], min_widths=[widths.get(column, 0) for column in head])

@@ -35,13 +35,16 @@ def use_colors() -> bool:
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
-def format_table(rows: Sequence[Sequence[str]], *, width: int | None = None) -> str:
+def format_table(
+    rows: Sequence[Sequence[str]], *, width: int | None = None, min_widths: Sequence[int] = ()
+) -> str:
     """Format rows as a table with aligned columns.
 
     Args:
         rows: The header row, followed by the data rows.
         width: The maximum line width, or 0 for no limit. The widest columns are shortened until the table
             fits. Defaults to the terminal's width, or to no limit if the output is redirected.
+        min_widths: The widths to pad the columns to, for a table that is printed in several parts.
     """
     if width is None:
         width = shutil.get_terminal_size().columns if sys.stdout.isatty() else 0
@@ -49,6 +52,8 @@ def format_table(rows: Sequence[Sequence[str]], *, width: int | None = None) -> 
     if not rows:
         return ""
     widths = [max(measure_text(row[n]) for row in rows) for n in range(len(rows[0]))]
+    if min_widths:
+        widths = list(map(max, widths, min_widths))
     separators = len(COLUMN_SEPARATOR) * (len(widths) - 1)
     while width and sum(widths) + separators > width and max(widths) > MIN_COLUMN_WIDTH:
         widths[widths.index(max(widths))] -= 1

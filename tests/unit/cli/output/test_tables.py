@@ -24,6 +24,11 @@ def test_only_the_widest_cells_are_shortened():
     assert lines[1].count("…") == 2
 
 
+def test_columns_are_padded_to_their_minimum_widths():
+    rows = [("A", "B", "C"), ("x", "long", "z")]
+    assert format_table(rows, min_widths=[3, 2, 9]).splitlines() == ["A    B     C", "x    long  z"]
+
+
 def test_control_characters_become_visible():
     assert format_table([("A",), ("x\x1b[2J\ny",)]).splitlines() == ["A", "x<1B>[2J<0A>y"]
 
