@@ -29,6 +29,7 @@ from rollbook_registry.auth.core.identity import (
     make_identity_from_claims,
     make_identity_from_token_review,
 )
+from rollbook_registry.runtime.essential_tasks import stop_task
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -248,9 +249,7 @@ class IssuerKeys:
             await self._save_issuer_keys()
 
     async def close(self) -> None:
-        if self._refresh_task is not None:
-            self._refresh_task.cancel()
-            await asyncio.gather(self._refresh_task, return_exceptions=True)
+        await stop_task(self._refresh_task)
 
     def _start_refresh(self) -> None:
         if self._refresh_task is None and self._clock() - self._attempted_at > KEYS_REFRESH_INTERVAL:

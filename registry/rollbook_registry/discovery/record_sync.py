@@ -11,6 +11,7 @@ import structlog
 from rollbook.errors import Problem
 from rollbook_registry.naming.events import PodsEnded
 from rollbook_registry.naming.record_kinds import CatalogChange, OverrideChange
+from rollbook_registry.runtime.essential_tasks import stop_task
 from rollbook_registry.storage.core.interface import MAX_CHANGES, StoreState
 
 if TYPE_CHECKING:
@@ -47,9 +48,7 @@ class RecordSync:
         self._start_override_cleanup()
 
     async def close(self) -> None:
-        if self._override_cleanup is not None:
-            self._override_cleanup.cancel()
-            await asyncio.gather(self._override_cleanup, return_exceptions=True)
+        await stop_task(self._override_cleanup)
 
     def _apply_changes(self, changes: Sequence[RecordChange]) -> None:
         own = [change for change in changes if isinstance(change, CatalogChange)]

@@ -58,10 +58,13 @@ def start_essential_task(work: Coroutine[None, None, None], name: str) -> asynci
     return task
 
 
-async def stop_task(task: asyncio.Task[None]) -> None:
-    """Cancel an essential task and wait for it. An earlier failure has been reported and is not raised."""
-    task.cancel()
-    await asyncio.wait((task,))
+async def stop_task(task: asyncio.Task[None] | None) -> None:
+    """Cancel a task, if there is one, and wait for it. An error that ended the task is discarded."""
+    if task is not None:
+        task.cancel()
+        await asyncio.wait((task,))
+        if not task.cancelled():
+            task.exception()  # keeps asyncio from logging it as never retrieved
 
 
 def _check_outcome(task: asyncio.Task[None]) -> None:

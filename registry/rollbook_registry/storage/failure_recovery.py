@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from rollbook.backoff import compute_backoff
-from rollbook_registry.runtime.essential_tasks import start_essential_task
+from rollbook_registry.runtime.essential_tasks import start_essential_task, stop_task
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -49,9 +49,7 @@ class StoreHealth:
 
     async def close(self) -> None:
         self._is_closed = True
-        if self._probe_task is not None:
-            self._probe_task.cancel()
-            await asyncio.gather(self._probe_task, return_exceptions=True)
+        await stop_task(self._probe_task)
 
     async def _probe_until_healthy(self) -> None:
         for retries in itertools.count():

@@ -13,6 +13,7 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook_common.program.pacing import paced
+from rollbook_registry.runtime.essential_tasks import stop_task
 
 if TYPE_CHECKING:
     from rollbook_registry.api.sessions.core.config_subscriptions import ConfigRequest
@@ -35,9 +36,7 @@ class ConfigRequestQueue:
             self._task = asyncio.create_task(self._answer_requests(), name="configuration requests")
 
     async def close(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        await stop_task(self._task)
 
     async def _answer_requests(self) -> None:
         try:

@@ -19,6 +19,7 @@ from rollbook_registry.naming.leases import CHECK_FAILURE_KEY, CHECKER_LEASE_PRE
 from rollbook_registry.naming.merge import group_key, newest_check_result
 from rollbook_registry.naming.record_creators import anonymous_creator_address
 from rollbook_registry.naming.record_kinds import PersistentInstanceChange, ServiceSettingsChange
+from rollbook_registry.runtime.essential_tasks import stop_task
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -57,9 +58,7 @@ class InstanceChecks:
             self.configure_instance_check(ref)
 
     async def close(self) -> None:
-        if self._handover is not None:
-            self._handover.cancel()
-            await asyncio.gather(self._handover, return_exceptions=True)
+        await stop_task(self._handover)
 
     def on_records_changed(self, changes: Sequence[RecordChange]) -> None:
         if self._checker is None:

@@ -27,6 +27,7 @@ import structlog
 
 from rollbook.backoff import compute_backoff
 from rollbook_common.program.pacing import Pacer, paced
+from rollbook_registry.runtime.essential_tasks import stop_task
 from rollbook_registry.storage.core.interface import StoreOutcome
 from rollbook_registry.storage.etcd.client import EtcdError
 from rollbook_registry.storage.etcd.core import json_codec
@@ -243,8 +244,7 @@ class EtcdWatcher:
                         await self._check_watch_progress(url, reading)
                 await reading
             finally:
-                reading.cancel()
-                await asyncio.gather(reading, return_exceptions=True)
+                await stop_task(reading)
 
     async def _check_records_exist(self, url: str, header: json_codec.ResponseHeader) -> None:
         """Keep the known records if etcd has lost them, because clients would delete their copies too."""
