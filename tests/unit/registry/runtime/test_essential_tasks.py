@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import signal
 import socket
 import sys
@@ -102,6 +103,19 @@ async def test_process_exits_when_a_task_fails(tmp_path, task):
         registry.process.send_signal(signal.SIGUSR1)
         assert (await registry.says("registry_stopped", 30))["task"] == task
         assert await registry.process.wait() == 1
+
+
+async def test_stopping_a_failed_task_discards_its_error(caplog):
+    async def fail():
+        raise OSError
+
+    task = asyncio.create_task(fail())
+    await asyncio.wait([task])
+    await stop_task(task)
+    await stop_task(None)
+    del task
+    gc.collect()
+    assert "never retrieved" not in caplog.text
 
 
 async def test_replica_exits_if_its_grpc_port_is_taken(tmp_path):
