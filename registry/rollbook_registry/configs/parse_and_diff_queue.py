@@ -1,8 +1,8 @@
 """Limits how much parsing and diffing of configuration content happens at the same time.
 
-One job can take a second of CPU time and tens of megabytes. All jobs share a single thread: more threads
+One job can take a second of CPU time and tens of megabytes. Large jobs share a single thread: more threads
 would multiply the memory without finishing sooner, and each would compete with the event loop for the global
-interpreter lock.
+interpreter lock. Small jobs share a second thread, so that an ordinary page does not wait for a large diff.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import math
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
 
@@ -24,14 +25,22 @@ T = TypeVar("T")
 MAX_RUNNING_REQUESTS: Final = 2
 MAX_PENDING_REQUESTS: Final = 64
 MAX_WAIT_SECONDS: Final = 120.0
+MAX_SMALL_JOB_BYTES: Final = 32 * 1024
 
 _WORKER: Final = ThreadPoolExecutor(max_workers=1, thread_name_prefix="rollbook-content")
+_SMALL_JOB_WORKER: Final = ThreadPoolExecutor(max_workers=1, thread_name_prefix="rollbook-small-content")
 
 
 async def run_in_worker(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-    """Call a function in the content thread, after the jobs that are already waiting."""
+    """Call a function in the thread for large jobs, after the jobs that are already waiting."""
+    return await run_by_size(math.inf, function, *args, **kwargs)
+
+
+async def run_by_size(size: float, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """Call a function that processes ``size`` bytes of content in the thread for jobs of that size."""
+    worker = _SMALL_JOB_WORKER if size <= MAX_SMALL_JOB_BYTES else _WORKER
     job = functools.partial(function, *args, **kwargs)
-    return await asyncio.get_running_loop().run_in_executor(_WORKER, job)
+    return await asyncio.get_running_loop().run_in_executor(worker, job)
 
 
 class RequestQueue:

@@ -1,4 +1,4 @@
-"""Syntax highlighting for the viewer, diffs, and the editor. Run it in the worker thread (``run_in_worker``).
+"""Syntax highlighting for the viewer, diffs, and the editor. Run it in a worker thread (``run_by_size``).
 
 Lexers use regular expressions, some of which take quadratic time on malformed content. Matching holds the
 global interpreter lock, so the limits on size and line length keep each match short, and the limit on CPU

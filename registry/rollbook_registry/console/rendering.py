@@ -24,7 +24,7 @@ from rollbook_common.api.store_failures import get_store_advice
 from rollbook_common.program.pacing import paced
 from rollbook_common.program.pausable_computations import BYTES_PER_STEP
 from rollbook_common.program.wording import format_count
-from rollbook_registry.configs.parse_and_diff_queue import run_in_worker
+from rollbook_registry.configs.parse_and_diff_queue import run_by_size
 from rollbook_registry.console.views.code_examples import make_config_examples, make_service_examples
 
 if TYPE_CHECKING:
@@ -168,12 +168,13 @@ class Renderer:
         )
 
     async def render_large_page(self, template: str, view: object, **options: Any) -> web.Response:
-        """Call `render_page` in the content thread, because thousands of lines would block the event loop.
+        """Call `render_page` in a thread, because thousands of lines would block the event loop.
 
-        The view must not refer to anything that the event loop can modify in the meantime.
+        Views contain a limited number of lines, so this is always a small job. The view must not refer to
+        anything that the event loop can modify in the meantime.
         """
         context = copy_context()
-        return await run_in_worker(lambda: context.run(self.render_page, template, view, **options))
+        return await run_by_size(0, lambda: context.run(self.render_page, template, view, **options))
 
     def _make_static_url(self, name: str) -> str:
         return f"/console/static/{name}?v={self.static_files[name].version}"

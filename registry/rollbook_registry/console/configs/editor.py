@@ -27,7 +27,7 @@ from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey, check_gray_name
 from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, check_note
 from rollbook_registry.configs.history_reader import HistoryReader
-from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_worker
+from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.api_calls import ApiCall, make_config_call
 from rollbook_registry.console.configs.pages import CONFIG_PATH, find_write_refusal, get_config_key
 from rollbook_registry.console.configs.search_and_activity import make_variant_url
@@ -264,7 +264,8 @@ class ConfigEditor:
         self._sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
         if values.get_text("step") == "highlight":
             config_type = guess_format(key, values.get_text("type"))
-            lines = await run_in_worker(highlight_lines, values.get_raw("text").encode(), config_type)
+            content = values.get_raw("text").encode()
+            lines = await run_by_size(len(content), highlight_lines, content, config_type)
             headers = SECURITY_HEADERS | {"Cache-Control": "no-store"}
             return web.json_response(lines or [], headers=headers)
         try:
@@ -313,7 +314,8 @@ class ConfigEditor:
         original = await self._find_original(request, key, values.get_text("original"))
         # Matching up the lines of a large configuration would block the event loop.
         original_text = original.content if original is not None else b""
-        content = await run_in_worker(read_form_text, values.get_raw("text"), original_text)
+        text = values.get_raw("text")
+        content = await run_by_size(len(text) + len(original_text), read_form_text, text, original_text)
         if values.has_flag("remove_bom"):
             content = content.removeprefix(codecs.BOM_UTF8)
         check_config_content(content, "text")
@@ -365,7 +367,8 @@ class ConfigEditor:
         key = draft.target.config
         old_type = guess_format(key, formal.record.type if formal is not None else type_)
         return Review(
-            lines=await run_in_worker(
+            lines=await run_by_size(
+                len(before) + len(draft.content),
                 compare_texts,
                 before,
                 draft.content,
@@ -376,7 +379,7 @@ class ConfigEditor:
             compared=draft.compared.key.gray if draft.compared is not None else "",
             details=draft.details if draft.target.gray == FORMAL else {"recipients": draft.audience},
             digest=draft.compute_digest(),
-            findings=await run_in_worker(check_syntax, draft.content.decode(), type_),
+            findings=await run_by_size(len(draft.content), check_syntax, draft.content.decode(), type_),
             has_byte_order_mark=draft.content.startswith(codecs.BOM_UTF8),
             command=self._format_command(request, draft),
             changes_something=draft.changes_something,

@@ -35,7 +35,7 @@ from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.configs.core.write_request import ConfigDetails
 from rollbook_registry.configs.core.write_validation import MAX_WRITES, check_details
-from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_worker
+from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.configs.pages import CONFIGS_PATH, reveals_secrets
 from rollbook_registry.console.page_types import Page
@@ -249,7 +249,8 @@ class ConfigImport:
         needs_file = len(data) > MAX_EMBEDDED_BYTES
         preview = await asyncio.to_thread(_make_preview, archive, configs, notes, needs_file=needs_file)
         reveal = "reveal" in texts or reveals_secrets(request)
-        compared = await run_in_worker(_add_differences, archive, preview.configs, reveal=reveal)
+        size = sum(c.size + (len(c.present.content) if c.present else 0) for c in preview.configs)
+        compared = await run_by_size(size, _add_differences, archive, preview.configs, reveal=reveal)
         preview = preview._replace(configs=compared, submitted=list(texts) if "reveal" in texts else ())
         del archive, configs
         response = await self._render(

@@ -12,6 +12,8 @@ from rollbook.errors import Problem, bad_value
 from rollbook.model.configs import CONFIG_TYPES, make_config_key
 from rollbook.model.identifiers import check_config_group, check_data_id, check_namespace
 from rollbook.patterns import WILDCARD, compile_wildcards
+from rollbook_common.program.pacing import paced, run_paced, select_paced
+from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.http.configs.history_and_gray_releases import ConfigVersionsApi
 from rollbook_registry.api.http.configs.parameters_and_etags import split_names
 from rollbook_registry.api.nacos.http.configs.zip_exports import (
@@ -25,7 +27,7 @@ from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES
 from rollbook_registry.configs.core.records import FORMAL, VersionKey, check_gray_name
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
 from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
-from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_worker
+from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.api_calls import make_config_call
 from rollbook_registry.console.page_types import Page
 from rollbook_registry.console.rendering import SECURITY_HEADERS
@@ -38,8 +40,6 @@ from rollbook_registry.console.views.config_text import (
     make_listing,
 )
 from rollbook_registry.console.views.service_list import PageNumbers, paginate
-from rollbook_registry.runtime.pacing import paced, run_paced, select_paced
-from rollbook_registry.runtime.pausable_computations import sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -271,8 +271,12 @@ class ConfigPages:
         if shown is not None:
             config_type = guess_format(key, catalog.find_type(shown))
             async with self._listings.take_turn():
-                listing = await run_in_worker(
-                    make_listing, shown.content, config_type, reveal=reveals_secrets(request)
+                listing = await run_by_size(
+                    len(shown.content),
+                    make_listing,
+                    shown.content,
+                    config_type,
+                    reveal=reveals_secrets(request),
                 )
         clients = await self._api.call_api(
             request.http, make_config_call("config_clients", key), request.viewer
@@ -422,9 +426,8 @@ async def compare_versions(
         else "text"
         for config in (old, new)
     )
-    return await run_in_worker(
-        compare_texts, before, after, new_type, old_type=old_type, reveal=reveals_secrets(request)
-    )
+    size, reveal = len(before) + len(after), reveals_secrets(request)
+    return await run_by_size(size, compare_texts, before, after, new_type, old_type=old_type, reveal=reveal)
 
 
 def _make_download_headers(name: str, content_type: str) -> dict[str, str]:

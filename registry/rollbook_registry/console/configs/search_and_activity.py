@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook.patterns import compile_wildcards
+from rollbook_common.program.pacing import paced
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
 from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
-from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_worker
+from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.rendering import make_config_url, make_query_url
 from rollbook_registry.console.secret_masking import guess_format, mask_secrets
-from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
@@ -89,7 +89,7 @@ class ConfigSearch:
                 if len(matches) == limit:
                     break
                 config_type = guess_format(config.key.config, center.catalog.find_type(config))
-                masked = await run_in_worker(mask_secrets, config.content, config_type)
+                masked = await run_by_size(len(config.content), mask_secrets, config.content, config_type)
                 if (at := masked.lower().find(needle)) >= 0:
                     line = masked.count(b"\n", 0, at) + 1
                     matches.append(ConfigMatch(*config.key, line, _make_excerpt(masked, at, len(needle))))

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
+
 import aiohttp
 import msgspec
 import pytest
@@ -9,6 +12,7 @@ from tests.support.console.html_client import visitor
 
 from rollbook.model.configs import make_config_key
 from rollbook_registry.configs.core.records import Annotation, ConfigRecord
+from rollbook_registry.configs.parse_and_diff_queue import run_in_worker
 from rollbook_registry.console.secret_masking import MASK
 
 APP = "/console/configs/public/DEFAULT_GROUP/app.yaml"
@@ -110,6 +114,24 @@ async def test_an_import_preview_is_revealed_without_publishing(registry, ann):
     assert "hunter1" in ann.text
     assert "take.DEFAULT_GROUP/app.yaml" in ann.form("/console/import-configs")
     assert len(registry.server.configs.catalog) == 1
+
+
+async def test_small_pages_do_not_wait_for_a_large_job(registry, ann):
+    await send(registry, "PUT", "", "a: 1\n")
+    page, finished = "/console/configs/public/DEFAULT_GROUP/app.yaml", threading.Event()
+    large_job = asyncio.create_task(run_in_worker(finished.wait))
+    try:
+        async with asyncio.timeout(30):
+            await ann.open(page)
+            assert ann.status == 200
+            await ann.open(f"{page}/edit")
+            await ann.submit(text="a: 2\r\n")
+            assert ann.form()["reviewed"]
+            await ann.open("/console/copy-configs?config=public/DEFAULT_GROUP/app.yaml&to=test")
+            assert "take.DEFAULT_GROUP/app.yaml" in ann.form("/console/import-configs")
+    finally:
+        finished.set()
+        await large_job
 
 
 async def test_the_editor_never_publishes_a_mask(registry, ann):
