@@ -169,9 +169,9 @@ class PeerConnection:
 
     async def _read_messages(self, on_message: Callable[[bytes], None]) -> None:
         pacer = Pacer()
-        while not self.end_reason:
+        while True:
             message = await self._socket.receive()
-            if message.type is not WSMsgType.BINARY:
+            if self.end_reason or message.type is not WSMsgType.BINARY:
                 self.closed_abruptly = not self.end_reason and message.type is not WSMsgType.CLOSE
                 return
             on_message(message.data)
