@@ -118,6 +118,8 @@ async def test_an_import_preview_is_revealed_without_publishing(registry, ann):
 
 async def test_small_pages_do_not_wait_for_a_large_job(registry, ann):
     await send(registry, "PUT", "", "a: 1\n")
+    async with ann.http.get(f"{registry.url}/console/configs/export?namespace=public") as response:
+        archive = await response.read()
     page, finished = "/console/configs/public/DEFAULT_GROUP/app.yaml", threading.Event()
     large_job = asyncio.create_task(run_in_worker(finished.wait))
     try:
@@ -127,7 +129,10 @@ async def test_small_pages_do_not_wait_for_a_large_job(registry, ann):
             await ann.open(f"{page}/edit")
             await ann.submit(text="a: 2\r\n")
             assert ann.form()["reviewed"]
-            await ann.open("/console/copy-configs?config=public/DEFAULT_GROUP/app.yaml&to=test")
+            await ann.open("/console/import-configs?namespace=test")
+            form = aiohttp.FormData(ann.form())
+            form.add_field("file", archive, filename="configs.zip")
+            await ann._send("POST", "/console/import-configs", data=form)
             assert "take.DEFAULT_GROUP/app.yaml" in ann.form("/console/import-configs")
     finally:
         finished.set()
