@@ -6,6 +6,7 @@ import asyncio
 
 from aiohttp import WSMessage, WSMsgType
 
+from rollbook_common.program import pacing
 from rollbook_registry.replication.peer_connections import PeerConnection
 
 
@@ -22,7 +23,8 @@ class Full:
         pass
 
 
-async def test_buffered_messages_do_not_block_the_event_loop():
+async def test_buffered_messages_do_not_block_the_event_loop(monkeypatch):
+    monkeypatch.setattr(pacing, "SLICE_SECONDS", 0)
     link = PeerConnection(
         Full(b"1", b"2", b"3"), ordinal=1, boot="b", address="a", max_unsent_bytes=100, now=0.0
     )
