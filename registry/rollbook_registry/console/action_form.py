@@ -161,7 +161,7 @@ class ActionPages:
         status = problem.status if problem is not None else web.HTTPOk.status_code
         if action.difference:
             return await self._renderer.render_large_page(
-                "action.html", view, viewer=viewer, path=path, status=status
+                "action.html", view, diff=action.difference, viewer=viewer, path=path, status=status
             )
         return self._renderer.render_page("action.html", view, viewer=viewer, path=path, status=status)
 

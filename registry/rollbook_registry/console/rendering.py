@@ -28,12 +28,13 @@ from rollbook_registry.configs.parse_and_diff_queue import run_by_size
 from rollbook_registry.console.views.code_examples import make_config_examples, make_service_examples
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping
+    from collections.abc import AsyncIterator, Iterable, Mapping
 
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.console.namespace_switcher import NamespaceSwitcher
+    from rollbook_registry.console.views.config_text import DiffLine
 
 STATIC_DIRECTORY: Final = Path(__file__).parent / "static"
 TEMPLATE_DIRECTORY: Final = Path(__file__).parent / "templates"
@@ -167,14 +168,17 @@ class Renderer:
             headers=SECURITY_HEADERS | {"Cache-Control": "no-store"},
         )
 
-    async def render_large_page(self, template: str, view: object, **options: Any) -> web.Response:
+    async def render_large_page(
+        self, template: str, view: object, *, diff: Iterable[DiffLine] = (), **options: Any
+    ) -> web.Response:
         """Call `render_page` in a thread, because thousands of lines would block the event loop.
 
-        Views contain a limited number of lines, so this is always a small job. The view must not refer to
-        anything that the event loop can modify in the meantime.
+        ``diff`` contains the diff lines that the view shows. The view must not refer to anything that the
+        event loop can modify in the meantime.
         """
         context = copy_context()
-        return await run_by_size(0, lambda: context.run(self.render_page, template, view, **options))
+        size = len(options.get("content", b"")) + sum(len(line.text) for line in diff)
+        return await run_by_size(size, lambda: context.run(self.render_page, template, view, **options))
 
     def _make_static_url(self, name: str) -> str:
         return f"/console/static/{name}?v={self.static_files[name].version}"

@@ -441,6 +441,7 @@ class ConfigEditor:
         return await self._renderer.render_large_page(
             "config_edit.html",
             view,
+            diff=review.lines if review is not None else (),
             viewer=request.viewer,
             path=request.http.path,
             status=problem.status if problem is not None else web.HTTPOk.status_code,

@@ -339,6 +339,7 @@ class ConfigImport:
         return await self._renderer.render_large_page(
             "config_import.html",
             view,
+            diff=[line for config in preview.configs for line in config.lines] if preview is not None else (),
             viewer=request.viewer,
             path=CONFIGS_PATH,
             status=problem.status if problem is not None else web.HTTPOk.status_code,

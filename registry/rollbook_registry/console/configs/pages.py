@@ -327,7 +327,7 @@ class ConfigPages:
             lines = await compare_versions(self._center, request, old, new)
             view = DiffView(key, _name_side(old, other != key), _name_side(new, other != key), lines, query)
             return await self._renderer.render_large_page(
-                "config_diff.html", view, viewer=request.viewer, path=request.http.path
+                "config_diff.html", view, diff=lines, viewer=request.viewer, path=request.http.path
             )
 
     async def compare_namespaces(self, request: PageRequest) -> web.Response:
