@@ -10,7 +10,14 @@ from typing import Any, Final
 
 import msgspec
 
-from rollbook.errors import Problem, bad_value, missing_value, prefix_problem_field, problem_from_validation
+from rollbook.errors import (
+    ANY_VALUE,
+    Problem,
+    bad_value,
+    missing_value,
+    prefix_problem_field,
+    problem_from_validation,
+)
 from rollbook.model.config_details import check_config_details, check_encrypted_data_key
 from rollbook.model.configs import check_config_tag, check_gray_ips, guess_config_type
 from rollbook.model.identifiers import (
@@ -112,7 +119,7 @@ def _convert(value: Any, type_: type[Any], prefix: str = "") -> Any:
     except msgspec.ValidationError as error:
         problem = prefix_problem_field(prefix, problem_from_validation(error, type_))
     accepted = _REQUIRED_FIELDS.get(problem.field.rpartition(".")[2])
-    if accepted and problem.detail == f"{problem.field} is required":
+    if accepted and problem.accepted == ANY_VALUE:
         raise Problem("bad_value", f"{problem.detail}: must be {accepted}", field=problem.field)
     raise problem
 

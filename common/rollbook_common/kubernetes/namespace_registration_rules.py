@@ -113,6 +113,8 @@ class NamespaceRules(NamedTuple):
                 "for specific Kubernetes namespaces",
                 field="service",
                 accepted="a service that is not reserved, or an authenticated request (see --nacos-auth)",
+                setting="--kubernetes-namespaces",
+                subject=str(key),
             )
 
     def check_registration(self, kubernetes_namespace: str, key: ServiceKey) -> None:
@@ -136,6 +138,8 @@ class NamespaceRules(NamedTuple):
             field="service",
             accepted=allowed
             or f"a {noun} allowed by --kubernetes-namespaces, which has no rule for this namespace",
+            setting="--kubernetes-namespaces",
+            subject=str(key),
         )
 
 

@@ -21,7 +21,7 @@ from weakref import WeakValueDictionary
 
 import structlog
 
-from rollbook.errors import Problem, bad_value
+from rollbook.errors import Problem, bad_value, over_limit
 from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.limits import request_too_large
 from rollbook_registry.configs.core.catalog import CatalogGrowth
@@ -283,6 +283,8 @@ class ConfigWriter:
                 "limit_reached",
                 f"configurations and their history would exceed the limit of {self._max_bytes} bytes "
                 "(--max-config-bytes); delete configurations to free space",
+                setting="--max-config-bytes",
+                limit=self._max_bytes,
             )
         for key, record in removable:
             await self._remove_deleted(key, record)
@@ -361,10 +363,11 @@ class ConfigWriter:
 
     def _check_limits(self, growth: CatalogGrowth) -> None:
         if growth.configs and len(self._catalog) + growth.configs > self._max_configs:
-            raise Problem(
-                "limit_reached",
+            raise over_limit(
                 f"configuration limit reached: there are already {len(self._catalog)} configurations, and "
-                f"{growth.configs} more would exceed the limit of {self._max_configs} (--max-configs)",
+                f"{growth.configs} more would exceed the limit of {self._max_configs}",
+                "--max-configs",
+                self._max_configs,
             )
         missing = self._catalog.stored_bytes + growth.size - self._max_bytes
         if growth.size and missing > 0:
@@ -454,9 +457,7 @@ def _name_write(number: int, step: Callable[[], T]) -> T:
         return step()
     except Problem as problem:
         field = f"configs[{number}].{problem.field}".removesuffix(".")
-        raise Problem(
-            problem.code, f"{field}: {problem.detail}", field=field, accepted=problem.accepted
-        ) from None
+        raise problem.replace(detail=f"{field}: {problem.detail}", field=field) from None
 
 
 def _describe_change(key: VersionKey, record: ConfigRecord) -> dict[str, str | int]:

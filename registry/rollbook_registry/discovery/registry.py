@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import structlog
 
-from rollbook.errors import Problem
+from rollbook.errors import Problem, over_limit
 from rollbook_common.program.pacing import Pacer, run_paced
 from rollbook_common.program.wording import format_count
 from rollbook_registry.discovery.initial_sync import InitialSync
@@ -277,11 +277,12 @@ class Registry:
         """
         limit = self.settings.max_deferred
         if self._deferred_entries + entries > limit:
-            raise Problem(
-                "limit_reached",
+            raise over_limit(
                 f"cannot queue {format_count(entries, 'more instance')} from heartbeats: "
                 f"{self._deferred_entries} are "
-                f"already waiting to be registered, and the limit is {limit} (--max-deferred)",
+                f"already waiting to be registered, and the limit is {limit}",
+                "--max-deferred",
+                limit,
             )
         self._deferred_commands.append((command, entries))
         self._deferred_entries += entries

@@ -202,6 +202,17 @@ spec:
                 address:
                   type: string
                   description: Address and port of the instance.
+                recordOwner:
+                  type: object
+                  description: Resource in another Kubernetes namespace that owns, or last owned, the record.
+                  required: [record, namespace, name]
+                  properties:
+                    record:
+                      type: string
+                    namespace:
+                      type: string
+                    name:
+                      type: string
                 conditions:
                   type: array
                   maxItems: 8

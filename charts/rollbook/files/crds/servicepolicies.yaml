@@ -193,6 +193,17 @@ spec:
                   type: integer
                   format: int64
                   description: Generation of the spec that this status reflects.
+                recordOwner:
+                  type: object
+                  description: Resource in another Kubernetes namespace that owns, or last owned, the record.
+                  required: [record, namespace, name]
+                  properties:
+                    record:
+                      type: string
+                    namespace:
+                      type: string
+                    name:
+                      type: string
                 conditions:
                   type: array
                   maxItems: 8

@@ -236,6 +236,6 @@ def _explain_binary(data_id: str, encoded: str) -> str:
 
 def describe_problem(problem: Problem) -> str:
     """Format an error from the registry, adding the accepted values unless the message includes them."""
-    if problem.code == "too_large" or problem.accepted in problem.detail:
+    if problem.code == "too_large" or not problem.hint:
         return problem.detail
-    return f"{problem.detail}; expected: {problem.accepted}"
+    return f"{problem.detail}; expected: {problem.hint}"

@@ -5,18 +5,18 @@ from __future__ import annotations
 import asyncio
 import io
 import math
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final
 
-from aiohttp.http_exceptions import HttpProcessingError
-from aiohttp.multipart import BodyPartReader, MultipartReader
+from aiohttp import BodyPartReader
 
 from rollbook.errors import Problem
+from rollbook_common.net.aiohttp_internals import MalformedHttpError, open_multipart_body
 from rollbook_common.program.pacing import Pacer
 
 if TYPE_CHECKING:
     from collections.abc import Container
 
-    from aiohttp import StreamReader, web
+    from aiohttp import web
 
 MULTIPART: Final = "multipart/form-data"
 
@@ -29,28 +29,24 @@ _LINE_BYTES_PER_FIELD: Final = 2048
 
 
 class _LineLimiter:
-    """Wraps a request body to limit the boundaries, part headers, and any text before the first part.
+    """Limits the boundaries, part headers, and any text before the first part.
 
     aiohttp reads these line by line. It does not limit their total size, and it does not yield to the event
     loop while it has buffered data.
     """
 
-    def __init__(self, stream: StreamReader, max_fields: int) -> None:
-        self.read, self.at_eof, self.unread_data = stream.read, stream.at_eof, stream.unread_data
-        self._stream = stream
+    def __init__(self, max_fields: int) -> None:
         self._max_lines = max_fields * _LINES_PER_FIELD
         self._max_bytes = max_fields * _LINE_BYTES_PER_FIELD
         self._lines = self._bytes = 0
         self._pacer = Pacer()
 
-    async def readline(self, *, max_line_length: int | None = None) -> bytes:
-        line = await self._stream.readline(max_line_length=max_line_length or _MAX_LINE_BYTES)
+    async def count_line(self, line: bytes) -> None:
         self._lines += 1
         self._bytes += len(line)
         if self._lines > self._max_lines or self._bytes > self._max_bytes:
             raise _too_large(f"{self._max_lines} lines or {self._max_bytes} bytes of boundaries and headers")
         await self._pacer.pause_if_due()
-        return line
 
 
 def _too_large(limit: str) -> Problem:
@@ -88,8 +84,8 @@ async def read_multipart_form(
     deadline = now() + timeout
     try:
         async with asyncio.timeout(min(timeout, idle_timeout)) as limit:
-            stream = cast("StreamReader", _LineLimiter(request.content, max_fields))
-            async for part in MultipartReader(request.headers, stream):
+            limiter = _LineLimiter(max_fields)
+            async for part in open_multipart_body(request, _MAX_LINE_BYTES, limiter.count_line):
                 count += 1
                 if count > max_fields:
                     raise _too_large(f"{max_fields} fields")
@@ -112,7 +108,7 @@ async def read_multipart_form(
             f"made no progress for {idle_timeout:g}" if is_stalled else f"was not received within {timeout:g}"
         )
         raise Problem("too_slow", f"the form {reason} s") from None
-    except HttpProcessingError as error:
+    except MalformedHttpError as error:
         raise _malformed(error.message) from None
     except (ValueError, RuntimeError, AssertionError) as error:  # aiohttp raises all three for invalid input
         raise _malformed(str(error)) from None

@@ -79,7 +79,7 @@ MAX_COMPARED_LINES: Final = 10_000
 """Limits on the old and new content of all diffs together."""
 
 
-_NUMBERED_FIELD: Final = re.compile(r"configs\[(\d+)\]\S*: ")
+_NUMBERED_FIELD: Final = re.compile(r"configs\[(\d+)\]")
 
 
 class ImportedConfig(NamedTuple):
@@ -418,10 +418,10 @@ def _make_step_call(archive: ConfigArchive, step: list[ImportedConfig]) -> ApiCa
 
 def _explain_refusal(problem: Problem, step: list[ImportedConfig], published: list[ConfigKey]) -> Problem:
     """Rewrite a batch error to report progress and name the configuration instead of its index."""
-    detail = problem.detail
-    found = _NUMBERED_FIELD.match(detail)
+    detail = problem.detail.removeprefix(f"{problem.field}: ")
+    found = _NUMBERED_FIELD.match(problem.field)
     if found is not None:
-        detail = f"{step[int(found[1])].key.data_id}: {detail[found.end() :]}"
+        detail = f"{step[int(found[1])].key.data_id}: {detail}"
     elif len(step) == 1:
         detail = f"{step[0].key.data_id}: {detail}"
     if problem.code == "store_unavailable":

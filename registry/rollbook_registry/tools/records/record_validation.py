@@ -83,7 +83,7 @@ def _explain_unreadable(found: UnreadableRecord, value: bytes) -> str:
         return f"the key does not match the instance in the value: must be {_expected_instance_key(value)}"
     if found.reason is UnreadableReason.BAD_VALUE:
         return _explain_decoding_error(found.detail, b"null" if kind.is_secret else value)
-    if ": must be " in found.detail:
+    if found.accepted:
         return found.detail
     return f"{found.detail}; keys must have the form {kind.name}/{kind.key_format}"
 

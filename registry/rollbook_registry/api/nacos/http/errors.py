@@ -96,8 +96,8 @@ def problem_to_nacos_error(problem: Problem) -> NacosError:
         # This is the Nacos message for an ephemeral/persistent mismatch, including its trailing space.
         return NacosError(f"errCode: 400, errMsg: {problem.detail} ", status=400)
     text = problem.detail
-    if problem.code == "bad_value" and problem.accepted not in text:
-        text = f"{text}; expected {problem.accepted}"
+    if problem.code == "bad_value" and problem.hint:
+        text = f"{text}; expected {problem.hint}"
     status = _STATUS_BY_PROBLEM.get(problem.code, problem.status)
     code = _CODES_BY_STATUS.get(status, NacosErrorCode.FAILED)
     if problem.code == "precondition_failed":

@@ -399,11 +399,9 @@ class NacosHttpApi:
 
 
 def _record_rejection(request: web.Request, error: NacosError | AccessDenied) -> None:
-    """Report the original error, because the Nacos message that replaces it may not name the setting."""
-    if isinstance(error.__context__, Problem):
-        record_http_rejection(request, error.__context__)
-    elif isinstance(error, NacosError) and error.status == HTTPStatus.SERVICE_UNAVAILABLE:
-        record_http_rejection(request, Problem("limit_reached", error.text))
+    """Report the original error, because the Nacos error that replaces it does not carry the setting."""
+    if isinstance(problem := error.__cause__ or error.__context__, Problem):
+        record_http_rejection(request, problem)
 
 
 def _prepare_query(

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from rollbook import patterns, protocol
-from rollbook.errors import Problem, bad_value
+from rollbook.errors import Problem, bad_value, over_limit
 from rollbook.model import check_entry, check_entry_ref
 from rollbook.model.identifiers import (
     LeaseId,
@@ -496,9 +496,7 @@ class RegistrySession:
             len(lease.entries) + len(entries) > limit
             and len({*lease.entries, *(e.ref for e in entries)}) > limit
         ):
-            raise Problem(
-                "limit_reached", f"a session can register at most {limit} instances (--max-entries)"
-            )
+            raise over_limit(f"a session can register at most {limit} instances", "--max-entries", limit)
 
     def _handle_deregister(self, frame: protocol.Deregister) -> None:
         lease = self._own_lease()
@@ -683,9 +681,7 @@ class RegistrySession:
         limit = self._context.settings.max_barriers
         barriers = self._barriers = self._barriers or set()
         if len(barriers) >= limit:
-            raise Problem(
-                "limit_reached", f"a session can have at most {limit} pending barriers (--max-barriers)"
-            )
+            raise over_limit(f"a session can have at most {limit} pending barriers", "--max-barriers", limit)
         keys = {
             make_service_key(name, namespace=namespace, group=group)
             for namespace, group, name in frame.services
