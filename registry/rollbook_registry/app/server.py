@@ -66,7 +66,6 @@ from rollbook_registry.discovery.outage_subscriber_counts import OutageMonitor
 from rollbook_registry.discovery.record_sync import RecordSync
 from rollbook_registry.discovery.record_writer import RecordWriter
 from rollbook_registry.discovery.registry import Registry
-from rollbook_registry.discovery.snapshots.core.snapshot_format import MAX_SLICE_RECORDS
 from rollbook_registry.discovery.snapshots.last_ref_time_file import ReservedTimeRange
 from rollbook_registry.discovery.snapshots.save_and_load import SnapshotManager
 from rollbook_registry.discovery.udp_socket import UdpPushSocket
@@ -343,7 +342,7 @@ class RegistryServer:
             interval=settings.snapshot_interval,
             boot=registry.boot,
             ordinal=registry.catalog.ordinal,
-            leases=lambda: registry.catalog.leases.split_lease_writes(MAX_SLICE_RECORDS),
+            leases=registry.catalog.leases.split_lease_writes,
             pods=lambda: registry.catalog.pods.iterate_pod_records(registry.now()),
             wall=time.time,
             positions=lambda: self.replication.positions_to_save() if self.replication is not None else {},

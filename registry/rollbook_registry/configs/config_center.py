@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
 from rollbook_common.program.heap import trim_heap
+from rollbook_common.program.pacing import select_paced
 from rollbook_registry.auth.core.config_access import READ, ConfigAccess
 from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
 from rollbook_registry.configs.core.delivery_status import Deliveries
@@ -22,7 +23,6 @@ from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
 from rollbook_registry.configs.counts_per_namespace import ReadableCounts
 from rollbook_registry.configs.metrics import ConfigCollector, make_rollout_histogram
 from rollbook_registry.configs.publish_and_rollback import ConfigWriter
-from rollbook_registry.runtime.pacing import select_paced
 
 if TYPE_CHECKING:
     from collections import Counter

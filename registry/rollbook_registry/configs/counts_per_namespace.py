@@ -13,8 +13,8 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from rollbook.patterns import WILDCARD, matches_wildcards
+from rollbook_common.program.pacing import paced
 from rollbook_registry.auth.core.config_access import READ
-from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from collections.abc import Collection

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rollbook.patterns import compile_wildcards
+from rollbook_common.program.pacing import paced, select_paced
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
-from rollbook_registry.runtime.pacing import paced, select_paced
 
 if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity

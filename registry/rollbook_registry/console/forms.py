@@ -5,7 +5,6 @@ Only the syntax of a value is checked here. Ranges and other rules are left to t
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -15,6 +14,8 @@ import msgspec
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model.limits import MAX_BODY_BYTES, MAX_CONFIG_BYTES
+from rollbook_common.program.pacing import Pacer
+from rollbook_common.program.pausable_computations import BYTES_PER_STEP
 from rollbook_registry.api.http.middleware import read_limited_body
 from rollbook_registry.console.api_calls import PASSWORD_PLACEHOLDER
 
@@ -31,8 +32,6 @@ MAX_DETAIL_BYTES: Final = 128 * 1024
 """Maximum size of all other fields in a form that carries configuration content."""
 MAX_CONTENT_FORM_BYTES: Final = 6 * MAX_CONFIG_BYTES + MAX_DETAIL_BYTES
 """Leaves room for the largest configuration, because a browser sends each line feed as ``%0D%0A``."""
-
-_DECODING_STEP: Final = 8192
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -193,12 +192,12 @@ def _find(body: bytes, separator: bytes, start: int, end: int) -> int:
 
 async def _decode_field(body: bytes, start: int, end: int) -> str:
     """Decode part of a form in short steps, because decoding creates two objects for every escaped byte."""
-    decoded = bytearray()
+    decoded, pacer = bytearray(), Pacer()
     while start < end:
-        stop = min(start + _DECODING_STEP, end)
+        stop = min(start + BYTES_PER_STEP, end)
         if stop < end:
             stop = _find(body, b"%", stop - 2, stop)  # do not split an escape
-            await asyncio.sleep(0)
+            await pacer.pause_if_due()
         decoded += unquote_to_bytes(body[start:stop].replace(b"+", b" "))
         start = stop
         # Converting CRLF to LF can halve the size, so anything smaller may still be valid content.

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from rollbook_common.api.rejections import PROBE_SERVICE
+from rollbook_common.program.pacing import paced
 from rollbook_registry.discovery.outage_detection import (
     MAX_OUTAGES,
     MAX_UNREGISTERED,
     PEER_MEMORY,
     is_available,
 )
-from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey

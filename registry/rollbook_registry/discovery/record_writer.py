@@ -20,9 +20,9 @@ from rollbook.errors import Problem
 from rollbook.model import check_metadata
 from rollbook.model.limits import request_too_large
 from rollbook.model.records import ServiceSettings
+from rollbook_common.program.pausable_computations import split_into_steps
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role, format_record_creator
-from rollbook_registry.discovery.bulk_writes import split_into_steps
 from rollbook_registry.naming.explanations import find_listed_instance
 from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID
 from rollbook_registry.naming.record_creators import anonymous_creator_address
@@ -41,11 +41,11 @@ if TYPE_CHECKING:
     from rollbook.model import Entry, EntryRef, Instance
     from rollbook.model.identifiers import ServiceKey
     from rollbook.model.records import PersistentInstance
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.quotas import Demand
     from rollbook_registry.naming.record_creators import CreatedRecord
     from rollbook_registry.naming.record_kinds import Namespace
-    from rollbook_registry.runtime.pausable_computations import Steps
     from rollbook_registry.storage.record_service import RecordService
 
 # An update sends both the old and the new record to the store.

@@ -9,8 +9,8 @@ import msgspec
 
 from rollbook.model import EntryRef
 from rollbook.model.identifiers import InstanceKey, ServiceKey, parse_instance_key
+from rollbook_common.program.pausable_computations import Steps, sort_in_steps
 from rollbook_registry.naming.events import EntryEvent, EventReason, InstanceRegistered
-from rollbook_registry.runtime.pausable_computations import Steps, sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
     from rollbook_registry.naming.services import Service, ServiceIndex
-    from rollbook_registry.runtime.pausable_computations import Steps
 
 MINUTES: Final = 60
 MAX_REMOVED_SERVICES: Final = 5000

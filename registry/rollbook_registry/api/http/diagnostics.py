@@ -10,6 +10,8 @@ from rollbook.model.identifiers import format_url_host
 from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.api.rejections import RejectionReport
 from rollbook_common.api.responses import DriftReport, ExplainedInstance, ServiceEvent, ServiceEvents
+from rollbook_common.program.pacing import paced
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.json_stream import encode_in_parts, make_large_response
 from rollbook_registry.api.http.middleware import make_json_response
@@ -21,7 +23,6 @@ from rollbook_registry.naming.drift import find_drifting_pods
 from rollbook_registry.naming.event_history import MAX_EVENTS_PER_SERVICE
 from rollbook_registry.naming.explanations import explain_instance
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
-from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
     from rollbook_registry.replication.replicator import Replication
     from rollbook_registry.storage.core.interface import RecordStore
 
-_DIGESTS_PER_STEP: Final = 100
 
 EVENT_LIMIT: Final = parameters.make_integer_parameter(
     "limit",
@@ -185,8 +185,8 @@ class DiagnosticsApi:
         """
         # Digests are computed on demand, which takes most of a second if every service has changed.
         services = self._registry.catalog.services
-        async for _step in paced(range(len(services) // _DIGESTS_PER_STEP + 1)):
-            if not services.update_digests(_DIGESTS_PER_STEP):
+        async for _step in paced(range(len(services) // ITEMS_PER_STEP + 1)):
+            if not services.update_digests(ITEMS_PER_STEP):
                 break
         if self._replication is not None:
             view = self._replication.describe_cluster()

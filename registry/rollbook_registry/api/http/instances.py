@@ -28,6 +28,7 @@ from rollbook.model.identifiers import (
 )
 from rollbook.model.records import Check, PersistentInstance, validate_health_check
 from rollbook_common.api.responses import RegistrationResult
+from rollbook_common.program.pacing import select_paced
 from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.api_request import ApiRequest, decode_json_body
 from rollbook_registry.api.http.dry_run import DRY_RUN, allow_dry_run
@@ -41,7 +42,6 @@ from rollbook_registry.api.http.route_types import HttpReply, RequestBody, Respo
 from rollbook_registry.api.http.service_access import find_service_filter
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
-from rollbook_registry.runtime.pacing import select_paced
 
 if TYPE_CHECKING:
     from rollbook.filters import InstanceFilter
@@ -317,7 +317,7 @@ class InstancesApi:
                 service=s.key.name,
                 instances=len(s.instances),
                 healthy=s.healthy,
-                offline=sum(not i.enabled for i in s.instances.values()),
+                offline=s.offline,
             )
             for s in services[(page - 1) * size : page * size]
         ]

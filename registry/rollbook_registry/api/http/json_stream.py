@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from aiohttp import web
 
+from rollbook_common.program.pacing import paced
 from rollbook_registry.api.http.route_types import JSON
-from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable

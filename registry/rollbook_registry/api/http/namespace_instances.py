@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING
 
 from rollbook.model import ServiceList
 from rollbook.patterns import Pattern
+from rollbook_common.program.pacing import run_paced, select_paced
+from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.json_stream import send_json_array
 from rollbook_registry.api.http.list_cache import ServiceListCache
 from rollbook_registry.api.http.prometheus_targets import GROUP_PATTERN, SERVICE_PATTERN
 from rollbook_registry.api.http.route_types import ResponseSpec, Route
 from rollbook_registry.api.http.service_access import find_service_filter
-from rollbook_registry.runtime.pacing import run_paced, select_paced
-from rollbook_registry.runtime.pausable_computations import sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

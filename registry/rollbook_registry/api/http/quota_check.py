@@ -18,12 +18,12 @@ from rollbook.model.identifiers import (
     check_namespace,
     make_service_key,
 )
+from rollbook_common.program.pacing import paced, run_paced
 from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.instances import ClusterField, IpField, MetadataField, PortField
 from rollbook_registry.api.http.route_types import RequestBody, ResponseSpec, Route
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.naming.record_kinds import MAX_QUOTA, Namespace, check_namespace_limits
-from rollbook_registry.runtime.pacing import paced, run_paced
 
 if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey

@@ -10,10 +10,10 @@ import dataclasses
 import functools
 from typing import TYPE_CHECKING
 
+from rollbook_common.program.pacing import paced
 from rollbook_registry.api.http.parameters import build_service_key
 from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.naming.service_filter import any_service
-from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

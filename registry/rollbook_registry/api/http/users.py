@@ -9,6 +9,7 @@ from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook_common.api.responses import UserList, UserShown
+from rollbook_common.program.pacing import paced
 from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.middleware import make_json_response
 from rollbook_registry.api.http.roles import ROLE
@@ -16,7 +17,6 @@ from rollbook_registry.api.http.route_types import RequestBody, ResponseSpec, Ro
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.role_records import MAX_ROLES
 from rollbook_registry.auth.core.user_records import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
-from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from rollbook_registry.api.http.api_request import ApiRequest

@@ -25,7 +25,7 @@ from rollbook_registry.api.json_size import MAX_JSON_VALUES, MAX_UNCHECKED_BYTES
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
 
-    from rollbook_registry.runtime.pausable_computations import Steps
+    from rollbook_common.program.pausable_computations import Steps
 
 T = TypeVar("T")
 

@@ -21,6 +21,8 @@ from aiohttp import WSCloseCode
 from rollbook import protocol
 from rollbook.errors import Problem, bad_value, over_limit
 from rollbook.model.limits import MAX_FRAME_BYTES
+from rollbook_common.program.pacing import run_slice
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.api.http.route_types import ResponseSpec, Route
 from rollbook_registry.api.sessions.config_read_queue import ConfigRequestQueue
 from rollbook_registry.api.sessions.core.config_subscriptions import ConfigFrames, ConfigServices
@@ -30,7 +32,6 @@ from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.events import PodsEnded
 from rollbook_registry.naming.timer_wheel import TimerWheel
-from rollbook_registry.runtime.pacing import run_slice
 from rollbook_registry.transport.http_connection import get_connection
 from rollbook_registry.transport.websocket import (
     BINARY_OPCODE,
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import ParameterValues
@@ -52,7 +54,6 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
-    from rollbook_registry.runtime.pausable_computations import Steps
     from rollbook_registry.transport.websocket import ServerWebSocket
 
 log = structlog.get_logger("rollbook.session")
@@ -61,8 +62,6 @@ MAX_UNSENT_RESPONSES: Final = 1000
 """Once this many responses are queued for a client, the registry stops reading its messages."""
 MAX_UNSENT_BYTES: Final = 4 * 1024 * 1024
 """A session is closed if its queued responses exceed this size."""
-SUBSCRIBERS_PER_ITERATION: Final = 256
-"""Batch size. Keeps each event loop iteration to a few milliseconds."""
 GOODBYE_TIMEOUT: Final = 1.0
 REDIRECT_DURATION: Final = 3.0
 """Seconds to reject new sessions after a redirect, because a Kubernetes Service may route clients back here.
@@ -192,9 +191,7 @@ class SessionServer:
 
     def _schedule_push(self) -> None:
         # Push in the next iteration, so that responses go out first and changes are batched.
-        asyncio.get_running_loop().call_soon(
-            self._registry.subscriptions.send_pending, SUBSCRIBERS_PER_ITERATION
-        )
+        asyncio.get_running_loop().call_soon(self._registry.subscriptions.send_pending, ITEMS_PER_STEP)
 
     async def run_session_checks(self) -> None:
         while True:
@@ -256,11 +253,11 @@ class SessionServer:
     def _broadcast_frame(
         self, frame: protocol.RegistryFrame, connections: Iterator[SessionConnection]
     ) -> None:
-        part = list(islice(connections, SUBSCRIBERS_PER_ITERATION))
+        part = list(islice(connections, ITEMS_PER_STEP))
         for connection in part:
             if connection in self._connections:
                 connection.send_response(frame)
-        if len(part) == SUBSCRIBERS_PER_ITERATION:
+        if len(part) == ITEMS_PER_STEP:
             asyncio.get_running_loop().call_soon(self._broadcast_frame, frame, connections)
 
     def redirect_sessions(self, reason: str) -> None:

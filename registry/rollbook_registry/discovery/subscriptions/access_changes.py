@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.discovery.subscriptions.initial_list_queue import NoticeQueue
     from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import PatternWork
     from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
     from rollbook_registry.discovery.subscriptions.subscription_table import SubscriptionTable
-    from rollbook_registry.runtime.pausable_computations import Steps
 
 
 class RestrictedSubscribers:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook.patterns import Pattern
-    from rollbook_registry.runtime.pausable_computations import Steps
+    from rollbook_common.program.pausable_computations import Steps
 
 WORK_PER_ITERATION: Final = 10_000
 """The budget of one iteration. A unit is a comparison with a short pattern, which takes about 1 microsecond.

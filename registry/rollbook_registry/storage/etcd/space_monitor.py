@@ -15,7 +15,7 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook_common.api.store_failures import EtcdSpace
-from rollbook_registry.runtime.essential_tasks import start_essential_task
+from rollbook_registry.runtime.essential_tasks import start_essential_task, stop_task
 from rollbook_registry.storage.core.interface import StoreExhaustedError, StoreOutcome
 from rollbook_registry.storage.etcd.client import EtcdError
 from rollbook_registry.storage.etcd.core.space_planner import (
@@ -85,9 +85,7 @@ class SpaceMonitor:
         self._monitor = start_essential_task(self._monitor_space(), "etcd space")
 
     async def close(self) -> None:
-        if self._monitor is not None:
-            self._monitor.cancel()
-            await asyncio.gather(self._monitor, return_exceptions=True)
+        await stop_task(self._monitor)
 
     async def run_write(
         self,

@@ -22,10 +22,10 @@ from rollbook.model.records import PersistentInstance, ServiceSettings
 from rollbook_cli.commands import main
 from rollbook_cli.diagnose import doctor
 from rollbook_common.api.bridge_report import ORIGIN_KEY
+from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.discovery import outage_detection
 from rollbook_registry.discovery.outage_detection import OutageRecord, OutageState
 from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.runtime.pausable_computations import finish_steps
 
 ORDERS = key_of("orders")
 FAST = {"expiry_tick": 0.02}

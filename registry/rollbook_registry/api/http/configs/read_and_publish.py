@@ -25,6 +25,7 @@ from rollbook.model.identifiers import (
 )
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.patterns import WILDCARD, check_name_pattern
+from rollbook_common.program.pacing import run_paced
 from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.api_request import ApiRequest, decode_json_body
 from rollbook_registry.api.http.configs.parameters_and_etags import (
@@ -66,7 +67,6 @@ from rollbook_registry.configs.core.write_preconditions import require_md5
 from rollbook_registry.configs.core.write_request import Author, ConfigDetails, ConfigWrite
 from rollbook_registry.configs.core.write_validation import MAX_SEARCH_TAG_LENGTH, MAX_TAGS, MAX_WRITES
 from rollbook_registry.configs.gray_and_corrupted_search import check_not_corrupted, search_gray_releases
-from rollbook_registry.runtime.pacing import run_paced
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

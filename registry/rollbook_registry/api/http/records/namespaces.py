@@ -9,6 +9,8 @@ from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook_common.api.responses import Namespaces, NamespaceShown
+from rollbook_common.program.pacing import run_paced
+from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.json_stream import make_list_response
 from rollbook_registry.api.http.middleware import make_json_response
@@ -24,8 +26,6 @@ from rollbook_registry.naming.record_kinds import (
     check_namespace_limits,
 )
 from rollbook_registry.naming.service_filter import any_service
-from rollbook_registry.runtime.pacing import run_paced
-from rollbook_registry.runtime.pausable_computations import sort_in_steps
 
 if TYPE_CHECKING:
     from rollbook_registry.api.context import ApiContext

@@ -23,6 +23,7 @@ from rollbook import protocol
 from rollbook.errors import Problem, over_limit
 from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook_common.nacos.messages import NotifySubscriber, encode_message
+from rollbook_common.program.pacing import run_paced
 from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.context import NacosSubscription
 from rollbook_registry.api.nacos.grpc.config_pushes import GrpcConfigListener
@@ -39,20 +40,19 @@ from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Sub
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.leases import CONNECTION_LEASE_PREFIX, LeaseKind
 from rollbook_registry.naming.service_filter import any_service
-from rollbook_registry.runtime.pacing import run_paced
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from rollbook.model import Entry
     from rollbook.patterns import Pattern
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.grpc.fuzzy_config_watches import ConfigWatcher
     from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher
     from rollbook_registry.api.nacos.service_info import ServiceInfoCache
     from rollbook_registry.configs.core.gray_release_matching import ConfigClient
     from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.runtime.pausable_computations import Steps
 
 log = structlog.get_logger("rollbook.nacos")
 

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Final
 from rollbook.errors import Problem, over_limit
 from rollbook.model.configs import BETA
 from rollbook_common.nacos import messages
+from rollbook_common.program.pacing import paced
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.grpc.fuzzy_config_watches import ConfigWatcher, ConfigWatches
 from rollbook_registry.auth.core.config_access import READ, WRITE
-from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey

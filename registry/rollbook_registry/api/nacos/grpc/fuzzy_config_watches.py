@@ -11,9 +11,9 @@ from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, MAX_DATA_ID_LENGTH, MAX_NAMESPACE_LENGTH
 from rollbook.patterns import check_name_pattern, compile_wildcards
 from rollbook_common.nacos import messages
+from rollbook_common.program.pacing import select_paced
 from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher, FuzzyWatches
 from rollbook_registry.configs.core.records import VersionKey
-from rollbook_registry.runtime.pacing import select_paced
 
 if TYPE_CHECKING:
     from collections.abc import Callable

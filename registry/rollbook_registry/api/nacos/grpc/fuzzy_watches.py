@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 from rollbook.errors import bad_size, bad_value, over_limit
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_common.nacos import messages
-from rollbook_registry.runtime.pacing import paced, run_slice
+from rollbook_common.program.pacing import paced, run_slice
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

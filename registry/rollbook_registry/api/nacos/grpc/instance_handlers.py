@@ -13,6 +13,8 @@ from rollbook.errors import Problem, bad_value
 from rollbook.model.records import PersistentInstance
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_common.nacos import messages
+from rollbook_common.program.pacing import paced, run_paced, select_paced
+from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.context import page_slice
 from rollbook_registry.api.nacos.grpc.fuzzy_service_watches import ServiceWatches
@@ -20,8 +22,6 @@ from rollbook_registry.api.nacos.instance_normalization import InstanceInput, cl
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
-from rollbook_registry.runtime.pacing import paced, run_paced, select_paced
-from rollbook_registry.runtime.pausable_computations import sort_in_steps
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -24,6 +24,7 @@ from rollbook_common.grpc.status import GrpcStatus
 from rollbook_common.nacos import messages
 from rollbook_common.nacos.messages import ErrorCode
 from rollbook_common.nacos.payload import PROTO_MODULE, InvalidPayload, Payload, decode_payload
+from rollbook_common.program.pacing import run_paced
 from rollbook_registry.api.json_size import MAX_JSON_VALUES, MAX_UNCHECKED_BYTES
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.config_parameters import make_config_client
@@ -40,7 +41,6 @@ from rollbook_registry.api.nacos.grpc.shared_connections import (
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role
 from rollbook_registry.configs.config_center import make_configs_disabled_error
 from rollbook_registry.runtime.metrics import StaticCounter
-from rollbook_registry.runtime.pacing import run_paced
 from rollbook_registry.transport.grpc.methods import GrpcMethods
 from rollbook_registry.transport.grpc.port import GrpcPort
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook.model.identifiers import format_url_host
+from rollbook_common.program.pacing import paced
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.naming.leases import HTTP_LEASE_PREFIX
-from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable

@@ -15,11 +15,11 @@ import structlog
 from rollbook.errors import Problem, over_limit
 from rollbook.model import check_metadata
 from rollbook.model.records import NACOS_OVERRIDE_REASON
+from rollbook_common.program.pacing import paced
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.instance_normalization import normalize_timings
 from rollbook_registry.naming.merge import group_key
 from rollbook_registry.naming.record_kinds import Override
-from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -15,6 +15,7 @@ import msgspec
 from rollbook.errors import Problem
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.patterns import WILDCARD, compile_wildcards
+from rollbook_common.program.pacing import paced
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.users import make_page, make_success, translate_login_problems
 from rollbook_registry.auth.core.role_records import (
@@ -29,7 +30,6 @@ from rollbook_registry.auth.core.role_records import (
     is_built_in,
     strip_resource,
 )
-from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -20,6 +20,7 @@ from rollbook.model.records import (
     check_cluster_settings,
     validate_health_check,
 )
+from rollbook_common.program.pacing import select_paced
 from rollbook_registry.api.http.prometheus_targets import TargetGroup, make_metadata_labels
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
@@ -27,7 +28,6 @@ from rollbook_registry.api.nacos.http.parameters import parse_nacos_boolean
 from rollbook_registry.api.nacos.http.response_formats import V1
 from rollbook_registry.api.nacos.service_names import grouped_service_name, parse_cluster_name
 from rollbook_registry.naming.service_filter import any_service
-from rollbook_registry.runtime.pacing import select_paced
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -10,12 +10,12 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from rollbook.model.identifiers import DEFAULT_CLUSTER
+from rollbook_common.program.pacing import select_paced
 from rollbook_registry.api.nacos.http.call_types import NacosCall
 from rollbook_registry.api.nacos.http.configs.pagination import make_page, read_page
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.services import HEALTH_CHECK_TYPES, NO_SELECTOR, ServiceHandlers
 from rollbook_registry.api.nacos.instance_normalization import normalize_ip
-from rollbook_registry.runtime.pacing import select_paced
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

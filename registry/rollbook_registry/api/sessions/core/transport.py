@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
+from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
-from rollbook_registry.runtime.pausable_computations import finish_steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook import protocol
     from rollbook.errors import Problem
-    from rollbook_registry.runtime.pausable_computations import Steps
+    from rollbook_common.program.pausable_computations import Steps
 
 
 class Timer(Protocol):

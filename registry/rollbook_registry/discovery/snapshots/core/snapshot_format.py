@@ -37,8 +37,6 @@ MAGIC: Final = b"RLBKSNAP"
 VERSION: Final = 1
 """Increment this only if older releases cannot read the file. Adding a field with a default is compatible."""
 
-MAX_SLICE_RECORDS: Final = 256
-"""Number of leases, entries, and pods encoded per step, which takes a few hundred microseconds."""
 
 _CHECKSUM_SIZE: Final = 16
 

@@ -7,8 +7,8 @@ import pytest
 
 from rollbook import protocol
 from rollbook.errors import Problem
+from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.api.sessions.core.frame_size import check_frame_size
-from rollbook_registry.runtime.pausable_computations import finish_steps
 
 EVERY_MSGPACK_FORMAT = [
     None,

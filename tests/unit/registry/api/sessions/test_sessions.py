@@ -92,7 +92,7 @@ async def test_all_clients_are_notified_of_the_initial_syncs_end(start):
 
 
 async def test_broadcasts_go_to_a_limited_number_in_each_iteration(registry, monkeypatch):
-    monkeypatch.setattr(connections, "SUBSCRIBERS_PER_ITERATION", 2)
+    monkeypatch.setattr(connections, "ITEMS_PER_STEP", 2)
     speakers = [await registry.speaker() for _ in range(5)]
     for speaker in speakers:
         await speaker.ask(protocol.Ping(), protocol.Pong)

@@ -18,6 +18,7 @@ from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_namespace
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.patterns import WILDCARD
+from rollbook_common.program.pacing import paced
 from rollbook_registry.api.http.api_request import decode_json_body
 from rollbook_registry.api.http.configs.parameters_and_etags import split_names
 from rollbook_registry.api.http.middleware import read_limited_body
@@ -246,7 +247,7 @@ class ConfigTransferHandlers:
         """Publish configurations, and record the outcome for each of them in the report."""
         await self._center.confirm_current()
         is_aborted = False
-        for batch in _split_into_batches(configs):
+        async for batch in paced(_split_into_batches(configs)):
             accepted = []
             for config in batch:
                 if is_aborted:
@@ -256,7 +257,7 @@ class ConfigTransferHandlers:
                     is_aborted = True
                 else:
                     accepted.append(self._publish_new(request, config, policy, report))
-            await asyncio.gather(*accepted, asyncio.sleep(0))
+            await asyncio.gather(*accepted)
 
     def _is_replaceable(self, request: RequestContext, key: ConfigKey) -> bool:
         """Return whether a configuration exists and the client is allowed to overwrite it."""

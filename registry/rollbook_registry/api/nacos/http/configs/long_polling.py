@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote
 
 from rollbook.errors import Problem, over_limit
+from rollbook_common.program.pacing import paced
 from rollbook_registry.api.http.route_types import HttpReply
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.http.configs.pagination import EMPTY_REPLY
@@ -20,7 +21,6 @@ from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8
 from rollbook_registry.auth.core.identity import REFUSED_NACOS_CLIENT
 from rollbook_registry.configs.core.listener import ConfigListener
-from rollbook_registry.runtime.pacing import paced
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey

@@ -12,6 +12,7 @@ from rollbook.errors import Problem, bad_size
 from rollbook.model.configs import BETA
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, MAX_DATA_ID_LENGTH, MAX_NAMESPACE_LENGTH
 from rollbook.patterns import WILDCARD, check_name_pattern, compile_wildcards
+from rollbook_common.program.pacing import select_paced
 from rollbook_registry.api.http.configs.parameters_and_etags import split_names
 from rollbook_registry.api.nacos.http.configs.history import format_gray_rule
 from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id
@@ -21,7 +22,6 @@ from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, 
 from rollbook_registry.api.nacos.http.response_formats import V1, V1_CONFIGS
 from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.configs.core.search import ConfigFilter
-from rollbook_registry.runtime.pacing import select_paced
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -26,12 +26,12 @@ from aiohttp import HttpVersion11, web
 from rollbook.errors import Problem, bad_value
 from rollbook.model.configs import guess_config_type
 from rollbook_common.configs.archive_layout import METADATA_FILES, find_clutter
+from rollbook_common.program.pacing import paced, run_slice
 from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.http.configs import zip_uploads
 from rollbook_registry.configs.core.write_request import get_details
 from rollbook_registry.configs.gray_and_corrupted_search import check_not_corrupted, search_gray_releases
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_worker
-from rollbook_registry.runtime.pacing import paced, run_slice
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
