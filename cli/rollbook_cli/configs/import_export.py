@@ -195,7 +195,7 @@ def _open_archive(source: Path, group: str, stack: contextlib.ExitStack) -> Conf
 
 def _read_text(archive: ConfigArchive, config: ArchivedConfig) -> bytes:
     try:
-        return convert_to_utf8(archive.read_content(config))
+        return convert_to_utf8(archive.read_content(config), is_exported=not config.is_type_inferred)
     except ValueError as error:
         raise Problem("bad_value", f"{config.name}: {error}") from None
 

@@ -67,17 +67,17 @@ def decode_leniently(data: bytes) -> str:
     return data.decode(detect_encoding(data), "replace").removeprefix(BYTE_ORDER_MARK)
 
 
-def convert_to_utf8(data: bytes) -> bytes:
+def convert_to_utf8(data: bytes, *, is_exported: bool = False) -> bytes:
     """Convert configuration content to UTF-8 if `detect_content_encoding` finds another encoding.
 
     An XML declaration or HTML ``meta`` element is rewritten to match, because parsers trust it. Any other
-    data is returned unchanged.
+    data is returned unchanged. So is valid UTF-8 from an export, in which a zero byte does not mean UTF-16.
 
     Raises:
         ValueError: the data is not valid in the detected encoding.
     """
     encoding = detect_content_encoding(data)
-    if encoding == UTF_8:
+    if encoding == UTF_8 or (is_exported and data.decode(errors="replace").encode() == data):
         return data
     from rollbook_common.files.markup_charset import declare_utf8  # noqa: PLC0415  # rarely needed
 

@@ -191,6 +191,7 @@ class GrpcFraming:
     Args:
         on_output: Called when :meth:`take_output` has data to send.
         max_message_bytes: The size limit for received messages, which must exceed the size of a frame.
+        size_advice: What to append to the error about a message that exceeds the limit.
 
     Attributes:
         calls: The unfinished calls, by stream ID.
@@ -203,10 +204,15 @@ class GrpcFraming:
     _is_client: ClassVar[bool] = False
 
     def __init__(
-        self, on_output: Callable[[], object], *, max_message_bytes: int = MAX_MESSAGE_BYTES
+        self,
+        on_output: Callable[[], object],
+        *,
+        max_message_bytes: int = MAX_MESSAGE_BYTES,
+        size_advice: str = "",
     ) -> None:
         self._on_output = on_output
         self._max_message_bytes = max_message_bytes
+        self._size_advice = size_advice
         self._http2 = Http2Connection(
             max_streams=MAX_CALLS, window=_CONNECTION_WINDOW, client_side=self._is_client
         )
@@ -359,7 +365,8 @@ class GrpcFraming:
                     else (
                         call,
                         GrpcStatus.RESOURCE_EXHAUSTED,
-                        f"the message is too large: {size} bytes exceeds the limit of {limit}",
+                        f"the message is too large: {size} bytes exceeds the limit of {limit}"
+                        + self._size_advice,
                     )
                 )
                 return

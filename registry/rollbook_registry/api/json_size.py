@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
+from rollbook.model.limits import METADATA_LIMIT
 from rollbook_common.program.pausable_computations import BYTES_PER_STEP
 
 if TYPE_CHECKING:
@@ -47,7 +48,7 @@ def check_json_size(data: bytes, max_values: int = MAX_JSON_VALUES) -> Steps[Non
         containers += punctuation.count(b"{") + punctuation.count(b"[")
         recent = recent[-len(_TOO_MANY_FIELDS) :] + punctuation
         if _TOO_MANY_FIELDS in recent:
-            raise _make_size_error(f"{MAX_OBJECT_FIELDS} fields in an object")
+            raise _make_size_error(f"{MAX_OBJECT_FIELDS} fields in an object, and {METADATA_LIMIT}")
         if values >= max_values:
             raise _make_size_error(f"{max_values} values")
         if containers > MAX_JSON_CONTAINERS:

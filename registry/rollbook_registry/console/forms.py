@@ -13,7 +13,14 @@ from urllib.parse import unquote_to_bytes
 import msgspec
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model.limits import MAX_BODY_BYTES, MAX_CONFIG_BYTES
+from rollbook.model.limits import (
+    CONTENT_LIMIT,
+    MAX_BODY_BYTES,
+    MAX_CONFIG_BYTES,
+    MAX_DESCRIPTION_LENGTH,
+    METADATA_LIMIT,
+    request_too_large,
+)
 from rollbook_common.program.pacing import Pacer
 from rollbook_common.program.pausable_computations import BYTES_PER_STEP
 from rollbook_registry.api.http.middleware import read_limited_body
@@ -30,6 +37,7 @@ MAX_FIELDS: Final = 200
 
 MAX_DETAIL_BYTES: Final = 128 * 1024
 """Maximum size of all other fields in a form that carries configuration content."""
+_TEXT_LIMIT: Final = f"a description must be at most {MAX_DESCRIPTION_LENGTH} characters"
 MAX_CONTENT_FORM_BYTES: Final = 6 * MAX_CONFIG_BYTES + MAX_DETAIL_BYTES
 """Leaves room for the largest configuration, because a browser sends each line feed as ``%0D%0A``."""
 
@@ -161,7 +169,14 @@ async def read_form(
     """Read a form. ``content_field`` names the field that contains a configuration's content, if any."""
     if request.content_type != FORM_CONTENT_TYPE:
         raise bad_value("Content-Type", request.content_type, FORM_CONTENT_TYPE)
-    body = await read_limited_body(request, MAX_CONTENT_FORM_BYTES if content_field else MAX_BODY_BYTES)
+    try:
+        body = await read_limited_body(request, MAX_CONTENT_FORM_BYTES if content_field else MAX_BODY_BYTES)
+    except Problem as problem:
+        if problem.code == "too_large":
+            raise request_too_large(
+                CONTENT_LIMIT if content_field else f"{METADATA_LIMIT}, and {_TEXT_LIMIT}"
+            ) from None
+        raise
     if not body.isascii():
         raise _make_invalid_form_error()
     values = {}
@@ -180,8 +195,7 @@ async def read_form(
     else:
         raise _make_invalid_form_error(max_fields)
     if content_field and other_bytes > MAX_DETAIL_BYTES:
-        detail = f"the fields other than {content_field} exceed the limit of {MAX_DETAIL_BYTES} bytes"
-        raise Problem("too_large", detail, field="body", accepted=f"at most {MAX_DETAIL_BYTES} bytes")
+        raise request_too_large(_TEXT_LIMIT)
     return FormValues(values)
 
 
@@ -202,8 +216,7 @@ async def _decode_field(body: bytes, start: int, end: int) -> str:
         start = stop
         # Converting CRLF to LF can halve the size, so anything smaller may still be valid content.
         if len(decoded) > 2 * MAX_CONFIG_BYTES:
-            detail = f"the submitted text exceeds the limit of {MAX_CONFIG_BYTES} bytes"
-            raise Problem("too_large", detail, field="body", accepted=f"at most {MAX_CONFIG_BYTES} bytes")
+            raise request_too_large(CONTENT_LIMIT)
     try:
         return decoded.decode()
     except UnicodeDecodeError:

@@ -92,10 +92,6 @@ def _parse_instance_key(parts: list[str]) -> EntryRef:
 # --- checks ----------------------------------------------------------------------------------------------
 
 
-def check_description(field: str, value: str) -> None:
-    check_length(value, field)
-
-
 def check_namespace_limits(record: Namespace) -> None:
     for field in ("title", "description"):
         check_length(getattr(record, field), field)

@@ -1,5 +1,7 @@
 """Receives the long URLs in which Nacos clients send instance metadata and configuration content.
 
+The native API needs them only to publish a configuration, whose query can list thousands of client addresses.
+
 Raising aiohttp's line limit would be unsafe. Its router takes quadratic time on a long path, and both its URL
 cache and every idle connection would keep long URLs in memory. A long query is therefore set aside before
 aiohttp parses the request line, and is put back when the request is created. The connection closes after the
@@ -17,13 +19,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 MAX_LINE_BYTES: Final = 8190
-"""Maximum size of a header, of a path, and of any URL outside the Nacos API."""
+"""Maximum size of a header, of a path, and of any URL that cannot be long."""
 
 MAX_URL_BYTES: Final = 512 * 1024
-"""Maximum size of a URL in the Nacos API. Nacos has the same limit."""
+"""Maximum size of a long URL. Nacos has the same limit."""
 
 LINE_LIMITS: Final = (
-    f"{MAX_LINE_BYTES} bytes per line, or {MAX_URL_BYTES} bytes for a /nacos/ URL with its query"
+    f"{MAX_LINE_BYTES} bytes per line, or {MAX_URL_BYTES} bytes for /nacos/ and PUT /configs/"
 )
 
 MAX_TOTAL_URL_BYTES: Final = 32 * 1024 * 1024
@@ -31,9 +33,9 @@ MAX_TOTAL_URL_BYTES: Final = 32 * 1024 * 1024
 
 _MAX_METHOD_AND_VERSION_BYTES: Final = len(b"OPTIONS  HTTP/1.1\r\n")
 _LINE_START: Final = re.compile(rb"[A-Z]{1,7}(?: /| ?\Z)")
-_NACOS_START: Final = re.compile(rb"[A-Z]{1,7} /nacos/")
-_NACOS_LINE: Final = re.compile(rb"([A-Z]{1,7} )(/nacos/[^?#\s]*+\?)([^\x00-\x20\x7f]*+)")
-_PLACEHOLDER: Final = "rollbook-long-query"
+_LONG_LINE_START: Final = re.compile(rb"[A-Z]{1,7} /nacos/|PUT /configs/")
+_LONG_LINE: Final = re.compile(rb"([A-Z]{1,7} )(/[^?#\s]*+\?)([^\x00-\x20\x7f]*+)")
+QUERY_PLACEHOLDER: Final = "rollbook-long-query"
 
 
 class UrlBudget:
@@ -84,8 +86,8 @@ class RequestLineReader:
         """Return the data for aiohttp, which is empty until the line is complete."""
         piece, newline, rest = data.partition(b"\n")
         self._line += piece
-        is_nacos_query = self._line.find(b"?", 0, MAX_LINE_BYTES) > 0 and _NACOS_START.match(self._line)
-        limit = MAX_URL_BYTES if is_nacos_query else MAX_LINE_BYTES
+        can_be_long = self._line.find(b"?", 0, MAX_LINE_BYTES) > 0 and _LONG_LINE_START.match(self._line)
+        limit = MAX_URL_BYTES if can_be_long else MAX_LINE_BYTES
         if len(self._line) > limit + _MAX_METHOD_AND_VERSION_BYTES:
             self._reject_as_too_long(limit)
         elif len(self._line) > MAX_LINE_BYTES:
@@ -93,7 +95,7 @@ class RequestLineReader:
         if not (newline and self.is_collecting):
             return b""
         line, self._line, self.is_collecting = bytes(self._line), bytearray(), False
-        found = _NACOS_LINE.match(line) if is_nacos_query and len(line) > MAX_LINE_BYTES else None
+        found = _LONG_LINE.match(line) if can_be_long and len(line) > MAX_LINE_BYTES else None
         if found is None:
             self.release()
             return line + newline + rest  # aiohttp accepts or rejects this line by itself
@@ -101,7 +103,7 @@ class RequestLineReader:
         if len(self._url) > MAX_URL_BYTES:
             self._reject_as_too_long(MAX_URL_BYTES)
             return b""
-        return found[1] + found[2] + _PLACEHOLDER.encode() + line[found.end() :] + newline + rest
+        return found[1] + found[2] + QUERY_PLACEHOLDER.encode() + line[found.end() :] + newline + rest
 
     def _reject_as_too_long(self, limit: int) -> None:
         detail = f"the URL exceeds the limit of {limit} bytes; a request can have {LINE_LIMITS}"
@@ -109,7 +111,7 @@ class RequestLineReader:
 
     def restore_url(self, raw_path: str) -> str | None:
         """Return the long URL that ``raw_path`` stands for, or ``None`` if it is a different request."""
-        if not self._url or not raw_path.endswith(_PLACEHOLDER):
+        if not self._url or not raw_path.endswith(QUERY_PLACEHOLDER):
             return None
         url, self._url, self.is_serving = self._url, b"", True
         return url.decode(errors="surrogateescape")

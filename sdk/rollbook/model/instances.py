@@ -31,6 +31,9 @@ UNHEALTHY_AFTER_KEY: Final = "preserved.heart.beat.timeout"
 REMOVE_AFTER_KEY: Final = "preserved.ip.delete.timeout"
 TIMING_KEYS: Final = (HEARTBEAT_INTERVAL_KEY, UNHEALTHY_AFTER_KEY, REMOVE_AFTER_KEY)
 
+RESOURCE_METADATA_KEY: Final = "rollbook.io/resource"
+"""Metadata key that marks a record as created by the operator from a custom resource."""
+
 _TIMING_KEY_SET: Final = frozenset(TIMING_KEYS)
 
 _MAX_UTF8_BYTES: Final = 4
@@ -228,6 +231,10 @@ class ServicePage(msgspec.Struct, kw_only=True):
 
 def check_metadata(metadata: dict[str, str], field: str = "metadata") -> None:
     """Raise ``bad_value`` if the metadata is too large or contains invalid Nacos timeouts."""
+    if RESOURCE_METADATA_KEY in metadata and len(metadata[RESOURCE_METADATA_KEY]) <= MAX_KUBERNETES_LENGTH:
+        # The operator adds this key, so it must not reduce what a custom resource can contain.
+        metadata = metadata.copy()
+        del metadata[RESOURCE_METADATA_KEY]
     if len(metadata) > limits.MAX_METADATA_PAIRS:
         raise bad_size(
             field, f"{len(metadata)} pairs", f"at most {limits.MAX_METADATA_PAIRS} key-value pairs"

@@ -11,6 +11,7 @@ import msgspec
 from rollbook.errors import Problem, bad_size, bad_value
 from rollbook.model import Entry, check_metadata, check_weight, identifiers
 from rollbook.model.balancing_settings import Balancing, check_balancing
+from rollbook.model.instances import RESOURCE_METADATA_KEY as RESOURCE_METADATA_KEY  # noqa: PLC0414
 from rollbook.model.limits import check_fraction, check_length
 
 if TYPE_CHECKING:
@@ -21,9 +22,6 @@ EPOCH_HEADER: Final = "Rollbook-Epoch"
 
 KUBERNETES_NAMESPACE_HEADER: Final = "Rollbook-Kubernetes-Namespace"
 """Carries the Kubernetes namespace of the custom resource that the operator is acting on."""
-
-RESOURCE_METADATA_KEY: Final = "rollbook.io/resource"
-"""Metadata key that marks a record as created by the operator from a custom resource."""
 
 NACOS_OVERRIDE_REASON: Final = "changed over Nacos' API"
 """Marks overrides made by Nacos clients, which are deleted together with their instance.

@@ -188,7 +188,7 @@ http(
     body=lambda: compact({"configs": [{"data_id": f"n{n}", "text": "a" * MIB} for n in range(3)]}),
 )
 http("POST /configs", "no role", body=lambda: "[" * MIB, user="ann", expected="^403", quick=True)
-http("POST /configs", "body too large", body=lambda: " " * 5 * MIB, expected=f"^413.*{4 * MIB}", quick=True)
+http("POST /configs", "body too large", body=lambda: " " * 7 * MIB, expected=f"^413.*{MIB}", quick=True)
 http(
     "POST /quotas/check",
     "many services",
@@ -234,7 +234,7 @@ http(
     expected="^400.*}$",
     quick=True,
 )
-http(JSON_ROUTES[0], "body too large", body=lambda: " " * 2 * MIB, expected=f"^413.*{MIB}", quick=True)
+http(JSON_ROUTES[0], "body too large", body=lambda: " " * 2 * MIB, expected="^413.*metadata", quick=True)
 
 NACOS_TARGET = {
     "serviceName": "DEFAULT_GROUP@@large",

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import re
 from typing import TYPE_CHECKING, Final
+from urllib.parse import parse_qsl
 
 from aiohttp import web
 
+from rollbook.errors import Problem
 from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_registry.api.http.api_request import ApiRequest
 from rollbook_registry.api.http.middleware import CONTEXT_KEY, authenticate_request, read_limited_body
+from rollbook_registry.transport.long_urls import QUERY_PLACEHOLDER
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from rollbook_registry.api.http.route_types import Route
     from rollbook_registry.auth.core.identity import ClientIdentity
 
@@ -34,9 +39,19 @@ class HttpApiRequest(ApiRequest):
         return await read_limited_body(self._http, limit)
 
 
+def _read_query(request: web.Request) -> Collection[tuple[str, str]]:
+    if request.query_string != QUERY_PLACEHOLDER:
+        return request.query.items()
+    # The query is too long for aiohttp, so only the raw path contains it.
+    try:
+        return parse_qsl(request.raw_path.partition("?")[2], keep_blank_values=True, max_num_fields=100)
+    except ValueError:
+        raise Problem("bad_value", "the query has too many parameters", field="request") from None
+
+
 def make_aiohttp_route(route: Route) -> web.RouteDef:
     async def handle(request: web.Request) -> web.StreamResponse:
-        values = route.parse_parameters(request.match_info, request.query.items())
+        values = route.parse_parameters(request.match_info, _read_query(request))
         return await route.handler(HttpApiRequest(request), values)
 
     # Names can contain braces, which aiohttp's default pattern does not match.

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import abc
 import codecs
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
 from rollbook.errors import Problem, problem_from_validation
-from rollbook.model.limits import MAX_BODY_BYTES
+from rollbook.model.limits import MAX_BODY_BYTES, MAX_DESCRIPTION_LENGTH, METADATA_LIMIT, request_too_large
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -21,6 +21,14 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.service_roles import ServiceAccess
 
 T = TypeVar("T")
+
+_FIELD_LIMITS: Final = {
+    "metadata": METADATA_LIMIT,
+    **{
+        name: f"{name} must be at most {MAX_DESCRIPTION_LENGTH} characters"
+        for name in ("title", "description", "reason")
+    },
+}
 
 
 class ApiRequest(abc.ABC):
@@ -54,8 +62,22 @@ class ApiRequest(abc.ABC):
     async def read_body(self, limit: int = MAX_BODY_BYTES) -> bytes:
         """Return the body. Raise the error from `make_large_body_error` if it exceeds ``limit`` bytes."""
 
+    async def read_limited(self, limit: int, rule: str) -> bytes:
+        """Like `read_body`, but report ``rule``, which states the limit of the field that can be large."""
+        try:
+            return await self.read_body(limit)
+        except Problem as problem:
+            if problem.code == "too_large" and rule:
+                raise request_too_large(rule, problem.accepted) from None
+            raise
+
     async def read_json(self, type_: type[T]) -> T:
-        return decode_json_body(await self.read_body(), type_)
+        return decode_json_body(await self.read_limited(MAX_BODY_BYTES, describe_limits(type_)), type_)
+
+
+def describe_limits(type_: Any) -> str:
+    """State the limits of those fields of a request body that can be large."""
+    return ", and ".join(_FIELD_LIMITS[name] for name in type_.__struct_fields__ if name in _FIELD_LIMITS)
 
 
 def make_large_body_error(limit: int) -> Problem:

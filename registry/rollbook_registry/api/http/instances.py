@@ -16,7 +16,7 @@ import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model import TIMING_KEYS, Entry, Instance, ServiceCount, ServiceList, ServicePage, check_entry
+from rollbook.model import Entry, Instance, ServiceCount, ServiceList, ServicePage, check_entry
 from rollbook.model.identifiers import (
     DEFAULT_CLUSTER,
     DEFAULT_GROUP,
@@ -26,6 +26,7 @@ from rollbook.model.identifiers import (
     LeaseId,
     ServiceKey,
 )
+from rollbook.model.limits import MAX_BODY_BYTES, METADATA_LIMIT
 from rollbook.model.records import Check, PersistentInstance, validate_health_check
 from rollbook_common.api.responses import RegistrationResult
 from rollbook_common.program.pacing import select_paced
@@ -120,7 +121,9 @@ class InstanceBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
                 owner=self.owner,
                 alive=self.alive,
                 ephemeral=self.ephemeral,
-            )
+            ),
+            # A persistent instance that a Nacos client registered without a port must be restorable.
+            least_port=1 if self.ephemeral else NO_PORT,
         )
         if self.check is not None:
             if self.ephemeral:
@@ -128,23 +131,11 @@ class InstanceBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
                     "check", self.check.type, "omitted for an ephemeral instance, which relies on heartbeats"
                 )
             validate_health_check(self.check, "check")
-        if not self.ephemeral:
-            check_persistent_entry(entry)
-        return entry
-
-
-def check_persistent_entry(entry: Entry) -> None:
-    if entry.owner:
-        raise bad_value(
-            "owner", entry.owner, "omitted for a persistent instance, which cannot belong to a pod"
-        )
-    for key in TIMING_KEYS:
-        if key in entry.metadata:
+        if entry.owner and not self.ephemeral:
             raise bad_value(
-                f"metadata.{key}",
-                entry.metadata[key],
-                "omitted for a persistent instance, which sends no heartbeats",
+                "owner", entry.owner, "omitted for a persistent instance, which cannot belong to a pod"
             )
+        return entry
 
 
 class InstanceChange(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -432,7 +423,7 @@ class InstancesApi:
         identity = await request.authenticate()
         ref = parameters.build_instance_ref(values)
         try:
-            data = await request.read_body()
+            data = await request.read_limited(MAX_BODY_BYTES, METADATA_LIMIT)
             return self._record_heartbeat(
                 identity, http_lease_id(ref), ref, values[TERM], data
             ).make_aiohttp_response()
@@ -526,14 +517,6 @@ class InstancesApi:
 
         def change(current: PersistentInstance) -> PersistentInstance:
             entry = check_entry(msgspec.structs.replace(current.entry, **new), least_port=NO_PORT)
-            try:
-                check_persistent_entry(entry)
-            except Problem as problem:
-                # Report a conflict instead of a bad value, because the same request would be valid for an
-                # ephemeral instance.
-                raise Problem(
-                    "conflict", problem.detail, field=problem.field, accepted=problem.accepted
-                ) from None
             return PersistentInstance(entry=entry, check=check or current.check)
 
         stored = await self._persistent_api.update_persistent_instance(request, ref, change)
@@ -589,10 +572,8 @@ _HEARTBEAT_REPLY: Final = HttpReply(202)
 _DEREGISTERED_REPLY: Final = HttpReply(204)
 _PERSISTENT_INSTANCE_RULES: Final = {
     "if": {"properties": {"ephemeral": {"const": False}}, "required": ["ephemeral"]},
-    "then": {
-        "properties": {"owner": {"const": ""}, "metadata": {"properties": dict.fromkeys(TIMING_KEYS, False)}}
-    },
-    "else": {"properties": {"check": {"type": "null"}}},
+    "then": {"properties": {"owner": {"const": ""}}},
+    "else": {"properties": {"check": {"type": "null"}, "port": {"minimum": 1}}},
 }
 _EXAMPLE_BODY: Final = {"ip": "10.0.0.7", "port": 8080, "metadata": {"version": "2"}}
 _EXAMPLE_RESULT: Final = RegistrationResult(

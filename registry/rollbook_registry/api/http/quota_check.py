@@ -15,6 +15,7 @@ from rollbook.model.identifiers import (
     DEFAULT_CLUSTER,
     DEFAULT_GROUP,
     DEFAULT_NAMESPACE,
+    NO_PORT,
     check_namespace,
     make_service_key,
 )
@@ -68,7 +69,8 @@ class PlannedInstance(PlannedService, kw_only=True, forbid_unknown_fields=True):
                 cluster=self.cluster,
                 metadata=self.metadata,
                 ephemeral=False,
-            )
+            ),
+            least_port=NO_PORT,
         )
 
 

@@ -64,7 +64,7 @@ IP: Final = {
         },
     ],
 }
-PORT: Final = {"minimum": 1, "maximum": identifiers.MAX_PORT}
+PORT: Final = {"minimum": identifiers.NO_PORT, "maximum": identifiers.MAX_PORT}
 WEIGHT: Final = {"minimum": 0, "maximum": limits.MAX_WEIGHT}
 INSTANCE_ID: Final = {"maxLength": identifiers.MAX_ID_LENGTH}
 OWNER: Final = {

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model.config_details import MAX_ENCRYPTED_DATA_KEY as MAX_ENCRYPTED_DATA_KEY  # noqa: PLC0414
 from rollbook.model.config_details import check_encrypted_data_key
 from rollbook.model.configs import BETA, GRAY_NAME_REGEX, TAG_PREFIX, ConfigKey, compute_md5, make_config_key
 from rollbook.model.limits import MAX_CONFIG_BYTES

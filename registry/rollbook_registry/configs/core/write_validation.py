@@ -9,8 +9,6 @@ import msgspec
 
 from rollbook.errors import bad_value
 from rollbook.model.config_content_validation import check_config_content
-from rollbook.model.config_details import MAX_SEARCH_TAG_LENGTH as MAX_SEARCH_TAG_LENGTH  # noqa: PLC0414
-from rollbook.model.config_details import MAX_TAGS as MAX_TAGS  # noqa: PLC0414
 from rollbook.model.config_details import check_config_details
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_registry.storage.core.interface import MAX_CHANGES

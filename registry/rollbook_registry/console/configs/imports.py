@@ -354,7 +354,9 @@ def _decode_embedded(text: bytes) -> bytes:
 
 
 def _read_content(archive: ConfigArchive, config: ArchivedConfig) -> bytes:
-    return check_config_content(convert_to_utf8(archive.read_content(config)), "the content")
+    return check_config_content(
+        convert_to_utf8(archive.read_content(config), is_exported=not config.is_type_inferred), "the content"
+    )
 
 
 def _examine(

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, Protocol, cast
 import structlog
 
 from rollbook.errors import Problem
+from rollbook.model.limits import CONTENT_LIMIT, METADATA_LIMIT
 from rollbook_common.grpc.framing import (
     CallCancelled,
     CallStarted,
@@ -36,6 +37,8 @@ if TYPE_CHECKING:
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
     from rollbook_registry.transport.core.incomplete_grpc_messages import IncompleteMessages
     from rollbook_registry.transport.grpc.methods import GrpcMethods
+
+_SIZE_ADVICE: Final = f"; {CONTENT_LIMIT}, and {METADATA_LIMIT}"
 
 log = structlog.get_logger("rollbook.connections")
 
@@ -119,7 +122,7 @@ class GrpcServerConnection(MonitoredConnection):
         self._methods = port.methods
         self._incomplete_messages = port.incomplete_messages
         self._loop = asyncio.get_running_loop()
-        self._framing = GrpcFraming(self._schedule_flush)
+        self._framing = GrpcFraming(self._schedule_flush, size_advice=_SIZE_ADVICE)
         self._uploads = UploadQueue()
         self._responses = ResponseQueue(self._framing.count_unsent_responses)
         self._flush_handle: asyncio.Handle | None = None

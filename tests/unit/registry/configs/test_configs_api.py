@@ -90,7 +90,7 @@ async def test_large_texts_pass_as_json_whose_escapes_are_longer(registry):
     assert (await registry.request("POST", "/configs", json={"configs": [write]}))[0] == 200
     write["text"] *= 4
     problem = await registry.problem("POST", "/configs", json={"configs": [write]})
-    assert (problem["code"], problem["field"]) == ("too_large", "body")
+    assert (problem["code"], problem["field"]) == ("too_large", "configs[0].content")
 
 
 async def test_details_are_query_parameters_and_stay(registry):

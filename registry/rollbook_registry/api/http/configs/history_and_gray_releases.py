@@ -14,13 +14,18 @@ from aiohttp import web
 
 from rollbook.errors import Problem, bad_value, missing_value
 from rollbook.model.config_responses import ConfigHistory, ConfigInfo
-from rollbook.model.configs import BETA, ENCRYPTED_DATA_KEY_HEADER, TAG_PREFIX, ConfigKey
+from rollbook.model.configs import (
+    BETA,
+    ENCRYPTED_DATA_KEY_HEADER,
+    GRAY_NAME_REGEX,
+    TAG_PREFIX,
+    ConfigKey,
+    check_gray_ips,
+)
 from rollbook.model.identifiers import (
     check_config_group,
     check_data_id,
-    check_ip,
     check_namespace,
-    unmap_ipv4,
 )
 from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.configs.parameters_and_etags import (
@@ -57,8 +62,8 @@ if TYPE_CHECKING:
 
 _NUMBER_PATTERN: Final = "[1-9][0-9]{0,14}"
 _NUMBER_SCHEMA: Final = {"type": "string", "pattern": f"^{_NUMBER_PATTERN}$"}
-_GRAY_PATTERN: Final = rf"{BETA}|{TAG_PREFIX}[0-9A-Za-z_.:-]{{1,16}}"
-_SIDE_SCHEMA: Final = {"type": "string", "pattern": f"^({_NUMBER_PATTERN}|{FORMAL}|{_GRAY_PATTERN})?$"}
+
+_SIDE_SCHEMA: Final = {"type": "string", "pattern": f"^({_NUMBER_PATTERN}|{FORMAL}|{GRAY_NAME_REGEX})?$"}
 
 
 class GrayVersion(msgspec.Struct, kw_only=True):
@@ -109,7 +114,7 @@ GRAY_IN_PATH: Final = RouteParameter(
     name="gray",
     description=f"The name of the gray release: `{BETA}` selects clients by IP address, and "
     f"`{TAG_PREFIX}NAME` selects them by tag.",
-    schema={"type": "string", "pattern": f"^({_GRAY_PATTERN})$"},
+    schema={"type": "string", "pattern": f"^({GRAY_NAME_REGEX})$"},
     parse_value=_parse_gray_name,
     default="",
     location="path",
@@ -118,7 +123,7 @@ GRAY_IN_PATH: Final = RouteParameter(
 VERSION_NAME_IN_PATH: Final = dataclasses.replace(
     GRAY_IN_PATH,
     description=f"{GRAY_IN_PATH.description} Use `{FORMAL}` for the regular version.",
-    schema={"type": "string", "pattern": f"^({FORMAL}|{_GRAY_PATTERN})$"},
+    schema={"type": "string", "pattern": f"^({FORMAL}|{GRAY_NAME_REGEX})$"},
     parse_value=check_gray_name,
 )
 IPS: Final[RouteParameter[tuple[str, ...]]] = RouteParameter(
@@ -126,7 +131,7 @@ IPS: Final[RouteParameter[tuple[str, ...]]] = RouteParameter(
     description=f"Comma-separated client IP addresses. Required for `{BETA}`, and not allowed for tag-based "
     "releases.",
     schema={"type": "string"},
-    parse_value=lambda text: tuple(check_ip(unmap_ipv4(ip), "ips") for ip in split_names(text)),
+    parse_value=lambda text: check_gray_ips(split_names(text)),
     default=(),
     example="10.0.0.7,10.0.0.8",
 )

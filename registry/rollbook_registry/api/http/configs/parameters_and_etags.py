@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from rollbook.errors import Problem, bad_value
+from rollbook.model.config_details import MAX_DETAIL_LENGTHS, MAX_TAGS
 from rollbook.model.config_responses import ConfigInfo
 from rollbook.model.configs import (
     BRIDGE_SOURCE_PREFIX,
@@ -30,7 +31,7 @@ from rollbook.model.identifiers import (
     check_config_group,
     check_data_id,
 )
-from rollbook.model.limits import MAX_CONFIG_BYTES
+from rollbook.model.limits import CONTENT_LIMIT, MAX_CONFIG_BYTES
 from rollbook.model.records import KUBERNETES_NAMESPACE_HEADER
 from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.route_types import TEXT, HttpReply, RequestBody, ResponseSpec, RouteParameter
@@ -184,10 +185,12 @@ TYPE: Final = _make_detail_parameter(
     "the data ID.",
     enum=CONFIG_TYPES,
 )
-DESCRIPTION: Final = _make_detail_parameter("description", "A human-readable description.", maxLength=1024)
-TAGS: Final = _make_detail_parameter("tags", "Up to 5 comma-separated tags to search by.")
+DESCRIPTION: Final = _make_detail_parameter(
+    "description", "A human-readable description.", maxLength=MAX_DETAIL_LENGTHS["description"]
+)
+TAGS: Final = _make_detail_parameter("tags", f"Up to {MAX_TAGS} comma-separated tags to search by.")
 APP: Final = _make_detail_parameter(
-    "app", "The application that the configuration belongs to.", maxLength=128
+    "app", "The application that the configuration belongs to.", maxLength=MAX_DETAIL_LENGTHS["app"]
 )
 
 DETAIL_PARAMETERS: Final[tuple[RouteParameter[Any], ...]] = (TYPE, DESCRIPTION, TAGS, APP)
@@ -304,4 +307,4 @@ async def read_config_text(request: ApiRequest) -> bytes:
             content_type,
             "a non-multipart type; send the content as the raw request body, for example with curl -T",
         )
-    return await request.read_body(MAX_CONFIG_BYTES)
+    return await request.read_limited(MAX_CONFIG_BYTES, CONTENT_LIMIT)

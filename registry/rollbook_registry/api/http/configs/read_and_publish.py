@@ -14,6 +14,13 @@ import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem, bad_size, bad_value
+from rollbook.model.config_details import (
+    ENCRYPTED_DATA_KEY_REGEX,
+    MAX_DETAIL_LENGTHS,
+    MAX_ENCRYPTED_DATA_KEY,
+    MAX_SEARCH_TAG_LENGTH,
+    MAX_TAGS,
+)
 from rollbook.model.config_responses import ConfigInfo, ConfigPage
 from rollbook.model.configs import CONFIG_TYPES, ENCRYPTED_DATA_KEY_HEADER, make_config_key
 from rollbook.model.identifiers import (
@@ -61,11 +68,10 @@ from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 from rollbook_registry.configs.core.listener import ConfigListener
 from rollbook_registry.configs.core.managed_configs import FORCED
-from rollbook_registry.configs.core.records import MAX_ENCRYPTED_DATA_KEY
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
 from rollbook_registry.configs.core.write_preconditions import require_md5
 from rollbook_registry.configs.core.write_request import Author, ConfigDetails, ConfigWrite
-from rollbook_registry.configs.core.write_validation import MAX_SEARCH_TAG_LENGTH, MAX_TAGS, MAX_WRITES
+from rollbook_registry.configs.core.write_validation import BATCH_LIMIT, MAX_WRITES
 from rollbook_registry.configs.gray_and_corrupted_search import check_not_corrupted, search_gray_releases
 
 if TYPE_CHECKING:
@@ -80,12 +86,15 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.core.catalog import StoredConfig
 
 
-MAX_WRITES_BYTES: Final = 4 * MAX_CONFIG_BYTES
+MAX_WRITES_BYTES: Final = 6 * MAX_CONFIG_BYTES + 256 * 1024
 """The body size limit for a batch. It allows for JSON escaping, which can expand a character to six bytes."""
 
 
 _TAG_SCHEMA: Final = {"minLength": 1, "maxLength": MAX_SEARCH_TAG_LENGTH, "pattern": "^[^,]*$"}
-_KEY_SCHEMA: Final = {"maxLength": MAX_ENCRYPTED_DATA_KEY, "pattern": "^[!-~]*$"}
+_KEY_SCHEMA: Final = {"maxLength": MAX_ENCRYPTED_DATA_KEY, "pattern": f"^{ENCRYPTED_DATA_KEY_REGEX}$"}
+_LENGTHS: Final = {
+    name: msgspec.Meta(extra_json_schema={"maxLength": n}) for name, n in MAX_DETAIL_LENGTHS.items()
+}
 
 
 class ConfigWriteBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -101,7 +110,7 @@ class ConfigWriteBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     text: Annotated[str, msgspec.Meta(extra_json_schema={"pattern": r"\S"})] | None = None
     md5: str | None = None
     type: Annotated[str, msgspec.Meta(extra_json_schema={"enum": CONFIG_TYPES})] | None = None
-    description: Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": 1024})] | None = None
+    description: Annotated[str, _LENGTHS["description"]] | None = None
     tags: (
         Annotated[
             tuple[Annotated[str, msgspec.Meta(extra_json_schema=_TAG_SCHEMA)], ...],
@@ -109,10 +118,10 @@ class ConfigWriteBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         ]
         | None
     ) = None
-    app: Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": 128})] | None = None
-    use: Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": 32})] | None = None
-    effect: Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": 32})] | None = None
-    schema: Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": 32_768})] | None = None
+    app: Annotated[str, _LENGTHS["app"]] | None = None
+    use: Annotated[str, _LENGTHS["use"]] | None = None
+    effect: Annotated[str, _LENGTHS["effect"]] | None = None
+    schema: Annotated[str, _LENGTHS["schema"]] | None = None
     encrypted_data_key: Annotated[str, msgspec.Meta(extra_json_schema=_KEY_SCHEMA)] | None = None
 
     def __repr__(self) -> str:
@@ -488,7 +497,7 @@ class ConfigsApi:
         """Publish or delete several configurations atomically."""
         self._center.check_enabled()
         identity = await request.authenticate()
-        data = await request.read_body(MAX_WRITES_BYTES)
+        data = await request.read_limited(MAX_WRITES_BYTES, BATCH_LIMIT)
         if len(data) > MAX_UNCHECKED_BYTES:
             # A small batch is parsed in any case, so that the error can name the forbidden configuration.
             await self._center.confirm_current()

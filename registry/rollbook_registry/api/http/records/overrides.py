@@ -8,10 +8,11 @@ import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem
-from rollbook.model import Instance, check_metadata, check_weight
+from rollbook.model.limits import MAX_BODY_BYTES, check_length
+from rollbook.model.records import check_override
 from rollbook_common.api.responses import OverrideListed, Overrides, OverrideShown
 from rollbook_registry.api.http import parameters, schemas
-from rollbook_registry.api.http.api_request import ApiRequest, decode_json_body
+from rollbook_registry.api.http.api_request import ApiRequest, decode_json_body, describe_limits
 from rollbook_registry.api.http.json_stream import make_list_response
 from rollbook_registry.api.http.middleware import make_json_response
 from rollbook_registry.api.http.records.route_builders import Description, Metadata, read_route, write_route
@@ -19,10 +20,10 @@ from rollbook_registry.api.http.route_types import RequestBody, Route
 from rollbook_registry.api.http.service_access import find_service_filter
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.explanations import find_listed_instance
-from rollbook_registry.naming.record_kinds import Override, OverrideChange, check_description
+from rollbook_registry.naming.record_kinds import Override, OverrideChange
 
 if TYPE_CHECKING:
-    from rollbook.model import EntryRef
+    from rollbook.model import EntryRef, Instance
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.records.authorization import RecordAuthorizer
     from rollbook_registry.api.http.route_types import ParameterValues
@@ -156,18 +157,9 @@ class OverridesApi:
         ref = parameters.build_instance_ref(values)
         await self._authorize_override(request, "override an instance", ref)
         wanted = await request.read_json(OverrideBody)
-        check_description("reason", wanted.reason)
-        if wanted.weight is not None:
-            check_weight(wanted.weight)
-        check_metadata(wanted.metadata, "metadata")
-        if wanted.enabled is None and wanted.weight is None and not wanted.metadata:
-            raise Problem(
-                "bad_value",
-                "an override cannot be empty; use DELETE to remove it",
-                field="body",
-                accepted="an object with at least one of enabled, weight and metadata",
-            )
-        await self._record_writer.write_override(ref, Override(**msgspec.structs.asdict(wanted)))
+        override = Override(**msgspec.structs.asdict(wanted))
+        check_override(override)
+        await self._record_writer.write_override(ref, override)
         return self._make_override_response(ref)
 
     async def delete_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
@@ -187,9 +179,9 @@ class OverridesApi:
         """
         ref = parameters.build_instance_ref(values)
         await self._authorize_override(request, "take an instance offline", ref)
-        body = await request.read_body()
+        body = await request.read_limited(MAX_BODY_BYTES, describe_limits(ReasonBody))
         reason = decode_json_body(body, ReasonBody).reason if body else ""
-        check_description("reason", reason)
+        check_length(reason, "reason")
         await self._record_writer.update_override(
             ref, lambda known: msgspec.structs.replace(known, enabled=False, reason=reason)
         )

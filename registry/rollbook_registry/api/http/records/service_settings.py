@@ -7,17 +7,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from aiohttp import web
 
-from rollbook.errors import Problem, bad_value
-from rollbook.model import check_metadata
-from rollbook.model.balancing_settings import Balancing, check_balancing
+from rollbook.errors import Problem
+from rollbook.model.balancing_settings import Balancing
 from rollbook.model.records import (
     MAX_CONFIGURED_CLUSTERS,
     AllSettings,
     Check,
     ServiceSettings,
     SettingsListed,
-    check_cluster_settings,
-    validate_health_check,
+    check_service_settings,
 )
 from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.json_stream import make_list_response
@@ -142,20 +140,10 @@ class ServiceSettingsApi:
         await self._authorizer.authorize_service(request, "change a service's settings", key)
         self._authorizer.check_namespace_rules(request, key)
         wanted = await request.read_json(SettingsBody)
-        threshold = wanted.protect_threshold
-        if threshold is not None and not 0 <= threshold <= 1:
-            raise bad_value(
-                "protect_threshold", threshold, "a number between 0 and 1, or unset to disable protection"
-            )
-        check_metadata(wanted.metadata, "metadata")
-        if wanted.check is not None:
-            validate_health_check(wanted.check, "check")
-        check_cluster_settings(wanted.clusters)  # type: ignore[arg-type]  # has the same fields
+        check_service_settings(wanted)  # type: ignore[arg-type]  # has the same fields
         # Convert only now, because the conversion copies metadata of any size twice.
         settings = msgspec.convert(msgspec.to_builtins(wanted), ServiceSettings)
         settings = msgspec.structs.replace(settings, made_by="")
-        if settings.balancing is not None:
-            check_balancing(settings.balancing, "balancing.")
         if is_operator_request(request):
             await self._record_writer.write_resource_settings(key, settings)
         else:

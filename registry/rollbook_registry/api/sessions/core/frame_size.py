@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from rollbook.errors import Problem
+from rollbook.model.limits import METADATA_LIMIT
 from rollbook_common.program.pausable_computations import BYTES_PER_STEP
 from rollbook_registry.api.json_size import MAX_JSON_CONTAINERS, MAX_OBJECT_FIELDS, check_json_size
 
@@ -99,4 +100,6 @@ def _make_size_error() -> Problem:
         f"a frame with at most {MAX_FRAME_VALUES} values, {MAX_JSON_CONTAINERS} objects and arrays, "
         f"and {MAX_OBJECT_FIELDS} fields in an object"
     )
-    return Problem("too_large", f"too many items: must be {accepted}", field="frame", accepted=accepted)
+    return Problem(
+        "too_large", f"too many items: must be {accepted}; {METADATA_LIMIT}", field="frame", accepted=accepted
+    )

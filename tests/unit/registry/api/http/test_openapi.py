@@ -110,7 +110,7 @@ async def test_limits_match_the_code(description):
     sizes = {p["name"]: p["schema"] for p in description["paths"]["/services"]["get"]["parameters"]}
     assert (sizes["size"]["minimum"], sizes["size"]["maximum"]) == (1, 1000)
     body = description["components"]["schemas"]["InstanceBody"]["properties"]
-    assert (body["port"]["minimum"], body["port"]["maximum"]) == (1, 65535)
+    assert (body["port"]["minimum"], body["port"]["maximum"]) == (0, 65535)
     assert body["weight"]["maximum"] == 10000
     assert body["metadata"]["maxProperties"] == 1024
 

@@ -356,14 +356,7 @@ async def test_a_superseded_operator_cannot_write_records(registry):
 
 BAD = [
     ("POST", INSTANCES, {**INSTANCE, "owner": "u"}, "owner", "which cannot belong to a pod"),
-    (
-        "POST",
-        INSTANCES,
-        {**INSTANCE, "metadata": {"preserved.ip.delete.timeout": "1000"}},
-        "metadata.preserved.ip.delete.timeout",
-        "omitted for a persistent instance, which sends no heartbeats",
-    ),
-    ("POST", INSTANCES, {**INSTANCE, "port": 0}, "port", "between 1 and 65535"),
+    ("POST", INSTANCES, {**INSTANCE, "port": -1}, "port", "between 0 and 65535"),
     ("POST", INSTANCES, {**INSTANCE, "check": {"type": "grpc"}}, "check.type", "http, https, none"),
     ("POST", INSTANCES, {**INSTANCE, "check": {"interval": 0.1}}, "check.interval", "seconds between 0.5"),
     ("POST", INSTANCES, {**INSTANCE, "check": {"timeout": 9}}, "check.timeout",
@@ -416,14 +409,7 @@ async def test_wrong_values_name_field_and_accepted_form(registry):
     assert [len(written) for written in everything(registry)] == [1, 0, 0, 0]
 
 
-async def test_some_changes_are_not_possible_for_an_instance(registry):
-    await write_instance(registry, port=81)
-    path = f"{INSTANCES}/10.0.0.1:81"
-    timing = "preserved.heart.beat.timeout"
-    problem = await registry.problem("PATCH", path, json={"metadata": {timing: "1"}})
-    assert (problem["status"], problem["code"], problem["field"]) == (409, "conflict", f"metadata.{timing}")
-    assert (await only(registry))["metadata"] == {}
-    await registry.request("DELETE", path)
+async def test_an_ephemeral_instance_cannot_be_given_a_health_check(registry):
     await registry.request("POST", INSTANCES, json={"ip": "10.0.0.1", "port": 8080})
     problem = await registry.problem("PATCH", ONE, json={"weight": 5, "check": UNCHECKED})
     assert (problem["status"], problem["code"], problem["field"]) == (409, "conflict", "check")
