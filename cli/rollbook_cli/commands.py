@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from pathlib import Path
 
 import click
@@ -33,13 +32,13 @@ from rollbook_cli.login import context_commands, log_in, log_out
 from rollbook_cli.manifests.apply import apply_manifests
 from rollbook_cli.manifests.delete import delete_manifests
 from rollbook_cli.manifests.export import export_manifests
+from rollbook_cli.old_names import OLD_COMMANDS
 from rollbook_cli.services.describe import describe_services, dismiss_outage
 from rollbook_cli.services.explain_and_events import explain_instances, list_events
-from rollbook_cli.services.get import list_instances, list_services, show_instances
+from rollbook_cli.services.get import list_instances
 from rollbook_cli.services.overrides import (
     disable_instance,
     enable_instance,
-    list_overrides,
     override_commands,
 )
 from rollbook_cli.services.register_and_deregister import deregister_instance, register_instances
@@ -81,8 +80,6 @@ def config_commands() -> None:
     cls=GroupWithGlobalOptions,
     commands=[
         list_instances,
-        list_services,
-        show_instances,
         describe_services,
         dismiss_outage,
         watch_instances,
@@ -92,7 +89,6 @@ def config_commands() -> None:
         list_events,
         disable_instance,
         enable_instance,
-        list_overrides,
         compare_with_kubernetes,
         list_drift,
         show_cluster,
@@ -114,6 +110,7 @@ def config_commands() -> None:
         context_commands,
         show_version,
         print_completion,
+        *OLD_COMMANDS,
     ],
 )
 @click.version_option(__version__)
@@ -169,13 +166,3 @@ def main(**_: object) -> None:
 
     Run `rollbook COMMAND --help` for more information about a command.
     """
-
-
-# `get` and `override get` supersede these commands, which remain for compatibility with version 0.1.0.
-for command in (list_services, show_instances, list_overrides):
-    command.hidden = True
-
-# A hidden alias of `drift`, for compatibility with version 0.1.0.
-disagreements = copy.copy(list_drift)
-disagreements.hidden = True
-main.add_command(disagreements, "disagreements")

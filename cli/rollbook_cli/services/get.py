@@ -1,4 +1,4 @@
-"""Implements ``rollbook get``, which lists services and instances, and its aliases ``services`` and ``show``.
+"""Implements ``rollbook get``, which lists services and instances.
 
 The instances of named services are fetched directly, which also works with a sidecar. Patterns, and filters
 without a service name, are resolved on the client: the command lists the services first and then fetches the
@@ -23,10 +23,8 @@ from rollbook_cli.long_poll import repeat_request
 from rollbook_cli.output.formats import (
     JSON,
     NAME,
-    TABLE,
     WIDE,
     YAML,
-    no_headers_option,
     output_option,
     print_result,
 )
@@ -35,7 +33,6 @@ from rollbook_cli.services.fetching import (
     fetch_lists,
     fetch_selected_outages,
     fetch_selected_services,
-    fetch_services,
     get_service_key,
 )
 from rollbook_cli.services.missing_service_hints import print_hints
@@ -144,7 +141,7 @@ async def list_instances(
         )
     is_named = bool(names) and not all_namespaces and not any(WILDCARD in name for name in names)
     if is_named and not watch:
-        await _print_instances(api, names, output, query)
+        await print_instances(api, names, output, query)
         return
     if names or query or noun == resource_type_argument.INSTANCES:
         fetch = partial(_list_instances, api, names, query, output, all_namespaces=all_namespaces)
@@ -160,21 +157,6 @@ async def list_instances(
         if not query:
             await print_hints(api, *(name for name in names if WILDCARD not in name))
         raise click.exceptions.Exit(exit_codes.NOT_FOUND)
-
-
-@api_command("services")
-@no_headers_option
-async def list_services(api: ApiClient) -> None:
-    """List the services in a group. Use `rollbook get` instead."""
-    _tabulate_services(await fetch_services(api, api.scope), {}, TABLE).print(TABLE)
-
-
-@api_command("show")
-@click.argument("service", type=SERVICE_NAME)
-@no_headers_option
-async def show_instances(api: ApiClient, service: str) -> None:
-    """List a service's instances. Use `rollbook get SERVICE` instead."""
-    await _print_instances(api, (service,), TABLE, {})
 
 
 async def _list_services(
@@ -193,12 +175,12 @@ async def _list_services(
     services.sort(key=SERVICE_ORDERS[sort])
     if sort == "unhealthy":
         services.sort(key=lambda service: get_service_key(service) not in outages)
-    return _tabulate_services(
+    return tabulate_services(
         services, outages, output, all_namespaces=all_namespaces, shows_state=shows_state
     )
 
 
-def _tabulate_services(
+def tabulate_services(
     services: Sequence[ServiceCount],
     outages: Outages,
     output: str,
@@ -294,7 +276,7 @@ def _may_have_instances(service: ServiceCount, healthy: str | None) -> bool:
     return service.healthy > 0 if healthy == "true" else service.healthy < service.instances
 
 
-async def _print_instances(
+async def print_instances(
     api: ApiClient, services: Sequence[str], output: str, query: dict[str, str]
 ) -> None:
     lists = [await api.fetch_json(service_url_path(name), ServiceList, query=query) for name in services]

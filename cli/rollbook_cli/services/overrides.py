@@ -81,14 +81,6 @@ async def enable_instance(api: ApiClient, service: str, which: str) -> None:
         click.echo(f"Instance {key} of service {service} is no longer marked offline")
 
 
-@api_command("overrides")
-@click.option("--absent", is_flag=True, help="Show only overrides that match no registered instance.")
-@output_option
-async def list_overrides(api: ApiClient, *, absent: bool, output: str) -> None:
-    """List the overrides in all namespaces. Use `rollbook override get` instead."""
-    await _print_overrides(api, None, output, absent=absent)
-
-
 @api_command("get")
 @click.argument("service", type=SERVICE_NAME, required=False)
 @click.option("--absent", is_flag=True, help="Show only overrides that match no registered instance.")
@@ -99,12 +91,12 @@ async def get_overrides(api: ApiClient, service: str | None, *, absent: bool, ou
     Without SERVICE, the command lists the overrides in all namespaces. If the REGISTERED column shows "no",
     either the instance has not registered yet or the key in the override is mistyped.
     """
-    await _print_overrides(api, service, output, absent=absent)
+    await print_overrides(api, service, output, absent=absent)
     if service is not None:
         await print_hints(api, service)
 
 
-async def _print_overrides(api: ApiClient, service: str | None, output: str, *, absent: bool) -> None:
+async def print_overrides(api: ApiClient, service: str | None, output: str, *, absent: bool) -> None:
     found = await fetch_overrides(api, {"present": "false"} if absent else {})
     if service is not None:
         scope = (api.scope["namespace"], api.scope["group"], service)
