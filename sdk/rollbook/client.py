@@ -239,6 +239,11 @@ class Client:
         """The reason that the last connection attempt failed, or an empty string if it succeeded."""
         return self._connection.last_error
 
+    @property
+    def last_http_status(self) -> int | None:
+        """The HTTP status, such as 401, if the server rejected the last connection attempt."""
+        return self._connection.last_http_status
+
     async def wait_connected(self) -> None:
         """Wait until the client is connected to a registry.
 

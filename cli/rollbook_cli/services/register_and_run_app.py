@@ -13,6 +13,7 @@ import contextlib
 import socket
 import ssl
 from functools import partial
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -41,9 +42,6 @@ if TYPE_CHECKING:
 
 REGISTRATION_TIMEOUT: Final = 5.0
 """Seconds to wait for the registry before starting the command anyway. Registration keeps being retried."""
-
-_NEEDS_LOGIN: Final = "answered 401"
-"""Prefix of the SDK's error message when the registry rejects missing or invalid credentials."""
 
 REMOVAL_TIMEOUT: Final = 2.0
 """Timeout in seconds that applies first to deregistration and then to the subscribers' acknowledgments."""
@@ -79,7 +77,7 @@ class RunningInstance:
             await asyncio.wait(
                 [registering, answered], timeout=REGISTRATION_TIMEOUT, return_when=asyncio.FIRST_COMPLETED
             )
-            if not answered.done() and self._client.last_error.startswith(_NEEDS_LOGIN):
+            if not answered.done() and self._client.last_http_status == HTTPStatus.UNAUTHORIZED:
                 raise Problem("unauthenticated", f"the registry {self._client.last_error}. {LOG_IN}")
             if registering.done() or not self._command:
                 await registering

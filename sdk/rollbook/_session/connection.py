@@ -82,6 +82,7 @@ class RegistryConnection:
         self.last_heard = 0.0
         self.peer = ""
         self.last_error = ""
+        self.last_http_status: int | None = None
 
     def request_send(self) -> None:
         self._has_frames.set()
@@ -107,7 +108,7 @@ class RegistryConnection:
                     self._report_connect_failure(url, error, warn=failures == len(self._urls))
                 else:
                     failures = 0
-                    self.last_error = ""
+                    self.last_error, self.last_http_status = "", None
                     since = self._clock()
                     try:
                         await self._run_session(ws)
@@ -201,6 +202,7 @@ class RegistryConnection:
         self.last_error = (
             f"no response within {timeouts.CONNECT_TIMEOUT:g} s" if late else str(error) or repr(error)
         )
+        self.last_http_status = error.status if isinstance(error, websocket.WebSocketError) else None
         level = logging.WARNING if warn else logging.DEBUG
         log.log(
             level,

@@ -5,7 +5,13 @@ from __future__ import annotations
 import dataclasses
 from pathlib import Path
 
-from rollbook.model.records import MAX_CHECK_INTERVAL, MAX_CHECK_THRESHOLD, MIN_CHECK_INTERVAL, Check
+from rollbook.model.records import (
+    CHECK_TYPES,
+    MAX_CHECK_INTERVAL,
+    MAX_CHECK_THRESHOLD,
+    MIN_CHECK_INTERVAL,
+    Check,
+)
 from rollbook_common.settings.declarations import setting
 from rollbook_registry.runtime.settings_group import SettingsGroup
 
@@ -17,7 +23,7 @@ class CheckSettings(SettingsGroup):
         "Default health check for persistent instances. 'tcp' opens a connection, 'http' expects a status "
         "from 200 to 399 for GET /, 'https' does the same over TLS, and 'none' assumes that the instance is "
         "alive.",
-        choices=("tcp", "http", "https", "none"),
+        choices=CHECK_TYPES,
     )
     check_ca_file: Path | None = setting(
         None,
