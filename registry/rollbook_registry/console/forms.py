@@ -195,7 +195,7 @@ async def read_form(
     else:
         raise _make_invalid_form_error(max_fields)
     if content_field and other_bytes > MAX_DETAIL_BYTES:
-        raise request_too_large(_TEXT_LIMIT)
+        raise request_too_large(f"{_TEXT_LIMIT}, and all details at most {MAX_DETAIL_BYTES} bytes")
     return FormValues(values)
 
 

@@ -93,7 +93,7 @@ async def test_a_reader_is_rejected_before_the_draft_is_read(start):
 @pytest.mark.parametrize(
     ("body", "status", "message"),
     [
-        pytest.param(b"a" * (MAX_CONTENT_FORM_BYTES + 1), 413, str(MAX_CONTENT_FORM_BYTES), id="body"),
+        pytest.param(b"a" * (MAX_CONTENT_FORM_BYTES + 1), 413, str(MAX_CONFIG_BYTES), id="body"),
         pytest.param(b"text=" + b"a" * 3 * MAX_CONFIG_BYTES, 413, str(MAX_CONFIG_BYTES), id="text"),
         pytest.param(b"text=a&tags=" + b"," * MAX_DETAIL_BYTES, 413, str(MAX_DETAIL_BYTES), id="details"),
         pytest.param(b"a=1&" * 201, 400, "at most 200 fields", id="fields"),
