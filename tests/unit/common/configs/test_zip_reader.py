@@ -75,6 +75,12 @@ def test_a_damaged_directory_does_not_hide_entries():
         read_all(bytes(data))
 
 
+def test_a_directory_whose_size_is_damaged_does_not_look_empty():
+    entries, _ = split_zip(make_zip({"G/a": "1"}))
+    with pytest.raises(Problem, match="central directory is corrupt"):
+        read_all(join_zip(entries, b"", count=1))
+
+
 def test_a_directory_that_understates_its_entries_is_rejected_early():
     entries, directory = split_zip(make_zip({"a": ""}))
     data = join_zip(entries, directory * 15_000, count=1)
@@ -88,37 +94,29 @@ def test_a_directory_that_understates_its_entries_is_rejected_early():
 
 
 @pytest.mark.parametrize("is_zip64", [False, True])
-def test_a_large_directory_is_rejected_before_zipfile_loads_it(monkeypatch, is_zip64):
+def test_a_large_directory_is_rejected_before_zipfile_parses_it(monkeypatch, is_zip64):
     if is_zip64:
         monkeypatch.setattr(zipfile, "ZIP_FILECOUNT_LIMIT", 1)
-    data = make_zip({f"G/{number:0100}": "" for number in range(10)})
+    data = make_zip({f"G/{number:0100}": "" for number in range(1000)})
     if is_zip64:
         data = data[:-10] + struct.pack("<L", 50) + data[-6:]  # The Zip64 record overrides this size.
-    assert len(read_all(data, directory_bytes=1480)) == 10
-    monkeypatch.setattr(zipfile, "ZipFile", None)
-    with pytest.raises(Problem, match=r"list of names \(1480 bytes\) exceeds the limit of 1479 bytes"):
-        read_all(data, directory_bytes=1479)
-
-
-def test_a_second_zip64_record_cannot_hide_the_size_of_the_directory(monkeypatch):
-    monkeypatch.setattr(zipfile, "ZIP_FILECOUNT_LIMIT", 0)
-    data = make_zip({"G/a": "1"})
-    decoy = struct.pack("<4sQ2H2L4Q", b"PK\6\6", 44, 45, 45, 0, 0, 0, 0, 0, 0)
-    with pytest.raises(Problem, match="central directory is corrupt"):
-        read_all(data[:-42] + decoy + data[-42:])
+    assert len(read_all(data, directory_bytes=148_000)) == 1000
+    monkeypatch.setattr(zipfile, "ZipInfo", None)
+    with pytest.raises(Problem, match=r"list of names \(148000 bytes\) exceeds the limit of 147999 bytes"):
+        read_all(data, directory_bytes=147_999)
 
 
 def test_entries_cannot_share_their_data():
-    entries, directory = split_zip(make_zip({"G/a": bytes(100_000)}))
-    with pytest.raises(Problem, match="G/a is corrupt"):
+    entries, directory = split_zip(make_zip({"G/a": bytes(1_000_000)}))
+    with pytest.raises(Problem, match="central directory is corrupt"):
         read_all(join_zip(entries, directory * 2, count=2))
 
 
 def test_an_entry_cannot_contain_another_entry():
-    inner, inner_record = split_zip(make_zip({"G/b": bytes(100_000)}))
+    inner, inner_record = split_zip(make_zip({"G/b": bytes(1_000_000)}))
     entries, record = split_zip(make_zip({"G/a": inner}, zipfile.ZIP_STORED))
     inner_record = inner_record[:42] + struct.pack("<L", entries.find(inner)) + inner_record[46:]
-    with pytest.raises(Problem, match="G/a is corrupt"):
+    with pytest.raises(Problem, match="central directory is corrupt"):
         read_all(join_zip(entries, record + inner_record, count=2))
 
 
@@ -128,6 +126,12 @@ def test_a_damaged_entry_does_not_affect_the_others():
     with pytest.raises(Problem, match="G/a is corrupt"):
         first.read()
     assert second.read() == b"second"
+
+
+def test_a_name_that_is_too_long_does_not_affect_the_others():
+    archive = ConfigArchive(make_zip({"G/" + "a" * 5000: "1", "G/b": "2"}))
+    assert [config.name for config in archive.configs] == ["G/b"]
+    assert "invalid data ID" in archive.losses[0].reason
 
 
 ONE_FILE = make_zip({"G/订": "1"})
@@ -142,9 +146,8 @@ ONE_FILE = make_zip({"G/订": "1"})
         (ONE_FILE[50:], "central directory is corrupt"),
         (ONE_FILE.replace("订".encode(), b"\xb6\xa9a"), "marked as UTF-8 but has another encoding"),
         (ONE_FILE.replace(RECORD + b"\x14\3\x14", RECORD + b"\x14\3\x63"), "version 9.9 is not supported"),
-        (make_zip({"G/" + "a" * 5000: "1"}), "longer than 4096 bytes"),
     ],
-    ids=["empty", "html", "no end", "no start", "false flag", "version", "long name"],
+    ids=["empty", "html", "no end", "no start", "false flag", "version"],
 )
 def test_the_error_for_an_unreadable_zip_file_names_the_cause(data, cause):
     with pytest.raises(Problem, match=cause) as error:
