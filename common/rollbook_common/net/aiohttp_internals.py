@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import operator
 import re
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Protocol, cast
 
 from aiohttp import EMPTY_PAYLOAD, MultipartReader, StreamReader, WSMsgType, web
@@ -343,29 +344,18 @@ class WebSocketHandshake(web.WebSocketResponse):
 # --- multipart bodies ------------------------------------------------------------------------------------
 
 
-def open_multipart_body(
-    request: web.BaseRequest, max_line_bytes: int, on_line: Callable[[bytes], Awaitable[None]]
-) -> MultipartReader:
+def open_multipart_body(request: web.BaseRequest, on_line: Callable[[bytes], None]) -> MultipartReader:
     """Return a reader that reports each boundary, part header, and line of text before the first part."""
-    stream = _ObservedStream(request.content, max_line_bytes, on_line)
-    return MultipartReader(request.headers, cast("StreamReader", stream))
+    body = request.content
 
-
-class _ObservedStream:
-    """The part of ``StreamReader`` that ``MultipartReader`` uses."""
-
-    def __init__(
-        self, stream: StreamReader, max_line_bytes: int, on_line: Callable[[bytes], Awaitable[None]]
-    ) -> None:
-        self.read, self.at_eof, self.unread_data = stream.read, stream.at_eof, stream.unread_data
-        self._stream = stream
-        self._max_line_bytes = max_line_bytes
-        self._on_line = on_line
-
-    async def readline(self, *, max_line_length: int | None = None) -> bytes:
-        line = await self._stream.readline(max_line_length=max_line_length or self._max_line_bytes)
-        await self._on_line(line)
+    async def readline(*, max_line_length: int = 8192) -> bytes:
+        on_line(line := await body.readline(max_line_length=max_line_length))
         return line
+
+    stream: Any = SimpleNamespace(
+        readline=readline, read=body.read, at_eof=body.at_eof, unread_data=body.unread_data
+    )
+    return MultipartReader(request.headers, stream)
 
 
 # --- client connections ----------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from rollbook_common.net.aiohttp_internals import MalformedHttpError, open_multi
 from rollbook_common.program.pacing import Pacer
 
 if TYPE_CHECKING:
-    from collections.abc import Container
+    from collections.abc import Callable, Container
 
     from aiohttp import web
 
@@ -23,30 +23,22 @@ MULTIPART: Final = "multipart/form-data"
 MAX_FIELDS: Final = 100
 
 _CHUNK_BYTES: Final = 65_536
-_MAX_LINE_BYTES: Final = 8192
-_LINES_PER_FIELD: Final = 8
-_LINE_BYTES_PER_FIELD: Final = 2048
+_HEADER_BYTES_PER_FIELD: Final = 2048
+_MIN_LINE_BYTES: Final = 256
+"""A shorter line counts as this many bytes, because aiohttp's cost depends mostly on the number of lines."""
 
 
-class _LineLimiter:
-    """Limits the boundaries, part headers, and any text before the first part.
+def _make_header_limiter(max_fields: int) -> Callable[[bytes], None]:
+    """Limit the total size of the headers and of any text before the first part, which aiohttp does not."""
+    remaining = max_fields * _HEADER_BYTES_PER_FIELD
 
-    aiohttp reads these line by line. It does not limit their total size, and it does not yield to the event
-    loop while it has buffered data.
-    """
+    def count_line(line: bytes) -> None:
+        nonlocal remaining
+        remaining -= max(len(line), _MIN_LINE_BYTES)
+        if remaining < 0:
+            raise _too_large(f"{max_fields} fields with headers of ordinary size")
 
-    def __init__(self, max_fields: int) -> None:
-        self._max_lines = max_fields * _LINES_PER_FIELD
-        self._max_bytes = max_fields * _LINE_BYTES_PER_FIELD
-        self._lines = self._bytes = 0
-        self._pacer = Pacer()
-
-    async def count_line(self, line: bytes) -> None:
-        self._lines += 1
-        self._bytes += len(line)
-        if self._lines > self._max_lines or self._bytes > self._max_bytes:
-            raise _too_large(f"{self._max_lines} lines or {self._max_bytes} bytes of boundaries and headers")
-        await self._pacer.pause_if_due()
+    return count_line
 
 
 def _too_large(limit: str) -> Problem:
@@ -80,12 +72,13 @@ async def read_multipart_form(
     """
     fields: dict[str, bytes] = {}
     size = count = 0
+    pacer = Pacer()
     now = asyncio.get_running_loop().time
     deadline = now() + timeout
     try:
         async with asyncio.timeout(min(timeout, idle_timeout)) as limit:
-            limiter = _LineLimiter(max_fields)
-            async for part in open_multipart_body(request, _MAX_LINE_BYTES, limiter.count_line):
+            async for part in open_multipart_body(request, _make_header_limiter(max_fields)):
+                await pacer.pause_if_due()
                 count += 1
                 if count > max_fields:
                     raise _too_large(f"{max_fields} fields")
