@@ -95,7 +95,7 @@ class DirectoryWriter:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._configs: list[ArchivedConfig] = []
-        self._written: dict[tuple[int, int], str] = {}
+        self._spellings: dict[str, set[str]] = {}
         self.losses: list[Loss] = []
 
     def __enter__(self) -> DirectoryWriter:  # noqa: PYI034
@@ -110,11 +110,9 @@ class DirectoryWriter:
             return
         try:
             path.parent.mkdir(exist_ok=True)
-            # On Windows and macOS, app.yaml and App.yaml are the same file, and G and g are the same folder.
-            reason = self._claim(path.parent, config.group) or self._claim(path, config.name, is_new=True)
+            reason = self._claim(config.group) or self._claim(config.name)
             if not reason:
                 _replace_file(path, [content])
-                self._claim(path, config.name)
         except OSError as error:
             if error.errno not in _BAD_NAME_ERRORS:
                 raise
@@ -124,23 +122,20 @@ class DirectoryWriter:
         else:
             self._configs.append(config)
 
-    def _claim(self, path: Path, name: str, *, is_new: bool = False) -> str:
-        """Record that a path belongs to a name. If it belongs to another name, return the reason instead."""
-        try:
-            status = path.lstat()
-        except FileNotFoundError:
-            return ""
-        identity = status.st_dev, status.st_ino
-        owner = self._written.get(identity, name) if is_new else self._written.setdefault(identity, name)
-        # Some network file systems report the same inode number for all files.
-        if owner != name and _fold_name(owner) == _fold_name(name):
-            return f"this file system does not distinguish {name} from {owner}"
+    def _claim(self, name: str) -> str:
+        """Reserve a file or folder. If it belongs to another name, return the reason instead."""
+        # On Windows and macOS, app.yaml and App.yaml are the same file, and G and g are the same folder.
+        similar = self._spellings.setdefault(normalize_name(name).casefold(), set())
+        for other in similar - {name}:
+            with contextlib.suppress(FileNotFoundError):
+                if (self._directory / name).samefile(self._directory / other):
+                    return f"this file system does not distinguish {name} from {other}"
+        similar.add(name)
         return ""
 
     def __exit__(self, error_type: object, *_: object) -> None:
         if error_type is None:
-            parts = (part.encode() for part in iter_metadata_file(self._configs))
-            _replace_file(self._directory / METADATA_FILE, parts)
+            _replace_file(self._directory / METADATA_FILE, iter_metadata_file(self._configs))
 
     def list_other_files(self) -> list[str]:
         """Return the files that are not part of this export, but that an import would publish."""
@@ -148,10 +143,6 @@ class DirectoryWriter:
         files = iter_directory_files(self._directory)
         names = (file.name for file in files if not file.is_hidden and not is_clutter(file.name))
         return sorted(name for name in names if normalize_name(name) not in exported)
-
-
-def _fold_name(name: str) -> str:
-    return normalize_name(name).casefold()
 
 
 def _replace_file(path: Path, parts: Iterable[bytes]) -> None:

@@ -42,7 +42,6 @@ from rollbook_common.configs.archive import (
 from rollbook_common.configs.archive_files import ArchiveLimits
 from rollbook_common.configs.zip_reader import iter_zip_files
 from rollbook_common.files.durable_files import AtomicFile
-from rollbook_common.files.text_encoding import convert_to_utf8
 from rollbook_common.program.tables import format_table
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.declarations import option_type
@@ -195,7 +194,7 @@ def _open_archive(source: Path, group: str, stack: contextlib.ExitStack) -> Conf
 
 def _read_text(archive: ConfigArchive, config: ArchivedConfig) -> bytes:
     try:
-        return convert_to_utf8(archive.read_content(config), is_exported=not config.is_type_inferred)
+        return archive.read_text(config)
     except ValueError as error:
         raise Problem("bad_value", f"{config.name}: {error}") from None
 

@@ -13,7 +13,6 @@ The metadata module is imported on first use, because loading PyYAML would slow 
 from __future__ import annotations
 
 import io
-import itertools
 import unicodedata
 import zipfile
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, TypeVar
@@ -31,7 +30,8 @@ from rollbook_common.configs.archive_layout import (
     find_outer_folder,
     is_clutter,
 )
-from rollbook_common.configs.zip_reader import DIRECTORY_RECORD_BYTES, END_RECORD, iter_zip_files
+from rollbook_common.configs.zip_reader import iter_zip_files
+from rollbook_common.files.text_encoding import convert_to_utf8
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -179,6 +179,10 @@ class ConfigArchive:
         """
         return self._read_file(self._files[config])
 
+    def read_text(self, config: ArchivedConfig) -> bytes:
+        """Like `read_content`, but convert the content to UTF-8, or raise `ValueError` if that fails."""
+        return convert_to_utf8(self.read_content(config), is_exported=not config.is_type_inferred)
+
     def _read_file(self, file: SourceFile) -> bytes:
         if file.size > MAX_CONFIG_BYTES:
             raise Problem(
@@ -237,9 +241,8 @@ class ConfigArchive:
             config, first = found.pop(key)
             file = self._merge(first, file)
         try:
-            # Bypass the caches, which would keep the names in memory after the import.
-            check_config_group.__wrapped__(config.group)
-            check_data_id.__wrapped__(config.data_id, "data ID")
+            check_config_group(config.group)
+            check_data_id(config.data_id, "data ID")
         except Problem as problem:
             file = file._replace(fault=problem.detail)
         if file.fault:
@@ -354,14 +357,15 @@ def _compose(name: str) -> str:
 class ArchiveWriter:
     """Writes configurations to a zip file, one at a time. Use it as a context manager.
 
-    ``output`` does not have to be seekable. The same input always produces the same bytes.
+    ``output`` does not have to be seekable. The same input always produces the same bytes. Tools such as
+    ``unzip`` display the ``comment``.
     """
 
-    def __init__(self, output: BinaryIO, *, old_format: bool = False) -> None:
+    def __init__(self, output: BinaryIO, *, old_format: bool = False, comment: str = "") -> None:
         self._zip = zipfile.ZipFile(output, "w")
+        self._zip.comment = comment.encode()
         self._old_format = old_format
         self._configs: list[ArchivedConfig] = []
-        self._has_metadata = False
 
     def __enter__(self) -> ArchiveWriter:  # noqa: PYI034
         return self
@@ -370,35 +374,20 @@ class ArchiveWriter:
         self._zip.writestr(_make_entry(config.name), content)
         self._configs.append(config)
 
-    def write_metadata(self) -> Iterator[None]:
-        """Write the metadata file in small steps. Otherwise, closing the writer does so in one step."""
-        self._has_metadata = True
-        parts: Iterator[str]
-        if self._old_format:
-            name = OLD_METADATA_FILE
-            parts = (f"{_format_old_key(config)}={config.app}\r\n" for config in self._configs if config.app)
-        else:
-            name, parts = METADATA_FILE, iter_metadata_file(self._configs)
-        if first := next(parts, ""):
-            with self._zip.open(_make_entry(name), "w") as file:
-                for part in itertools.chain([first], parts):
-                    file.write(part.encode())
-                    yield
-
-    def measure_end(self) -> int:
-        """Return the number of bytes that closing the writer appends, apart from metadata and the comment."""
-        return sum(map(_measure_directory_record, self._zip.namelist())) + END_RECORD.size
-
-    def set_comment(self, comment: str) -> None:
-        """Set a comment, which tools such as ``unzip`` display."""
-        self._zip.comment = comment.encode()
+    def _write_metadata(self) -> None:
+        if not self._old_format:
+            with self._zip.open(_make_entry(METADATA_FILE), "w") as file:
+                file.writelines(iter_metadata_file(self._configs))
+        elif configs := [config for config in self._configs if config.app]:
+            lines = (f"{_format_old_key(config)}={config.app}\r\n" for config in configs)
+            self._zip.writestr(_make_entry(OLD_METADATA_FILE), "".join(lines))
 
     def __exit__(self, error_type: object, *_: object) -> None:
         with self._zip:
-            if error_type is not None:
+            if error_type is None:
+                self._write_metadata()
+            else:
                 self._zip.infolist().clear()  # An incomplete archive must not get a usable directory.
-            elif not self._has_metadata:
-                list(self.write_metadata())
 
 
 def _make_entry(name: str) -> zipfile.ZipInfo:
@@ -409,43 +398,11 @@ def _make_entry(name: str) -> zipfile.ZipInfo:
     return entry
 
 
-def _measure_directory_record(name: str) -> int:
-    return DIRECTORY_RECORD_BYTES + len(name.encode())
-
-
-def check_planned_archive(
-    configs: Iterable[tuple[ArchivedConfig, int]], limits: ArchiveLimits, *, old_format: bool
-) -> int:
-    """Raise the `Problem` that an import would raise for configurations with the given content sizes.
-
-    Return the size that the zip file would have without compression. The size of the metadata is estimated.
-    """
-    files = unpacked = metadata = 0
-    directory = _measure_directory_record(METADATA_FILE)
-    for config, size in configs:
-        files, unpacked = files + 1, unpacked + size
-        directory += _measure_directory_record(config.name)
-        metadata += 0 if old_format else len(repr(_describe_config(config)).encode())
-    limits.check(files=files, unpacked_bytes=unpacked, directory_bytes=directory, metadata_bytes=metadata)
-    return unpacked + metadata + 2 * directory  # Each file also has a header of its own.
-
-
-def write_config_archive(
-    configs: Iterable[tuple[ArchivedConfig, bytes]], *, old_format: bool = False
-) -> bytes:
-    """Return a zip archive that contains the given configurations."""
-    output = io.BytesIO()
-    with ArchiveWriter(output, old_format=old_format) as writer:
-        for config, content in configs:
-            writer.add(config, content)
-    return output.getvalue()
-
-
-def iter_metadata_file(configs: Iterable[ArchivedConfig]) -> Iterator[str]:
+def iter_metadata_file(configs: Iterable[ArchivedConfig]) -> Iterator[bytes]:
     """Yield the content of ``.metadata.yml``."""
     from rollbook_common.configs.archive_metadata import iter_metadata_text  # noqa: PLC0415
 
-    return iter_metadata_text(map(_describe_config, configs))
+    return (part.encode() for part in iter_metadata_text(map(_describe_config, configs)))
 
 
 def _describe_config(config: ArchivedConfig) -> dict[str, str]:

@@ -8,6 +8,8 @@ import zipfile
 
 import aiohttp
 
+from rollbook_common.configs.archive import ArchiveWriter
+
 
 class _RawName(zipfile.ZipInfo):
     """An entry whose name is stored as given, without the UTF-8 flag."""
@@ -29,6 +31,15 @@ def make_zip(files, compression=zipfile.ZIP_DEFLATED):
         warnings.filterwarnings("ignore", "Duplicate name")
         for name, content in files.items() if isinstance(files, dict) else files:
             file.writestr(name, content)
+    return output.getvalue()
+
+
+def write_config_archive(configs, **options):
+    """Return an export of the given pairs of a configuration and its content."""
+    output = io.BytesIO()
+    with ArchiveWriter(output, **options) as writer:
+        for config, content in configs:
+            writer.add(config, content)
     return output.getvalue()
 
 

@@ -12,11 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import binascii
 import hashlib
 import re
-import sys
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 from aiohttp import web
@@ -25,12 +23,15 @@ from rollbook.errors import Problem
 from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.configs import ConfigKey, compute_md5
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
-from rollbook.model.limits import MAX_CONFIG_BYTES
-from rollbook_common.files.text_encoding import convert_to_utf8
-from rollbook_common.program.pausable_computations import split_into_steps
+from rollbook_common.program.pacing import paced
 from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.http.configs.zip_exports import describe_gray_releases, pack_configs
-from rollbook_registry.api.nacos.http.configs.zip_uploads import check_may_import, open_archive, read_upload
+from rollbook_registry.api.nacos.http.configs.zip_uploads import (
+    check_may_import,
+    open_archive,
+    read_upload,
+    split_into_batches,
+)
 from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.configs.core.write_request import ConfigDetails
@@ -45,7 +46,7 @@ from rollbook_registry.console.sessions_and_csrf import FORM_TOKEN_FIELD
 from rollbook_registry.console.views.config_text import compare_texts
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Sequence
 
     from rollbook_common.configs.archive import ArchivedConfig, ConfigArchive
     from rollbook_registry.configs.config_center import ConfigCenter
@@ -61,7 +62,6 @@ IMPORT_PATH: Final = "/console/import-configs"
 MAX_EMBEDDED_BYTES: Final = 4 * 1024 * 1024
 """Maximum size of a zip file that the preview page embeds."""
 _EMBEDDED_FIELD: Final = "shown_file"
-_EMBEDDED_VALUE: Final = f'name="{_EMBEDDED_FIELD}" value="'.encode()
 
 TAKE_PREFIX: Final = "take."
 """Prefix for the names of the checkboxes that select configurations to publish."""
@@ -112,6 +112,9 @@ class ImportedConfig(NamedTuple):
     def name(self) -> str:
         return self.archived.name
 
+    def measure_write(self) -> int:
+        return self.size + len(msgspec.json.encode(self.archived.details))
+
     def make_write(self, archive: ConfigArchive) -> dict[str, Any]:
         """Return this configuration as an item of a ``write_configs`` request."""
         md5 = self.present.record.md5 if self.present is not None else ""
@@ -129,7 +132,8 @@ class ImportPreview(NamedTuple):
         skipped: The name of each file or metadata value that will not be imported, and the reason.
         skipped_count: The total number of those items.
         digest: A digest of the changes.
-        needs_file: Whether the file is too large to embed, so that the user has to choose it again.
+        embedded_file: The zip file in Base64. It is empty if the file is so large that the user has to choose
+            it again.
         submitted: The submitted field names, if the preview is shown again and must keep its selection.
     """
 
@@ -140,7 +144,7 @@ class ImportPreview(NamedTuple):
     skipped_count: int
     notes: list[str]
     digest: str
-    needs_file: bool
+    embedded_file: str
     submitted: Sequence[str] = ()
 
     def __repr__(self) -> str:
@@ -191,7 +195,6 @@ class ConfigImport:
             self._sessions.check_form_token(request.http, texts.get(FORM_TOKEN_FIELD, ""))
             namespace = check_namespace(texts.get("namespace", "").strip() or DEFAULT_NAMESPACE)
             data = files.get("file") or _decode_embedded(files.get(_EMBEDDED_FIELD, b""))
-            del files
             try:
                 return await self._import_file(request, namespace, data, texts)
             except Problem as problem:
@@ -201,8 +204,7 @@ class ConfigImport:
         self, request: PageRequest, namespace: str, configs: Sequence[StoredConfig]
     ) -> web.Response:
         """Preview the result of copying configurations into a namespace."""
-        keys = [config.key.config for config in configs]
-        notes = describe_gray_releases([key for key in keys if self._center.catalog.gray_versions(key)])
+        notes = describe_gray_releases(self._center, configs)
         async with self._queue.take_turn():
             data = await pack_configs(configs, MAX_EMBEDDED_BYTES)
             if data is None:
@@ -244,16 +246,13 @@ class ConfigImport:
                 if problem is None:
                     skipped = len(archive.losses) + sum(bool(config.refusal) for config in configs)
                     return self._report_success(request, namespace, len(published), skipped)
-                del configs, taken
                 configs = await self._compare_all(request, namespace, archive)
-        needs_file = len(data) > MAX_EMBEDDED_BYTES
-        preview = await asyncio.to_thread(_make_preview, archive, configs, notes, needs_file=needs_file)
+        preview = await asyncio.to_thread(_make_preview, archive, configs, notes, data)
         reveal = "reveal" in texts or reveals_secrets(request)
         size = sum(c.size + (len(c.present.content) if c.present else 0) for c in preview.configs)
         compared = await run_by_size(size, _add_differences, archive, preview.configs, reveal=reveal)
         preview = preview._replace(configs=compared, submitted=list(texts) if "reveal" in texts else ())
-        del archive, configs
-        response = await self._render(
+        return await self._render(
             request,
             namespace,
             preview=preview,
@@ -261,11 +260,6 @@ class ConfigImport:
             copies="copies" in texts,
             problem=problem,
         )
-        if not needs_file:
-            # Insert the file after rendering, because a string can take four bytes for each character.
-            page = cast("bytes", response.body)
-            response.body = page.replace(_EMBEDDED_VALUE, _EMBEDDED_VALUE + base64.b64encode(data), 1)
-        return response
 
     def _report_success(
         self, request: PageRequest, namespace: str, published: int, skipped: int
@@ -279,11 +273,8 @@ class ConfigImport:
     async def _compare_all(
         self, request: PageRequest, namespace: str, archive: ConfigArchive
     ) -> list[ImportedConfig]:
-        configs = []
-        for batch in split_into_steps(archive.configs):
-            examined = await asyncio.to_thread(_examine, archive, namespace, batch)
-            configs += [changed for config in examined if (changed := self._compare(request, config))]
-        return configs
+        examined = await asyncio.to_thread(lambda: [_examine(archive, namespace, c) for c in archive.configs])
+        return [changed async for config in paced(examined) if (changed := self._compare(request, config))]
 
     def _compare(self, request: PageRequest, config: ImportedConfig) -> ImportedConfig | None:
         """Compare an archived configuration with the stored version. Return ``None`` if they match."""
@@ -307,7 +298,7 @@ class ConfigImport:
     ) -> tuple[list[ConfigKey], Problem | None]:
         """Publish the configurations in atomic batches, stopping at the first batch that fails."""
         published: list[ConfigKey] = []
-        for step in await asyncio.to_thread(_split_into_batches, configs):
+        for step in split_into_batches(configs, MAX_WRITES, ImportedConfig.measure_write):
             try:
                 call = await asyncio.to_thread(_make_step_call, archive, step)
                 await self._api.call_api(request.http, call, request.viewer)
@@ -348,32 +339,23 @@ class ConfigImport:
 
 def _decode_embedded(text: bytes) -> bytes:
     try:
-        return base64.b64decode(text, validate=True) if len(text) <= 2 * MAX_EMBEDDED_BYTES else b""
-    except binascii.Error:
+        return base64.b64decode(text, validate=True)
+    except ValueError:
         return b""
 
 
 def _read_content(archive: ConfigArchive, config: ArchivedConfig) -> bytes:
-    return check_config_content(
-        convert_to_utf8(archive.read_content(config), is_exported=not config.is_type_inferred), "the content"
-    )
+    return check_config_content(archive.read_text(config), "the content")
 
 
-def _examine(
-    archive: ConfigArchive, namespace: str, configs: Iterable[ArchivedConfig]
-) -> list[ImportedConfig]:
-    """Validate and hash configurations, without keeping their content."""
-    examined = []
-    for config in configs:
-        try:
-            check_details(ConfigDetails(**config.details))
-            content = _read_content(archive, config)
-        except (Problem, ValueError) as error:
-            # Many files tend to fail for the same reason, so they share one string.
-            examined.append(ImportedConfig(namespace, config, "", 0, refusal=sys.intern(str(error))))
-        else:
-            examined.append(ImportedConfig(namespace, config, compute_md5(content), len(content)))
-    return examined
+def _examine(archive: ConfigArchive, namespace: str, config: ArchivedConfig) -> ImportedConfig:
+    """Validate and hash a configuration, without keeping its content."""
+    try:
+        check_details(ConfigDetails(**config.details))
+        content = _read_content(archive, config)
+    except (Problem, ValueError) as error:
+        return ImportedConfig(namespace, config, "", 0, refusal=str(error))
+    return ImportedConfig(namespace, config, compute_md5(content), len(content))
 
 
 def _find_taken(configs: list[ImportedConfig], texts: dict[str, str]) -> list[ImportedConfig]:
@@ -383,7 +365,7 @@ def _find_taken(configs: list[ImportedConfig], texts: dict[str, str]) -> list[Im
 
 
 def _make_preview(
-    archive: ConfigArchive, configs: list[ImportedConfig], notes: Sequence[str], *, needs_file: bool
+    archive: ConfigArchive, configs: list[ImportedConfig], notes: Sequence[str], data: bytes
 ) -> ImportPreview:
     publishable = [config for config in configs if not config.refusal]
     refused = [config for config in configs if config.refusal]
@@ -391,27 +373,13 @@ def _make_preview(
     return ImportPreview(
         configs=publishable[:MAX_LISTED],
         publishable=len(publishable),
-        step_count=len(_split_into_batches(publishable)),
+        step_count=len(list(split_into_batches(publishable, MAX_WRITES, ImportedConfig.measure_write))),
         skipped=[(name[:_MAX_SHOWN_NAME_LENGTH], reason) for name, reason in skipped[:MAX_LISTED]],
         skipped_count=len(archive.losses) + len(refused),
         notes=[*notes, *sorted(archive.notes)],
         digest=_compute_digest(configs),
-        needs_file=needs_file,
+        embedded_file=base64.b64encode(data).decode() if len(data) <= MAX_EMBEDDED_BYTES else "",
     )
-
-
-def _split_into_batches(configs: list[ImportedConfig]) -> list[list[ImportedConfig]]:
-    """Split configurations into batches that fit the count and size limits of a write."""
-    steps: list[list[ImportedConfig]] = []
-    size = 0
-    for config in configs:
-        added = config.size + len(msgspec.json.encode(config.archived.details))
-        size += added
-        if not steps or len(steps[-1]) == MAX_WRITES or size > MAX_CONFIG_BYTES:
-            steps.append([])
-            size = added
-        steps[-1].append(config)
-    return steps
 
 
 def _make_step_call(archive: ConfigArchive, step: list[ImportedConfig]) -> ApiCall:

@@ -165,7 +165,7 @@ class ConfigPages:
         self._diffs = RequestQueue("diffs")
         self._listings = RequestQueue("requests for configuration pages")
         self._versions = ConfigVersionsApi(center)
-        self._exporter = ConfigExporter(center)
+        self._exporter = ConfigExporter()
 
     def make_pages(self) -> list[Page]:
         return [
@@ -217,10 +217,7 @@ class ConfigPages:
             found = await find_selected(self._center, request)
             namespaces = {config.key.config.namespace for config in found}
             namespace = namespaces.pop() if len(namespaces) == 1 else ""
-            keys = [config.key.config for config in found]
-            warnings = describe_gray_releases(
-                [key for key in keys if self._center.catalog.gray_versions(key)]
-            )
+            warnings = describe_gray_releases(self._center, found)
         else:
             query, found = await self._find_configs(request)
             if not found:

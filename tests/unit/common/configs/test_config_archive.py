@@ -12,12 +12,12 @@ import hypothesis
 import pytest
 import yaml
 from hypothesis import strategies as st
-from tests.support.configs.zip_files import make_zip
+from tests.support.configs.zip_files import make_zip, write_config_archive
 
 from rollbook.errors import Problem
 from rollbook.model.configs import CONFIG_TYPES
 from rollbook.model.limits import MAX_CONFIG_BYTES
-from rollbook_common.configs.archive import ArchivedConfig, ArchiveWriter, ConfigArchive, write_config_archive
+from rollbook_common.configs.archive import ArchivedConfig, ArchiveWriter, ConfigArchive
 from rollbook_common.configs.archive_files import ArchiveLimits
 
 NAMES = st.text("abcXYZ019_.:-é订", min_size=1, max_size=12).filter(lambda name: name not in {".", ".."})
@@ -162,7 +162,7 @@ def test_a_small_file_may_have_the_record_of_large_ones():
         return data[:start] + record + locator + data[start:]
 
     assert [config.data_id for config in ConfigArchive(add_record(1)).configs] == ["a.yaml"]
-    assert refused(add_record(2**40)).code == "too_large"
+    assert [config.data_id for config in ConfigArchive(add_record(2**40)).configs] == ["a.yaml"]
     assert "is corrupt" in refused(data[:start] + locator + data[start:]).detail
 
 

@@ -133,7 +133,6 @@ async def test_an_export_says_what_it_leaves_out(registry, path):
         ("MAX_ARCHIVE_BYTES", 2000),
         ("MAX_ARCHIVE_FILES", 2),
         ("MAX_UNPACKED_BYTES", 5000),
-        ("MAX_DIRECTORY_BYTES", 100),
     ],
 )
 async def test_an_export_names_the_import_limit_that_it_exceeds(registry, monkeypatch, path, limit, value):
@@ -150,6 +149,13 @@ async def test_an_export_names_the_import_limit_that_it_exceeds(registry, monkey
         assert (expected in warning, "use rollbook config import" in warning) == (True, True)
     status, text = await upload_zip(registry, data)
     assert (status, expected in text, "rollbook config import" in text) == (413, True, True)
+
+
+async def test_an_export_warns_about_names_that_are_too_large_to_import(registry, monkeypatch):
+    await publish(registry, "a" * 100)
+    monkeypatch.setattr(zip_uploads, "MAX_DIRECTORY_BYTES", 100)
+    _, headers, _ = await send(registry, EXPORTS[1])
+    assert "list of names" in headers["Rollbook-Warning"]
 
 
 async def test_an_export_that_would_lose_configurations_says_so(registry):
@@ -183,13 +189,12 @@ async def test_an_export_warns_about_metadata_that_is_too_large_to_import(regist
 
 
 @pytest.mark.parametrize("excess", [0, 1])
-async def test_the_comment_reports_whether_the_compressed_file_is_too_large(registry, monkeypatch, excess):
+async def test_an_export_warns_that_the_compressed_file_may_be_too_large(registry, monkeypatch, excess):
     await publish(registry, "a", b"a: 1\n" * 10_000)
     _, _, data = await send(registry, EXPORTS[1])
     monkeypatch.setattr(zip_uploads, "MAX_ARCHIVE_BYTES", len(data) - excess)
-    _, headers, data = await send(registry, EXPORTS[1])
+    _, headers, _ = await send(registry, EXPORTS[1])
     assert "if its size exceeds the limit" in headers["Rollbook-Warning"]
-    assert (b"too large to import" in zipfile.ZipFile(io.BytesIO(data)).comment) is bool(excess)
     assert (await upload_zip(registry, data))[0] == (413 if excess else 200)
 
 
@@ -200,8 +205,8 @@ PART = b'--b\r\nContent-Disposition: form-data; name="%s"\r\n\r\nx\r\n'
     ("body", "status", "message"),
     [
         (PART % b"a" * 2000, 413, "limit of 1100 fields"),
-        (b"\n" * 100_000, 413, "limit of 8800 lines"),
-        (PART % (b"a" * 8000) * 400, 413, "bytes of boundaries and headers"),
+        (b"\n" * 100_000, 413, "headers of ordinary size"),
+        (PART % (b"a" * 8000) * 400, 413, "headers of ordinary size"),
         (PART % b"file" * 2, 400, "is repeated"),
         (b"--b\r\nContent-Type: multipart/mixed; boundary=c\r\n\r\n--c--\r\n", 400, "nested multipart"),
         (PART % b"_charset_" + b"x" * 100, 400, "invalid multipart form"),

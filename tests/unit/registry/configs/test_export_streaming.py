@@ -87,7 +87,7 @@ async def test_an_export_is_compressed_once_in_a_layout_that_java_can_stream(dow
 @pytest.mark.parametrize("version", ["1.0", "1.1"])
 async def test_an_export_that_fails_midway_does_not_look_complete(registry, monkeypatch, version):
     await publish(registry, range(2), CONTENT)
-    monkeypatch.setattr(ArchiveWriter, "write_metadata", lambda _: 1 / 0)
+    monkeypatch.setattr(ArchiveWriter, "_write_metadata", lambda _: 1 / 0)
     reader, writer = await asyncio.open_connection("127.0.0.1", registry.server.http_port)
     writer.write(f"GET {NACOS} HTTP/{version}\r\nHost: localhost\r\n\r\n".encode())
     with contextlib.closing(writer), pytest.raises(ConnectionResetError):
@@ -104,57 +104,41 @@ async def test_an_export_over_http_1_0_ends_with_the_connection(registry):
         assert await read_contents(response) == [CONTENT] * 2
 
 
-async def test_downloads_with_fast_clients_wait_for_memory_instead_of_being_canceled(download, monkeypatch):
+async def test_downloads_with_fast_clients_wait_instead_of_being_canceled(download, monkeypatch):
     async def fetch():
         return len(await read_contents(await download(f"{NACOS}&dataId=0*")))
 
-    monkeypatch.setattr(zip_exports, "MAX_WORKING_BYTES", 1)
-    monkeypatch.setattr(zip_exports, "SLOW_CLIENT_SECONDS", 5)
+    monkeypatch.setattr(zip_exports, "MAX_DOWNLOADS", 1)
+    monkeypatch.setattr(zip_exports, "MAX_BUSY_STALL_SECONDS", 5)
     assert await asyncio.gather(fetch(), fetch()) == [10, 10]
 
 
-async def test_a_download_that_holds_too_much_outdated_content_fails_visibly(registry, download, monkeypatch):
-    monkeypatch.setattr(zip_exports, "MAX_OUTDATED_BYTES", 3_000_000)
+async def wait_until_no_downloads():
+    async with asyncio.timeout(20):
+        while zip_exports._DOWNLOADS:  # The end of a request has no event to await.
+            await asyncio.sleep(0.01)
+
+
+async def test_a_stalled_download_is_canceled_and_fails_visibly(download, monkeypatch):
+    monkeypatch.setattr(zip_exports, "MAX_STALL_SECONDS", 0.2)
     stalled = await download(NACOS)
-    await publish(registry, range(COUNT - 4, COUNT), b"new")
+    await wait_until_no_downloads()
     with pytest.raises(aiohttp.ClientPayloadError):
         await stalled.read()
 
 
-async def test_an_export_that_is_canceled_before_it_starts_gets_an_error(registry, download, monkeypatch):
-    describe_omissions = zip_exports.describe_omissions
-
-    async def change_after_selection(*arguments):
-        await publish(registry, range(4), b"new")
-        return await describe_omissions(*arguments)
-
-    monkeypatch.setattr(zip_exports, "MAX_OUTDATED_BYTES", 3_000_000)
-    monkeypatch.setattr("rollbook_registry.console.configs.pages.describe_omissions", change_after_selection)
-    response = await download(CONSOLE)
-    assert (response.status, "3000000 bytes of configurations changed" in await response.text()) == (
-        409,
-        True,
-    )
-
-
-async def test_the_slowest_download_makes_room_for_a_new_one(download, monkeypatch):
-    monkeypatch.setattr(zip_exports, "MAX_WORKING_BYTES", 2_000_000)
-    monkeypatch.setattr(zip_exports, "SLOW_CLIENT_SECONDS", 0.2)
-    slowest, slow = await download(NACOS), await download(CONSOLE)
+async def test_one_stalled_download_makes_room_for_a_new_one(download, monkeypatch):
+    monkeypatch.setattr(zip_exports, "MAX_DOWNLOADS", 2)
+    monkeypatch.setattr(zip_exports, "MAX_BUSY_STALL_SECONDS", 0.2)
+    stalled = [await download(NACOS), await download(CONSOLE)]
     assert await read_contents(await download(f"{NACOS}&dataId=00")) == [CONTENT]
-    with pytest.raises(aiohttp.ClientPayloadError):
-        await slowest.read()
-    assert len(await read_contents(slow)) == COUNT
+    results = await asyncio.gather(*map(read_contents, stalled), return_exceptions=True)
+    assert {type(result) for result in results} == {aiohttp.ClientPayloadError, list}
 
 
-async def test_abandoned_downloads_and_head_requests_release_their_selection(registry, download):
-    listeners = registry.server.configs.change_listeners
-    before = list(listeners)
+async def test_abandoned_downloads_and_head_requests_release_their_selection(download):
     head = await download(NACOS, "HEAD")
     abandoned = await download(NACOS)
     assert (head.status, await head.read()) == (200, b"")
     abandoned.close()
-    async with asyncio.timeout(20):
-        while listeners != before:  # The end of a request has no event to await.
-            await asyncio.sleep(0.01)
-    assert not zip_exports._DOWNLOADS
+    await wait_until_no_downloads()

@@ -17,10 +17,11 @@ from urllib.parse import quote
 
 import aiohttp
 import yarl
+from tests.support.configs.zip_files import write_config_archive
 from tests.support.registry.servers import until
 
 from rollbook.model.configs import make_config_key
-from rollbook_common.configs.archive import ArchivedConfig, write_config_archive
+from rollbook_common.configs.archive import ArchivedConfig
 from rollbook_registry.api.nacos.http.configs import long_polling
 from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id
 

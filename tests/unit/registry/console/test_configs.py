@@ -8,6 +8,7 @@ import re
 
 import aiohttp
 import pytest
+from tests.support.configs.zip_files import write_config_archive
 from tests.support.console.html_client import visitor
 from tests.support.registry.logins import start_with_users
 from tests.support.registry.servers import until
@@ -16,7 +17,7 @@ from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook.model.limits import MAX_CONFIG_BYTES
-from rollbook_common.configs.archive import ArchivedConfig, ConfigArchive, write_config_archive
+from rollbook_common.configs.archive import ArchivedConfig, ConfigArchive
 from rollbook_registry.configs.core.write_request import Author
 from rollbook_registry.console.configs.editor import Draft
 from rollbook_registry.console.views.config_text import make_form_text, read_form_text

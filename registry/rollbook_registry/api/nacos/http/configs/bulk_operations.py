@@ -16,7 +16,6 @@ import msgspec
 from rollbook.errors import Problem, bad_value
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_namespace
-from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.patterns import WILDCARD
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.http.api_request import decode_json_body
@@ -36,13 +35,13 @@ from rollbook_registry.api.nacos.http.configs.zip_uploads import (
     check_may_import,
     open_archive,
     read_upload,
+    split_into_batches,
 )
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.response_formats import V1_CONFIGS
 from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.core.search import ConfigFilter
 from rollbook_registry.configs.core.write_request import ConfigDetails, get_details
-from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
 
 if TYPE_CHECKING:
@@ -120,7 +119,7 @@ class ConfigTransferHandlers:
     def __init__(self, center: ConfigCenter, search: ConfigSearchHandlers) -> None:
         self._center = center
         self._search = search
-        self._exporter = ConfigExporter(center)
+        self._exporter = ConfigExporter()
         self._imports = RequestQueue("imports", max_running=1)
         """Limits memory use, because an upload is not read until it is its turn."""
 
@@ -133,11 +132,6 @@ class ConfigTransferHandlers:
             lambda: {id_: config for config in found if (id_ := get_config_id(config.key.config)) in ids}
         )
 
-    async def _warn_of_gray(self, request: RequestContext, configs: Iterable[StoredConfig]) -> list[str]:
-        keys = {config.key.config for config in configs}
-        gray = await search_gray_releases(self._center, ConfigFilter(), request.identity)
-        return describe_gray_releases([config.key.config for config in gray if config.key.config in keys])
-
     async def export_configs(self, request: RequestContext) -> web.StreamResponse:
         """Send a zip file of the configurations listed in ``ids``, or of all that match the filters."""
         return await self._exporter.send_export(request.http_request, partial(self._select_export, request))
@@ -147,7 +141,7 @@ class ConfigTransferHandlers:
         if "ids" in parameters:
             ids = _get_ids(request)
             configs = list((await self._find_by_ids(request, ids)).values())
-            warnings = await self._warn_of_gray(request, configs)
+            warnings = describe_gray_releases(self._center, configs)
             if len(configs) < len(ids):
                 warnings.append(f"Only {len(configs)} of the {len(ids)} selected configurations were found.")
         else:
@@ -195,7 +189,7 @@ class ConfigTransferHandlers:
             return _make_result(NOTHING_SELECTED, "no configurations were selected", {"succCount": 0})
         report = _Report()
         copies = await asyncio.to_thread(_plan_copies, items, sources, get_tenant(request.parameters), report)
-        report.warnings = await self._warn_of_gray(request, sources.values())
+        report.warnings = describe_gray_releases(self._center, sources.values())
         await self._publish_all(request, copies, policy, report)
         return _make_result(200, "Clone Completed Successfully", report.format())
 
@@ -203,15 +197,14 @@ class ConfigTransferHandlers:
         """Publish the configurations in a zip file, which can use the old or the new Nacos format."""
         await check_may_import(self._center, request.identity)
         async with self._imports.take_turn():
-            # The upload is released before the response is built, so they never occupy memory together.
             report = await self._import_upload(request)
         if report.succeeded or report.skipped or report.failed:
-            return _make_result(200, "import success", await asyncio.to_thread(report.format))
+            return _make_result(200, "import success", report.format())
         message = "the zip file contains no entries named GROUP/DATAID"
         if report.unrecognized:
             name, reason = report.unrecognized[0]
             message += f" that can be imported. For example, {name}: {reason}"
-        return _make_result(NOTHING_TO_IMPORT, message, await asyncio.to_thread(report.format))
+        return _make_result(NOTHING_TO_IMPORT, message, report.format())
 
     async def _import_upload(self, request: RequestContext) -> _Report:
         files, texts = await read_upload(request.http_request)
@@ -247,7 +240,8 @@ class ConfigTransferHandlers:
         """Publish configurations, and record the outcome for each of them in the report."""
         await self._center.confirm_current()
         is_aborted = False
-        async for batch in paced(_split_into_batches(configs)):
+        batches = split_into_batches(configs, MAX_CONCURRENT_WRITES, lambda config: config.size)
+        async for batch in paced(batches):
             accepted = []
             for config in batch:
                 if is_aborted:
@@ -326,19 +320,6 @@ def _plan_copies(
             copies[key] = NewConfig(key, details, source.record.size, partial(getattr, source, "content"))
     report.unrecognized = missing
     return list(copies.values())
-
-
-def _split_into_batches(configs: Iterable[NewConfig]) -> Iterator[list[NewConfig]]:
-    """Group concurrent writes. The size limit bounds their memory and their time in the event loop."""
-    batch: list[NewConfig] = []
-    size = 0
-    for config in configs:
-        if batch and (len(batch) == MAX_CONCURRENT_WRITES or size + config.size > MAX_CONFIG_BYTES):
-            yield batch
-            batch, size = [], 0
-        batch.append(config)
-        size += config.size
-    yield batch
 
 
 def _check_policy(text: str) -> str:

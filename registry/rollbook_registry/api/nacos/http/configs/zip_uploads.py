@@ -9,22 +9,25 @@ The archive module is imported on first use, because most registries never need 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from rollbook.errors import Problem, bad_size
 from rollbook.model.configs import make_config_key
+from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_common.configs.archive_files import ArchiveLimits
 from rollbook_registry.api.http.multipart_forms import read_multipart_form
 from rollbook_registry.auth.core.config_access import WRITE
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from aiohttp import web
 
     from rollbook_common.configs.archive import ConfigArchive
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
+
+T = TypeVar("T")
 
 MAX_ARCHIVE_BYTES: Final = 32 * 1024 * 1024
 MAX_ARCHIVE_FILES: Final = 20_000
@@ -90,13 +93,24 @@ async def read_upload(request: web.Request, file_fields: Sequence[str] = ("file"
 
 async def open_archive(data: bytes, *, group: str = "") -> ConfigArchive:
     """Open a zip file in a worker thread. ``group`` receives the files of an archive without folders."""
-    return await asyncio.to_thread(_open_archive, data, group)
-
-
-def _open_archive(data: bytes, group: str) -> ConfigArchive:
     from rollbook_common.configs.archive import ConfigArchive  # noqa: PLC0415
 
-    return ConfigArchive(data, limits=make_import_limits(), group=group)
+    return await asyncio.to_thread(ConfigArchive, data, limits=make_import_limits(), group=group)
+
+
+def split_into_batches(items: Iterable[T], max_count: int, get_size: Callable[[T], int]) -> Iterator[list[T]]:
+    """Group the writes of an import, so that a batch is no larger than the largest configuration."""
+    batch: list[T] = []
+    total = 0
+    for item in items:
+        size = get_size(item)
+        if batch and (len(batch) == max_count or total + size > MAX_CONFIG_BYTES):
+            yield batch
+            batch, total = [], 0
+        batch.append(item)
+        total += size
+    if batch:
+        yield batch
 
 
 def make_import_limits() -> ArchiveLimits:
