@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 import re
 
 from hypothesis import given
@@ -53,6 +54,12 @@ def test_only_changed_lines_are_shown():
     found = diff(old, new).splitlines()
     assert [line for line in found if line[0] in "+-"][2:] == ["-key7: 1", "+key7: 2", "-key19000: 1"]
     assert found[2] == "@@ -5,7 +5,7 @@"
+
+
+def test_many_scattered_changes_are_shown_as_difflib_shows_them():
+    old = [f"key{n}: 1\n" for n in range(2000)]
+    new = [line.replace(": 1", ": 2") if n % 17 in {0, 7} else line for n, line in enumerate(old)]
+    assert diff("".join(old), "".join(new)) == "".join(difflib.unified_diff(old, new, "old", "new"))
 
 
 def test_missing_line_end_is_said():

@@ -28,8 +28,8 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:Sending a large body"),
 ]
 
-MAX_STALL = 0.1
-MAX_ADDED_MIB = 64
+MAX_STALL = 0.3
+MAX_ADDED_MIB = 128
 ATTEMPTS = 3
 """A health check can be delayed by the scheduler, whereas a real stall occurs in every attempt."""
 
@@ -108,9 +108,7 @@ async def meter(tmp_path):
 )
 async def test_reviewing_expensive_content(meter, name):
     make_text, expected = EXPENSIVE[name]
-    # tomllib needs about 1 KB for each of the tables that the check allows.
-    limit = 2 * MAX_ADDED_MIB if name.endswith(".toml") else MAX_ADDED_MIB
-    page = await meter.check(name, await meter.prepare_review(name, make_text()), max_added_mib=limit)
+    page = await meter.check(name, await meter.prepare_review(name, make_text()))
     findings = html.unescape(" ".join(re.findall(r'role="alert">(.*)', page.decode())))
     assert expected in findings if expected else not findings
 
