@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Final
 from xml.parsers import expat  # only checks syntax; see _XmlCheck
 
 from rollbook.parsers.findings import (
-    FALSE_SPACE,
     FALSE_SPACES,
     MAX_DEPTH,
     ContentError,
@@ -22,23 +21,24 @@ from rollbook.parsers.findings import (
     make_depth_error,
     make_finding,
     make_limit_error,
+    make_syntax_error,
 )
 from rollbook_common.files.markup_charset import find_declared_encodings, is_utf8
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-MAX_XML_ATTRIBUTES: Final = 10_000
-"""Per element. expat reads a whole tag in one call, and Java's XML parser has the same default limit."""
 MAX_DECLARED_ATTRIBUTES: Final = 1000
 """expat compares each attribute in a DTD with the earlier ones, and visits them again for every element."""
 MAX_HTML_TAG_SEPARATORS: Final = 50_000
 """``html.parser`` needs several hundred bytes for each attribute, space and slash in a tag."""
 
-_CHUNK_SIZE: Final = 16 * 1024
-_TOO_MANY_ATTRIBUTES: Final = re.compile(
-    rf"""<[^ \t\n<>!?]++(?:[^<>"']++(?:"[^"<]*+"|'[^'<]*+')){{{MAX_XML_ATTRIBUTES + 1}}}+"""
+_FALSE_INDENT: Final = re.compile(
+    r"<!--.*?(?:-->|\Z)|<!\[CDATA\[.*?(?:\]\]>|\Z)"
+    rf"|\n[ \t]*+(?P<space>[{FALSE_SPACES}])[ \t{FALSE_SPACES}]*+(?=<)",
+    re.DOTALL,
 )
+"""Matches a comment, a CDATA section, or the false spaces before a tag, which schemas reject as text."""
 
 _HTML_CHUNK_SIZE: Final = 64 * 1024
 _TAG_START: Final = re.compile(r"<(?:/|[A-Za-z])")
@@ -54,10 +54,13 @@ _OPTIONAL_ENDS: Final = frozenset(
 
 
 def check_xml(text: str) -> Iterator[Finding]:
-    """Check that an XML document is well-formed and does not declare the wrong encoding."""
+    """Check that an XML document is well-formed, and check its declared encoding and its indentation."""
     yield from _check_declared_encoding(text)
-    _check_attribute_counts(text)
-    yield from _XmlCheck(text).run()
+    for found in _FALSE_INDENT.finditer(text):
+        if space := found["space"]:
+            yield make_finding(text, found.start("space"), describe_false_space(space))
+            break
+    _XmlCheck(text).run()
 
 
 def _check_declared_encoding(text: str) -> Iterator[Finding]:
@@ -72,25 +75,13 @@ def _check_declared_encoding(text: str) -> Iterator[Finding]:
             yield make_finding(text, found.start("name"), message)
 
 
-def _check_attribute_counts(text: str) -> None:
-    # A tag cannot contain "<", and one with too many attributes is longer than a chunk. It is therefore
-    # enough to look at the last tag that starts in each chunk.
-    for chunk in range(0, len(text), _CHUNK_SIZE):
-        offset = text.rfind("<", chunk, chunk + _CHUNK_SIZE)
-        if offset >= 0 and _TOO_MANY_ATTRIBUTES.match(text, offset):
-            excess = f"the element has too many attributes (the limit is {MAX_XML_ATTRIBUTES:,})"
-            raise make_limit_error(text, offset, excess)
-
-
 class _XmlCheck:
     def __init__(self, text: str) -> None:
         self._text = text
         self._data = text.encode()
         self._depth = self._declared_attributes = 0
-        self._is_in_cdata = False
-        self._false_indent: Finding | None = None
 
-    def run(self) -> Iterator[Finding]:
+    def run(self) -> None:
         # Configurations are always UTF-8, so override the encoding in the XML declaration.
         self._parser = parser = expat.ParserCreate("utf-8")
         parser.specified_attributes = True
@@ -98,23 +89,14 @@ class _XmlCheck:
         parser.AttlistDeclHandler = self._count_declared_attribute
         parser.StartElementHandler = self._open_element
         parser.EndElementHandler = self._close_element
-        if FALSE_SPACE.search(self._text):
-            parser.StartCdataSectionHandler = parser.EndCdataSectionHandler = self._toggle_cdata
-            parser.CharacterDataHandler = self._check_indentation
         try:
-            for start in range(0, len(self._data), _CHUNK_SIZE):
-                parser.Parse(self._data[start : start + _CHUNK_SIZE])
-            parser.Parse(b"", True)  # noqa: FBT003  # Parse() takes no keyword arguments
+            parser.Parse(self._data, True)  # noqa: FBT003  # Parse() takes no keyword arguments
         except expat.ExpatError as error:
-            offset = self._get_offset()
-            space = FALSE_SPACE.match(self._text, offset)
-            reason = describe_false_space(space[0]) if space else expat.ErrorString(error.code)
-            yield make_finding(self._text, offset, f"invalid XML: {reason}")
+            reason = expat.ErrorString(error.code)
+            raise make_syntax_error(self._text, self._get_offset(), "XML", reason) from None
         finally:
             # The handlers form a reference cycle, which the registry's garbage collector rarely looks for.
             del self._parser
-        if self._false_indent is not None:
-            yield self._false_indent
 
     def _get_offset(self) -> int:
         return len(self._data[: max(0, self._parser.CurrentByteIndex)].decode(errors="ignore"))
@@ -136,18 +118,6 @@ class _XmlCheck:
 
     def _close_element(self, *_: object) -> None:
         self._depth -= 1
-
-    def _toggle_cdata(self) -> None:
-        self._is_in_cdata = not self._is_in_cdata
-
-    def _check_indentation(self, data: str) -> None:
-        """Note the first tag that is indented with false spaces, which schemas reject as unexpected text."""
-        if self._false_indent or self._is_in_cdata or data.strip(f" \t{FALSE_SPACES}"):
-            return
-        space, start = FALSE_SPACE.search(data), self._parser.CurrentByteIndex
-        if space is not None and self._data.startswith(f"\n{data}<".encode(), start - 1):
-            offset = self._get_offset() + space.start()
-            self._false_indent = make_finding(self._text, offset, describe_false_space(space[0]))
 
 
 def check_html(text: str) -> Iterator[Finding]:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import yaml
 
 from rollbook.parsers.findings import make_finding
-from rollbook.parsers.yaml_source import LINE_BREAKS, scan_tokens
+from rollbook.parsers.yaml_events import LINE_BREAKS, scan_tokens
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

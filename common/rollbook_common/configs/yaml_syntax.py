@@ -19,12 +19,10 @@ from rollbook.parsers.findings import (
     IDEOGRAPHIC_SPACE,
     ContentError,
     describe_false_space,
-    find_false_spaces,
     make_finding,
     report_duplicate,
 )
-from rollbook.parsers.yaml_events import get_offset, make_yaml_error, read_events
-from rollbook.parsers.yaml_source import prepare_source
+from rollbook.parsers.yaml_events import get_offset, make_yaml_error, prepare_source, read_events
 from rollbook.parsers.yaml_values import STANDARD_TAG, convert_scalar
 from rollbook_common.configs.snakeyaml_restrictions import find_snakeyaml_errors
 
@@ -33,8 +31,14 @@ if TYPE_CHECKING:
 
     from rollbook.parsers.findings import Finding
 
-_LINE_PREFIX: Final = re.compile(r"""[ \t-]*+(?:(?P<key>[\w.\[\]/"'-]++) *+(?P<colon>:[ \t]*+)?)?""")
-_COLON_FOLLOWS: Final = re.compile(rf"[ {FALSE_SPACES}]*+:[ \n]")
+_KEY: Final = r"""[\w.\[\]/"'-]++ *+"""
+_MISPLACED_SPACE: Final = re.compile(
+    rf"^[ \t-]*+(?:{_KEY}(?::[ \t]*+|(?=[ {FALSE_SPACES}]*+:[ \n])))?"
+    # Chinese and Japanese paragraphs are indented with ideographic spaces, so a value may start with one.
+    rf"(?!(?<=[:-] ){IDEOGRAPHIC_SPACE})[{FALSE_SPACES}]",
+    re.MULTILINE,
+)
+"""Matches up to a false space in the indentation, after a dash, or next to the colon of a key."""
 _TAB_STARTING_BLOCK: Final = re.compile(r"([|>][+-]?(?: ++#.{0,200}+| *+)\n[ \n]*+(?<= ))\t")
 """A block scalar's content may start with a tab. Only libyaml rejects it, so the check masks that tab."""
 
@@ -48,7 +52,7 @@ class _Mapping:
 
 
 def check_yaml(text: str) -> Iterator[Finding]:
-    source = _TAB_STARTING_BLOCK.sub(r"\1_", prepare_source(text))
+    source = prepare_source(_TAB_STARTING_BLOCK.sub(r"\1_", text))
     rejected = find_snakeyaml_errors(text, source)
     try:
         yield from _check_events(text, source)
@@ -62,7 +66,7 @@ def check_yaml(text: str) -> Iterator[Finding]:
 
 def _check_events(text: str, source: str) -> Iterator[Finding]:
     structure = _StructureCheck(text)
-    spaces = _find_misplaced_spaces(text)
+    spaces = (found.end() - 1 for found in _MISPLACED_SPACE.finditer(text))
     space = next(spaces, None)
     try:
         for event in read_events(text, source):
@@ -80,23 +84,6 @@ def _check_events(text: str, source: str) -> Iterator[Finding]:
             yield cause
         if cause is None or cause.line != error.finding.line:
             raise
-
-
-def _find_misplaced_spaces(text: str) -> Iterator[int]:
-    """Yield the offsets of false spaces in indentation, after a dash, or next to the colon of a key."""
-    for offset, prefix in find_false_spaces(text):
-        found = _LINE_PREFIX.fullmatch(prefix)
-        if found is None:
-            continue
-        if found["key"] and not found["colon"]:
-            is_misplaced = _COLON_FOLLOWS.match(text, offset) is not None
-        else:
-            # Chinese and Japanese paragraphs are indented with ideographic spaces, so a value may start
-            # with one.
-            starts_value = prefix.endswith((": ", "- "))
-            is_misplaced = not (starts_value and text[offset] == IDEOGRAPHIC_SPACE)
-        if is_misplaced:
-            yield offset
 
 
 def _report_space(text: str, offset: int) -> Finding:

@@ -51,10 +51,10 @@ def parse_toml(text: str) -> dict[str, object]:
     """Parse a settings file, preserving the details of number literals that ``tomllib`` discards."""
     import tomllib  # noqa: PLC0415  # most programs have no file, so a lazy import saves memory
 
-    try:
-        found = tomllib.loads(text, parse_float=_Float)
-    except RecursionError:
-        raise ValueError("arrays or tables are nested too deeply") from None
+    from rollbook.parsers.toml_values import check_toml_limits  # noqa: PLC0415
+
+    check_toml_limits(text)
+    found = tomllib.loads(text, parse_float=_Float)
     for key, literal in re.findall(_OCTAL_ASSIGNMENT, text, re.MULTILINE):
         with contextlib.suppress(ValueError):  # The line may be part of a multiline string.
             if found.get(key) == int(literal, 0):

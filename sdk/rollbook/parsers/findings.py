@@ -6,10 +6,7 @@ A finding gives a line and column. It may name a key, but it never quotes a valu
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Final, NamedTuple
 
 MAX_DEPTH: Final = 500
 """Maximum nesting of YAML, JSON and XML. Parsers keep state for every level, and many of them recurse."""
@@ -30,7 +27,6 @@ FALSE_SPACES: Final = "".join(_SPACE_NAMES)
 """Characters that look like whitespace but that parsers treat as text. They come from copying and pasting."""
 FALSE_SPACE: Final = re.compile(f"[{FALSE_SPACES}]")
 
-_MAX_LINE_PREFIX: Final = 1000
 _PRINTABLE_KEY: Final = re.compile(r"[\w.\[\]/-]{1,100}")
 
 
@@ -45,7 +41,7 @@ class Finding(NamedTuple):
         return f"line {self.line}, column {self.column}: {self.message}"
 
 
-class ContentError(Exception):
+class ContentError(ValueError):
     """Raised for a finding that prevents a parser from continuing."""
 
     def __init__(self, finding: Finding) -> None:
@@ -98,14 +94,3 @@ def describe_false_space(character: str) -> str:
         f"{_SPACE_NAMES[character]} (U+{ord(character):04X}) is read as text, not as whitespace; "
         "remove it or replace it with a regular space"
     )
-
-
-def find_false_spaces(text: str) -> Iterator[tuple[int, str]]:
-    """Yield the offset of the first false space on each line, together with the text that precedes it."""
-    position = 0
-    while (found := FALSE_SPACE.search(text, position)) is not None:
-        offset = found.start()
-        line_start = text.rfind("\n", 0, offset) + 1
-        if offset - line_start <= _MAX_LINE_PREFIX:
-            yield offset, text[line_start:offset]
-        position = text.find("\n", offset) + 1 or len(text)

@@ -40,14 +40,15 @@ _ERROR_POSITION: Final = re.compile(r"\(at line (\d+), column (\d+)\)$")
 
 def parse_toml(text: str, *, max_tables: int = MAX_TOML_TABLES) -> dict[str, Any]:
     """Return the document's value. Raises `ContentError` for invalid syntax or when a limit is exceeded."""
-    _check_limits(text, max_tables)
+    check_toml_limits(text, max_tables)
     try:
         return tomllib.loads(text)
     except ValueError as error:
         raise _convert_error(text, str(error)) from None
 
 
-def _check_limits(text: str, max_tables: int) -> None:
+def check_toml_limits(text: str, max_tables: int = MAX_TOML_TABLES) -> None:
+    """Raise `ContentError` if the text would be too expensive for ``tomllib``."""
     depth = tables = 0
     for token in _TOKEN.finditer(text):
         word = token["word"] or ""

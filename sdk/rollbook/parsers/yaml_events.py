@@ -1,18 +1,86 @@
-"""Reads YAML as a stream of parser events, which validates its syntax without building its value."""
+"""Reads YAML as a stream of PyYAML's events, after rejecting the input that would be slow to scan."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import contextlib
+import re
+from typing import TYPE_CHECKING, Any, Final
 
 import yaml
 
-from rollbook.parsers.findings import MAX_DEPTH, make_depth_error, make_syntax_error
-from rollbook.parsers.yaml_source import SAFE_LOADER
+from rollbook.parsers.findings import (
+    FALSE_SPACES,
+    MAX_DEPTH,
+    make_depth_error,
+    make_limit_error,
+    make_syntax_error,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from rollbook.parsers.findings import ContentError
+
+SAFE_LOADER: Final[Any] = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+LINE_BREAKS: Final = "\n\x85\u2028\u2029"
+
+MAX_WHITESPACE: Final = 10_000
+"""After every word of a scalar, libyaml clears a buffer that is as large as the scalar's longest gap."""
+MAX_TAG_DIRECTIVES_LENGTH: Final = 1000
+"""libyaml compares every ``%TAG`` directive with all earlier ones, and copies its prefix into every tag."""
+
+_BLANKS: Final = f" \t{LINE_BREAKS}"
+_LONG_GAP: Final = re.compile(rf"[{_BLANKS}](?<![{_BLANKS}]{{2}})[{_BLANKS}]{{{MAX_WHITESPACE},}}+(?!\Z)")
+_TAG_DIRECTIVE: Final = re.compile(rf"%TAG(?<![^{LINE_BREAKS}\ufeff]%TAG)[ \t].*")
+_POSSIBLE_ANCHOR: Final = re.compile(rf"""[&*](?<![^\s\[{{,:?].)[^\s{FALSE_SPACES}\[\]{{}},:"'\\]+""")
+
+
+def prepare_source(text: str) -> str:
+    """Return the YAML for PyYAML to read, in which every character keeps its position.
+
+    Raises:
+        ContentError: the text contains a forbidden character or exceeds a limit.
+    """
+    if (found := yaml.reader.Reader.NON_PRINTABLE.search(text)) is not None:
+        reason = f"the control character U+{ord(found[0]):04X} is not allowed"
+        raise make_syntax_error(text, found.start(), "YAML", reason)
+    if text.startswith("\ufeff"):
+        # libyaml would skip a second byte order mark without counting it, which shifts every position.
+        raise make_syntax_error(text, 0, "YAML")
+    if sum(map(len, _TAG_DIRECTIVE.findall(text))) > MAX_TAG_DIRECTIVES_LENGTH:
+        excess = f"the %TAG directives are too long (the limit is {MAX_TAG_DIRECTIVES_LENGTH:,} characters)"
+        raise make_limit_error(text, text.index("%TAG"), excess)
+    if (found := _LONG_GAP.search(text)) is not None:
+        excess = f"too much consecutive whitespace (the limit is {MAX_WHITESPACE:,} characters)"
+        raise make_limit_error(text, found.start(), excess)
+    return _mask_anchors(text) if "&" in text else text
+
+
+def _mask_anchors(text: str) -> str:
+    """Put underscores in place of the characters that YAML allows in an anchor's name but PyYAML does not."""
+    masked = _POSSIBLE_ANCHOR.sub(lambda found: re.sub(r"(?a)(?!\A)[^\w-]", "_", found[0]), text)
+    if masked == text:
+        return text
+    # Only the scanner can tell anchors from similar text in scalars, which must be restored. Text after a
+    # syntax error stays masked, so that the parser stops at the same error as the scanner.
+    source = list(masked)
+    for token, _ in scan_tokens(masked):
+        if isinstance(token, yaml.ScalarToken):
+            span = slice(token.start_mark.index, token.end_mark.index)
+            source[span] = text[span]
+    return "".join(source)
+
+
+def scan_tokens(source: str) -> Iterator[tuple[Any, bool]]:
+    """Yield each token and whether it is inside brackets. Stop at an error, which the parser will report."""
+    depth = 0
+    with contextlib.suppress(yaml.YAMLError, ValueError, OverflowError):
+        for token in yaml.scan(source, Loader=SAFE_LOADER):
+            depth += isinstance(token, (yaml.FlowSequenceStartToken, yaml.FlowMappingStartToken))
+            depth -= isinstance(token, (yaml.FlowSequenceEndToken, yaml.FlowMappingEndToken))
+            if not 0 <= depth <= MAX_DEPTH:
+                return
+            yield token, depth > 0
 
 
 def read_events(text: str, source: str) -> Iterator[Any]:
@@ -25,19 +93,21 @@ def read_events(text: str, source: str) -> Iterator[Any]:
     anchors: set[str] = set()
     try:
         for event in yaml.parse(source, Loader=SAFE_LOADER):
-            if isinstance(event, yaml.AliasEvent):
-                if event.anchor not in anchors:
-                    raise make_yaml_error(text, event, "the alias does not refer to an earlier anchor")
-            elif isinstance(event, yaml.NodeEvent):
-                if event.anchor:
-                    anchors.add(event.anchor)
-                depth += isinstance(event, yaml.CollectionStartEvent)
-                if depth > MAX_DEPTH:
-                    raise make_depth_error(text, get_offset(event))
-            elif isinstance(event, yaml.CollectionEndEvent):
+            if isinstance(event, yaml.CollectionEndEvent):
                 depth -= 1
-            else:
+            elif not isinstance(event, yaml.NodeEvent):
                 anchors.clear()
+            elif event.anchor:
+                # Restore the name, which may have been masked.
+                is_alias = isinstance(event, yaml.AliasEvent)
+                start = source.index(("*" if is_alias else "&") + event.anchor, get_offset(event)) + 1
+                event.anchor = text[start : start + len(event.anchor)]
+                if is_alias and event.anchor not in anchors:
+                    raise make_yaml_error(text, event, "the alias does not refer to an earlier anchor")
+                anchors.add(event.anchor)
+            depth += isinstance(event, yaml.CollectionStartEvent)
+            if depth > MAX_DEPTH:
+                raise make_depth_error(text, get_offset(event))
             yield event
     except yaml.MarkedYAMLError as error:
         raise _convert_error(text, error) from None

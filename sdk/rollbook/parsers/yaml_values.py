@@ -1,4 +1,4 @@
-"""Loads YAML with PyYAML's safe loader, which is configured to be as tolerant as applications expect.
+"""Loads YAML with PyYAML's safe constructor, which is configured to be as tolerant as applications expect.
 
 Custom tags are ignored, so ``!SHARDING {a: 1}`` is a plain dictionary, and no tag ever runs code. An alias
 shares the value of its anchor, so nested aliases take no additional memory.
@@ -6,14 +6,16 @@ shares the value of its anchor, so nested aliases take no additional memory.
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import yaml
 from yaml.constructor import ConstructorError, SafeConstructor
 
 from rollbook.parsers.findings import MAX_NUMBER_LENGTH, make_limit_error, make_syntax_error
-from rollbook.parsers.yaml_events import get_offset, make_yaml_error, read_events
-from rollbook.parsers.yaml_source import SAFE_LOADER, prepare_source
+from rollbook.parsers.yaml_events import get_offset, make_yaml_error, prepare_source, read_events
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 MAX_VALUES: Final = 600_000
 """PyYAML builds a node of several hundred bytes for every value."""
@@ -34,16 +36,9 @@ def load_documents(text: str) -> list[Any]:
     """Return each document's value. Raises `ContentError` for invalid YAML or when a limit is exceeded."""
     # Tolerate a doubled byte order mark, as PyYAML does.
     text = text.removeprefix("\ufeff")
-    source = prepare_source(text)
-    # Read the events first, because deep nesting would overflow the C stack in the loader.
-    values = 0
-    for event in read_events(text, source):
-        values += isinstance(event, yaml.NodeEvent)
-        if values > MAX_VALUES:
-            excess = f"too many values (the limit is {MAX_VALUES:,})"
-            raise make_limit_error(text, get_offset(event), excess)
+    constructor: Any = _Constructor(text)
     try:
-        return list(yaml.load_all(source, Loader=_Loader))
+        return [constructor.construct_document(node) for node in _compose_documents(text)]
     except ConstructorError as error:
         offset = error.problem_mark.index if error.problem_mark is not None else 0
         raise make_syntax_error(text, offset, "YAML", error.problem or "") from None
@@ -51,10 +46,39 @@ def load_documents(text: str) -> list[Any]:
 
 def convert_scalar(text: str, event: Any) -> Any:
     """Return the value that `load_documents` would produce for a scalar event."""
-    tag = _resolve(event.value) if event.implicit[0] else event.tag
-    if tag not in _CONVERTED_TAGS:
-        return event.value
-    return _construct_scalar(text, yaml.ScalarNode(tag, event.value, event.start_mark))
+    node = _make_node(event)
+    return _construct_scalar(text, node) if node.tag in _CONVERTED_TAGS else node.value
+
+
+def _compose_documents(text: str) -> Iterator[Any]:
+    """Yield the root node of each document. Unlike PyYAML's composer, this lets an anchor be redefined."""
+    opened: list[Any] = [yaml.SequenceNode("", [])]
+    anchors: dict[str | None, Any] = {}
+    values = 0
+    for event in read_events(text, prepare_source(text)):
+        values += isinstance(event, yaml.NodeEvent)
+        if values > MAX_VALUES:
+            raise make_limit_error(text, get_offset(event), f"too many values (the limit is {MAX_VALUES:,})")
+        if isinstance(event, yaml.NodeEvent):
+            node = anchors[event.anchor] if isinstance(event, yaml.AliasEvent) else _make_node(event)
+            anchors[event.anchor] = node
+            opened[-1].value.append(node)
+            if isinstance(event, yaml.CollectionStartEvent):
+                opened.append(node)
+        elif isinstance(event, yaml.CollectionEndEvent):
+            node = opened.pop()
+            if isinstance(node, yaml.MappingNode):
+                node.value = list(zip(node.value[::2], node.value[1::2], strict=True))
+        elif isinstance(event, yaml.DocumentEndEvent):
+            yield opened[0].value.pop()
+
+
+def _make_node(event: Any) -> Any:
+    tag, mark = event.tag or "", event.start_mark
+    if isinstance(event, yaml.ScalarEvent):
+        return yaml.ScalarNode(_resolve(event.value) if event.implicit[0] else tag, event.value, mark)
+    kind = yaml.MappingNode if isinstance(event, yaml.MappingStartEvent) else yaml.SequenceNode
+    return kind(tag, [], mark)
 
 
 def _resolve(value: str) -> str:
@@ -82,9 +106,9 @@ def _construct_without_tag(loader: Any, node: Any) -> Any:
     return loader.construct_yaml_seq(node) if isinstance(node, yaml.SequenceNode) else node.value
 
 
-class _Loader(SAFE_LOADER):  # type: ignore[misc]
+class _Constructor(SafeConstructor):
     def __init__(self, text: str) -> None:
-        super().__init__(text)
+        super().__init__()
         self.text = text
         self._merged_keys = 0
 
@@ -103,6 +127,7 @@ class _Loader(SAFE_LOADER):  # type: ignore[misc]
             raise make_limit_error(self.text, get_offset(node), excess)
 
 
-_Loader.add_constructor(None, _construct_without_tag)
+_add_constructor: Final[Any] = _Constructor.add_constructor
+_add_constructor(None, _construct_without_tag)
 for _tag in _CONVERTED_TAGS:
-    _Loader.add_constructor(_tag, lambda loader, node: _construct_scalar(loader.text, node))
+    _add_constructor(_tag, lambda loader, node: _construct_scalar(loader.text, node))

@@ -25,8 +25,7 @@ INVALID = "invalid"
 @pytest.mark.parametrize(("name", "text", "expected"), EVERYDAY, ids=[case[0] for case in EVERYDAY])
 def test_findings_give_the_position_and_never_a_value(name, text, expected, uses_libyaml, monkeypatch):
     if not uses_libyaml:
-        for module in ("yaml_source", "yaml_events"):
-            monkeypatch.setattr(f"rollbook.parsers.{module}.SAFE_LOADER", yaml.SafeLoader)
+        monkeypatch.setattr("rollbook.parsers.yaml_events.SAFE_LOADER", yaml.SafeLoader)
     found = [str(finding) for finding in check_syntax(text, guess_config_type(name))]
     assert len(found) == len(expected), found
     assert [finding[: len(start)] for finding, start in zip(found, expected, strict=True)] == expected
@@ -83,6 +82,12 @@ def test_anchors_can_have_any_name_and_similar_text_is_unchanged():
     assert parse_config_value(text, "yaml") == [*values, [*values, 1, 1]]
 
 
+def test_an_anchor_can_be_redefined_any_number_of_times():
+    text = "".join(f"- [!tag &a {{n: {n}}}, *a, &甲 {n}, *甲]\n" for n in range(100))
+    assert check_syntax(text, "yaml") == []
+    assert parse_config_value(text, "yaml") == [[{"n": n}, {"n": n}, n, n] for n in range(100)]
+
+
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
@@ -91,7 +96,6 @@ def test_anchors_can_have_any_name_and_similar_text_is_unchanged():
         ("a: *b\nc: [d?]", "line 1, column 4: invalid YAML"),
         ("- &默认 'a", "line 1, column 7: invalid YAML"),
         ("a:\n  b: |\n  \tc\n", "line 3, column 3: invalid YAML: tabs cannot be used"),
-        ("- &a 1\n" * 65, "line 65, column 4: too many anchors have a name this short (the limit is 64)"),
     ],
 )
 def test_yaml_errors_keep_their_position(text, expected):

@@ -124,6 +124,15 @@ def test_an_ambiguous_value_is_rejected(run, line):
     assert (settings, f"invalid {line.split()[0]} " in output) == (None, True)
 
 
+@pytest.mark.parametrize(
+    "line", ["metadata" + ".a" * 2000 + " = 1", "ports = " + "[" * 2000], ids=["key", "array"]
+)
+def test_deep_nesting_is_rejected(run, line):
+    output, settings = run(SidecarSettings, file=line)
+    assert settings is None
+    assert "nested too deeply (the limit is 100 levels)" in output
+
+
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_an_empty_value_is_rejected_unless_it_turns_something_off(run, program):
     for item in list_settings(program):
