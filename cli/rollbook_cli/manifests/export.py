@@ -143,7 +143,7 @@ def _is_user_managed(record: Record) -> bool:
 
 
 def _find_invalid(records: list[Record]) -> Iterator[str]:
-    """Describe the records that no manifest can express, such as a gray release without clients."""
+    """Describe the records that no manifest can express, which an older registry may have accepted."""
     for record in records:
         try:
             check_record(record)

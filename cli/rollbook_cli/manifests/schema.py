@@ -335,7 +335,7 @@ def _normalize_duration(field: str, value: str | float) -> str:
 
 
 def make_settings(record: ServicePolicy) -> tuple[ServiceKey, ServiceSettings]:
-    """Convert a policy, including ``clusters`` and ``ephemeral``, which the custom resource does not have."""
+    """Convert a policy, including ``clusters`` and ``ephemeral``, which the operator ignores."""
     key, settings = parse_policy_spec(make_spec(record))
     clusters = {
         name: ClusterSettings(

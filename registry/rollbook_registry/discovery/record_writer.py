@@ -212,8 +212,8 @@ class RecordWriter:
     async def write_resource_settings(self, key: ServiceKey, settings: ServiceSettings | None) -> None:
         """Write the service settings from a custom resource, or delete them if ``settings`` is ``None``.
 
-        A custom resource has no fields for instance cluster settings or ``ephemeral``. Nacos clients set
-        those, so their stored values are preserved.
+        The operator does not manage instance cluster settings or ``ephemeral``. Nacos clients set those
+        fields, so their stored values are preserved.
         """
 
         def update_stored(stored: ServiceSettingsChange) -> ServiceSettingsChange:

@@ -57,9 +57,11 @@ def _load_schema(kind):
 
 
 def _apply_defaults(value, schema):
-    """Add the defaults, and drop the fields that the schema does not declare."""
+    """Add the defaults, and reject undeclared fields as kubectl's strict validation does."""
     if "properties" not in schema:
         return value
+    if unknown := value.keys() - schema["properties"].keys():
+        raise jsonschema.ValidationError(f"unknown fields: {sorted(unknown)}")
     return {
         name: _apply_defaults(value[name], field) if name in value else field["default"]
         for name, field in schema["properties"].items()

@@ -185,6 +185,13 @@ spec:
                   x-kubernetes-validations:
                     - rule: "!('rollbook.io/resource' in self)"
                       message: "invalid spec.metadata: the key rollbook.io/resource is reserved for the operator"
+                ephemeral:
+                  type: boolean
+                  description: Service type that a Nacos client declared. Accepted so that you can apply exported manifests, but ignored by the operator.
+                clusters:
+                  type: object
+                  description: Settings for individual instance clusters. Accepted so that you can apply exported manifests, but ignored by the operator.
+                  x-kubernetes-preserve-unknown-fields: true
             status:
               type: object
               description: Observed state of the resource, as reported by the operator.

@@ -63,6 +63,14 @@ def applied_condition(kind: ResourceKind, record: object = None) -> ResourceCond
     return ResourceCondition(READY, "True", "Registered", "the instance is registered")
 
 
+def mention_ignored_fields(condition: ResourceCondition, policy: CustomResource) -> ResourceCondition:
+    """Point out instance cluster settings, which an exported manifest can contain."""
+    if condition.status != "True" or not policy["spec"].get("clusters"):
+        return condition
+    note = "spec.clusters is ignored, because the operator does not manage instance cluster settings"
+    return condition._replace(message=f"{condition.message}; {note}")
+
+
 def conflict_condition(kind: ResourceKind, winner: CustomResource) -> ResourceCondition:
     what = "configures this service" if kind is ResourceKind.POLICY else "defines this instance"
     return ResourceCondition(

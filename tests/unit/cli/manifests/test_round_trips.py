@@ -416,7 +416,7 @@ async def test_service_records_survive_manifests_backups_and_custom_resources(tr
 
     managed = await trip.start("managed")
     await create_custom_resources(await Cli(source).export(), managed)
-    # Custom resources have no equivalent of these records and fields.
+    # The operator does not manage these records and fields.
     unsupported = ("overrides", "namespaces", "clusters", "ephemeral")
     assert read_services(managed, *unsupported) == read_services(source, *unsupported)
 

@@ -508,6 +508,13 @@ def test_unknown_strategy_is_mentioned_in_the_condition():
     assert "strategy" not in condition_message("least-connections")
 
 
+def test_ignored_cluster_settings_are_mentioned_in_the_condition():
+    applied = conditions.applied_condition(ResourceKind.POLICY)
+    policy = resource(service="a", clusters={"eu": {"metadata": {"a": "b"}}})
+    assert "spec.clusters is ignored" in conditions.mention_ignored_fields(applied, policy).message
+    assert conditions.mention_ignored_fields(applied, resource(service="a", ephemeral=False)) == applied
+
+
 def test_unchanged_status_equals_the_current_one():
     first = conditions.make_resource_status(
         external(), [conditions.applied_condition(ResourceKind.EXTERNAL)], NOW, address="a"
