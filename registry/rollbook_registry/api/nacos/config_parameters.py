@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from rollbook.errors import Problem, bad_size
+from rollbook.errors import Problem, bad_size, bad_value
 from rollbook.model.configs import (
     BETA,
     CONFIG_TYPES,
@@ -92,7 +92,9 @@ def _split_list(text: str, field: str) -> list[str]:
 def parse_gray_rule(*, beta_ips: str, tag: str) -> tuple[str, GrayRule | None]:
     """Return the name and rule of the gray release to publish, or ``(FORMAL, None)`` if there is no rule."""
     if beta_ips.strip():
-        ips = (_parse_ip(ip, "betaIps") for ip in _split_list(beta_ips, "betaIps") if ip.strip())
+        ips = [_parse_ip(ip, "betaIps") for ip in _split_list(beta_ips, "betaIps") if ip.strip()]
+        if not ips:
+            raise bad_value("betaIps", beta_ips, "a comma-separated list of client IP addresses")
         return BETA, GrayRule(ips=tuple(dict.fromkeys(ips)))
     if tag.strip():
         name = check_config_tag(tag.strip())

@@ -524,6 +524,14 @@ async def test_history_keeps_its_order_when_the_clock_is_set_back(tmp_path):
         assert [entry.key.version for entry in list_history(center.catalog, KEY)] == [3, 2, 1]
 
 
+@pytest.mark.parametrize("ips", [",", ", ,"])
+async def test_a_gray_release_without_addresses_is_rejected(nacos, ips):
+    answer = await nacos.ask("POST", "/cs/configs", form=APP | {"content": "a"}, headers={"betaIps": ips})
+    assert answer[0] == 400
+    assert "betaIps" in str(answer[1])
+    assert (await nacos.ask("GET", "/cs/configs", **APP))[0] == 404
+
+
 async def test_history_has_an_entry_for_each_change_also_after_a_deletion(nacos, nacos2):
     await publish(nacos, "1")
     await publish(nacos, "2")
