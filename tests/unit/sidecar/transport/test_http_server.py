@@ -274,9 +274,10 @@ async def test_head_response_has_a_length_and_no_body(registry, run, connect):
         assert (await raw.answer())[0] == 200
 
 
-def test_aiohttp_is_not_loaded_at_the_start():
-    """It would take a third of the sidecar's memory."""
-    code = "import sys, rollbook_sidecar.cli; print(*{'aiohttp', 'prometheus_client'} & {*sys.modules})"
+def test_optional_libraries_are_not_loaded_at_startup():
+    """aiohttp alone would take a third of the sidecar's memory."""
+    libraries = {"aiohttp", "h11", "prometheus_client", "yaml"}
+    code = f"import sys, rollbook_sidecar.cli, rollbook_sidecar.app; print(*{libraries} & {{*sys.modules}})"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.split() == []
 
