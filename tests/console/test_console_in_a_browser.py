@@ -26,7 +26,7 @@ async def registry(start):
 
 
 @pytest.fixture
-async def push_only(page):
+async def push_only(registry, page):
     """Disable the periodic refresh, so that only a notification from the registry can update the page."""
     await page.add_init_script("window.setInterval = () => 0")
 
