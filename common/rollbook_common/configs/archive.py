@@ -379,7 +379,8 @@ class ArchiveWriter:
             with self._zip.open(_make_entry(METADATA_FILE), "w") as file:
                 file.writelines(iter_metadata_file(self._configs))
         elif configs := [config for config in self._configs if config.app]:
-            lines = (f"{_format_old_key(config)}={config.app}\r\n" for config in configs)
+            # The legacy format cannot escape a line break.
+            lines = (f"{_format_old_key(c)}={' '.join(c.app.splitlines())}\r\n" for c in configs)
             self._zip.writestr(_make_entry(OLD_METADATA_FILE), "".join(lines))
 
     def __exit__(self, error_type: object, *_: object) -> None:

@@ -71,6 +71,12 @@ def test_old_format_keeps_texts_and_applications(wanted):
             assert found[key][0] == config.app
 
 
+def test_a_line_break_in_an_application_name_does_not_corrupt_the_legacy_format():
+    config = ArchivedConfig(group="G", data_id="a.yaml", app="shop\r\neast")
+    archive = ConfigArchive(write_config_archive([(config, b"a: 1")], old_format=True))
+    assert [config.app for config in archive.configs] == ["shop east"]
+
+
 def test_types_are_guessed_where_the_file_has_none():
     archive = ConfigArchive(zip_of({"G/a.yml": "a: 1", "G/b.JSON": "1", "G/c": "x"}))
     assert [config.type for config in archive.configs] == ["yaml", "json", "text"]
