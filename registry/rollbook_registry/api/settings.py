@@ -40,7 +40,6 @@ class ApiSettings(CheckSettings, ConfigSettings, ReplicationSettings, NacosSetti
         minimum=1,
         maximum=10_000,
         formula="A draining sidecar needs one barrier.",
-        hidden=True,
     )
     max_list_cache: int = setting(
         32 * 1024 * 1024,

@@ -148,7 +148,7 @@ OPTION_GROUPS: Final = (
     OptionGroup(
         "Sessions",
         advanced="--max-sessions --ack-timeout --max-subscriptions --max-patterns "
-        "--max-entries --max-deferred",
+        "--max-entries --max-barriers --max-deferred",
     ),
     OptionGroup("Console and runtime", advanced="--dashboard-links --collect-interval --slow-callback"),
     OptionGroup("Logging", common="--log-level --log-format"),
