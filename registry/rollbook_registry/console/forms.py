@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal
-from urllib.parse import unquote_to_bytes
 
 import msgspec
 
@@ -21,9 +20,8 @@ from rollbook.model.limits import (
     METADATA_LIMIT,
     request_too_large,
 )
-from rollbook_common.program.pacing import Pacer
-from rollbook_common.program.pausable_computations import BYTES_PER_STEP
 from rollbook_registry.api.http.middleware import read_limited_body
+from rollbook_registry.api.percent_encoding import decode_form_value
 from rollbook_registry.console.api_calls import PASSWORD_PLACEHOLDER
 
 if TYPE_CHECKING:
@@ -177,59 +175,24 @@ async def read_form(
                 CONTENT_LIMIT if content_field else f"{METADATA_LIMIT}, and {_TEXT_LIMIT}"
             ) from None
         raise
-    if not body.isascii():
-        raise _make_invalid_form_error()
-    values = {}
-    start, other_bytes = 0, len(body)
-    for _ in range(max_fields):
-        end = _find(body, b"&", start, len(body))
-        equals = _find(body, b"=", start, end)
-        name = await _decode_field(body, start, equals)
-        if content_field and name == content_field and name not in values:
-            other_bytes -= end - equals
-        if end > start:
-            values[name] = await _decode_field(body, equals + 1, end)
-        if end == len(body):
-            break
-        start = end + 1
-    else:
+    if not body.isascii() or body.count(b"&") >= max_fields:
         raise _make_invalid_form_error(max_fields)
-    if content_field and other_bytes > MAX_DETAIL_BYTES:
+    encoded = dict(pair.partition("=")[::2] for pair in body.decode().split("&") if pair)
+    if content_field and len(body) - len(encoded.get(content_field, "")) > MAX_DETAIL_BYTES:
         raise request_too_large(f"{_TEXT_LIMIT}, and all details at most {MAX_DETAIL_BYTES} bytes")
+    try:
+        values = {decode_form_value(name): decode_form_value(value) for name, value in encoded.items()}
+    except ValueError:
+        raise _make_invalid_form_error(max_fields) from None
+    # Converting CRLF to LF can halve the size, so anything smaller may still be valid content.
+    if len(values.get(content_field, "").encode()) > 2 * MAX_CONFIG_BYTES:
+        raise request_too_large(CONTENT_LIMIT)
     return FormValues(values)
 
 
-def _find(body: bytes, separator: bytes, start: int, end: int) -> int:
-    position = body.find(separator, start, end)
-    return end if position < 0 else position
-
-
-async def _decode_field(body: bytes, start: int, end: int) -> str:
-    """Decode part of a form in short steps, because decoding creates two objects for every escaped byte."""
-    decoded, pacer = bytearray(), Pacer()
-    while start < end:
-        stop = min(start + BYTES_PER_STEP, end)
-        if stop < end:
-            stop = _find(body, b"%", stop - 2, stop)  # do not split an escape
-            await pacer.pause_if_due()
-        decoded += unquote_to_bytes(body[start:stop].replace(b"+", b" "))
-        start = stop
-        # Converting CRLF to LF can halve the size, so anything smaller may still be valid content.
-        if len(decoded) > 2 * MAX_CONFIG_BYTES:
-            raise request_too_large(CONTENT_LIMIT)
-    try:
-        return decoded.decode()
-    except UnicodeDecodeError:
-        raise _make_invalid_form_error() from None
-
-
-def _make_invalid_form_error(max_fields: int = 0) -> Problem:
-    return Problem(
-        "bad_value",
-        "the request body is not a valid form",
-        field="body",
-        accepted="a URL-encoded UTF-8 form" + (f" with at most {max_fields} fields" if max_fields else ""),
-    )
+def _make_invalid_form_error(max_fields: int) -> Problem:
+    accepted = f"a URL-encoded UTF-8 form with at most {max_fields} fields"
+    return Problem("bad_value", "the request body is not a valid form", field="body", accepted=accepted)
 
 
 def format_pairs(pairs: Mapping[str, str]) -> str:

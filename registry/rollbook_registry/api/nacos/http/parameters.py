@@ -7,7 +7,6 @@ ignored.
 
 from __future__ import annotations
 
-import binascii
 import math
 import re
 from functools import lru_cache
@@ -19,6 +18,7 @@ from rollbook.model.limits import ACCEPTED_METADATA, MAX_METADATA_BYTES, MAX_WEI
 from rollbook_registry.api.nacos import lenient_json, service_names
 from rollbook_registry.api.nacos.context import page_slice
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, illegal_parameter
+from rollbook_registry.api.percent_encoding import decode_form_value
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -35,7 +35,6 @@ Spring treats 1 as true and rejects unrecognized values, whereas v1 treats both 
 
 _TRUE_WORDS: Final = frozenset({"true", "t", "yes", "y", "on"})
 _FALSE_WORDS: Final = frozenset({"false", "f", "no", "n", "off", "0"})
-_TO_QUOTED_PRINTABLE: Final = bytes.maketrans(b"%+", b"= ")
 _INTEGER_PATTERN = re.compile(r"[+-]?[0-9]{1,10}")
 
 MAX_CACHED_LENGTH: Final = 512
@@ -265,23 +264,13 @@ def _invalid_number(text: str) -> NacosError:
 
 
 def _decode_percent(text: str) -> str:
-    """Decode percent escapes as quoted-printable ones, which is over ten times faster than urllib."""
-    encoded = text.encode("latin-1")
-    decoded = binascii.a2b_qp(encoded.replace(b"=", b"=3D").translate(_TO_QUOTED_PRINTABLE))
-    # Each valid escape saves two bytes. An invalid one saves fewer, unless it looks like a soft line break.
-    if len(decoded) != len(encoded) - 2 * encoded.count(b"%") or _has_soft_line_break(text):
-        raise NacosError(
-            "invalid percent-encoding in a parameter: encode a literal '%' as %25",
-            code=NacosErrorCode.INVALID,
-        )
     try:
-        return decoded.decode()
+        return decode_form_value(text)
     except UnicodeDecodeError:
-        raise NacosError("a parameter is not valid UTF-8", code=NacosErrorCode.INVALID) from None
-
-
-def _has_soft_line_break(text: str) -> bool:
-    return ("\n" in text and "%\n" in text) or ("\r" in text and "%\r" in text)
+        reason = "a parameter is not valid UTF-8"
+    except ValueError:
+        reason = "invalid percent-encoding in a parameter: encode a literal '%' as %25"
+    raise NacosError(reason, code=NacosErrorCode.INVALID)
 
 
 _cached_decode_percent: Final = lru_cache(maxsize=4096)(_decode_percent)
