@@ -16,19 +16,16 @@ from urllib.parse import quote, urlencode
 
 import jinja2
 from aiohttp import web
-from markupsafe import Markup, escape
 
 from rollbook.model.identifiers import format_url_host, parse_instance_key
 from rollbook_common.api.config_delivery import describe_state
 from rollbook_common.api.store_failures import get_store_advice
-from rollbook_common.program.pacing import paced
-from rollbook_common.program.pausable_computations import BYTES_PER_STEP
 from rollbook_common.program.wording import format_count
 from rollbook_registry.configs.parse_and_diff_queue import run_by_size
 from rollbook_registry.console.views.code_examples import make_config_examples, make_service_examples
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable, Mapping
+    from collections.abc import Iterable, Mapping
 
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
@@ -49,9 +46,6 @@ SECURITY_HEADERS: Final = {
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
 }
-
-_CONTENT_MARK: Final = Markup("<!-- content -->")
-"""Marks the place of a configuration's content in a page. Escaped input can never produce it."""
 
 _MINUTE: Final = 60
 _HOUR: Final = 3600
@@ -109,7 +103,6 @@ class Renderer:
         )
         environment.globals.update(
             client_url=make_client_url,
-            config_content=_CONTENT_MARK,
             config_examples=make_config_examples,
             config_url=make_config_url,
             describe_delivery=describe_state,
@@ -139,11 +132,7 @@ class Renderer:
         status: int = 200,
         content: bytes = b"",
     ) -> web.Response:
-        """Render a page, inserting ``content`` where the template has ``{{ config_content }}``.
-
-        Large content is escaped piece by piece while the client reads the response. In a template, 1 MiB of
-        quotes and a single emoji would become a string of 20 MiB, which rendering copies several times.
-        """
+        """Render a page. The template receives ``content`` as ``config_content``."""
         text = self._environment.get_template(template).render(
             view=view,
             viewer=viewer,
@@ -152,17 +141,11 @@ class Renderer:
             notice=PAGE_NOTICE.get(),
             switcher=SWITCHER.get(),
             url=REGISTRY_URL.get(),
+            config_content=content.decode(errors="replace"),
         )
-        head, mark, tail = text.encode().partition(_CONTENT_MARK.encode())
-        if not mark:
-            body: bytes | AsyncIterator[bytes] = head
-        elif len(content) <= BYTES_PER_STEP:
-            body = head + _escape_content(content) + tail
-        else:
-            body = _stream_page(head, content, tail)
         return web.Response(
             status=status,
-            body=body,
+            text=text,
             content_type="text/html",
             charset="utf-8",
             headers=SECURITY_HEADERS | {"Cache-Control": "no-store"},
@@ -187,19 +170,6 @@ class Renderer:
 def _spans_namespaces() -> bool:
     switcher = SWITCHER.get()
     return switcher is not None and not switcher.current and len(switcher.choices) > 1
-
-
-async def _stream_page(head: bytes, content: bytes, tail: bytes) -> AsyncIterator[bytes]:
-    yield head
-    # Writing to a fast client never suspends the task.
-    async for start in paced(range(0, len(content), BYTES_PER_STEP)):
-        yield _escape_content(content[start : start + BYTES_PER_STEP])
-    yield tail
-
-
-def _escape_content(content: bytes) -> bytes:
-    # A chunk can end within a character. Latin-1 preserves every byte, and only ASCII needs escaping.
-    return escape(content.decode("latin-1")).encode("latin-1")
 
 
 def format_duration(seconds: float) -> str:
