@@ -36,6 +36,7 @@ from rollbook_bridge.configs.core.retries import (
 from rollbook_bridge.configs.core.write_delays import SETTLE_TIME, WriteGuard
 from rollbook_bridge.configs.read_write import LocalConfigs, RemoteConfigs, make_stamp
 from rollbook_bridge.status import Planned, Skipped
+from rollbook_common.program.waiting import wait_for_event
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Hashable
@@ -133,9 +134,7 @@ class ConfigSync:
                     await self._poll(tasks)
                     due = min(namespace.next_poll for namespace in self._namespaces.values())
                     due = min(due, time.monotonic() + MAX_TRANSIENT_DELAY)
-                    with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(due - time.monotonic()):
-                            await self._wake.wait()
+                    await wait_for_event(self._wake, due - time.monotonic())
         finally:
             await self._remote.close()
 

@@ -12,7 +12,6 @@ but never per key that cannot be published, because nothing limits the number of
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import functools
 import time
@@ -23,6 +22,7 @@ import structlog
 from rollbook import events
 from rollbook.errors import Problem
 from rollbook_common.program.pacing import Pacer
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_operator import retry
 from rollbook_operator.concurrency import run_concurrently
 from rollbook_operator.configs.core import config_map_parser
@@ -209,9 +209,7 @@ class ConfigPublisher:
         else:
             due.extend(since + DELETION_DELAY for since in self._surplus_since.values())
         delay = max(0.0, min(due) - now)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(delay):
-                await self._changed.wait()
+        await wait_for_event(self._changed, delay)
         self._changed.clear()
 
     async def _reconcile(self) -> None:

@@ -12,11 +12,11 @@ kind is a state to report to the controller, and the tracker keeps polling for t
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_common.kubernetes.kubernetes_api import WATCH_TIMEOUT, KubeError
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_operator import retry
 from rollbook_operator.core.resource_kinds import API_PATH, resource_name
 from rollbook_operator.kube_clients.object_watch import report_watch_error, strip_metadata
@@ -105,9 +105,7 @@ class ResourceTracker:
             else:
                 delay, failures = self._interval, 0
                 await on_listed(self._kind)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(delay):
-                    await self._list_requested.wait()
+            await wait_for_event(self._list_requested, delay)
 
     async def _list_resources(self) -> None:
         self._changes.clear()

@@ -24,6 +24,7 @@ import xxhash
 from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook.model.configs import ConfigKey
 from rollbook_common.files.durable_files import AtomicFile, remove_temporary_files
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_sidecar.discovery.cache_file import CorruptCacheError, describe_os_error
 
 if TYPE_CHECKING:
@@ -195,9 +196,7 @@ class ConfigCopies:
 
     async def save_continuously(self) -> None:
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._interval):
-                    await self._has_changes.wait()
+            await wait_for_event(self._has_changes, self._interval)
             await self.save()
 
     async def save(self) -> None:

@@ -18,6 +18,7 @@ import structlog
 from rollbook.backoff import compute_backoff
 from rollbook.model.identifiers import format_url_host
 from rollbook_common.net import http_probe
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_sidecar.configs.core.signal_targets import STARTUP_TIME, Process, is_pid_file_stale, plan_signal
 from rollbook_sidecar.configs.process_table import PAUSE_PROCESS, PROCESS_DIRECTORY, ProcessTable, get_uptime
 
@@ -135,9 +136,7 @@ class ApplicationReloader:
                 pause = MIN_RETRY_DELAY if self.last_error else POLL_INTERVAL
             else:
                 pause, retries = compute_backoff(retries, MIN_RETRY_DELAY, MAX_RETRY_DELAY), retries + 1
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause):
-                    await self._requested.wait()
+            await wait_for_event(self._requested, pause)
 
     async def _try_to_reload(self, change: Change) -> Exception | None:
         before = self.state, self.last_error, self.success_count, self.failure_count

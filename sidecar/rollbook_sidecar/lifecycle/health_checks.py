@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -12,6 +11,7 @@ import structlog
 from rollbook.model.identifiers import format_url_host, strip_zone
 from rollbook_common.net.application_health import check_http_health, check_tcp_health
 from rollbook_common.net.lag_tolerant_timeout import EventLoopLagError, lag_tolerant_timeout
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_sidecar import settings_formats
 
 if TYPE_CHECKING:
@@ -128,6 +128,4 @@ class HealthMonitor:
 
     async def _wait_for_check_time(self, seconds: float) -> None:
         self._check_now.clear()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._check_now.wait()
+        await wait_for_event(self._check_now, seconds)

@@ -10,13 +10,13 @@ only the instances that are assigned to it.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import structlog
 
 from rollbook.model.identifiers import NO_PORT
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.discovery.checks.core.schedule import CheckSchedule
 from rollbook_registry.discovery.checks.core.verdict import (
     HealthEvaluator,
@@ -194,9 +194,7 @@ class ActiveHealthChecker:
             while True:
                 self._wakeup.clear()
                 pause = self.start_due_checks()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(pause):
-                        await self._wakeup.wait()
+                await wait_for_event(self._wakeup, pause)
         finally:
             tasks = list(self._tasks)
             for task in tasks:

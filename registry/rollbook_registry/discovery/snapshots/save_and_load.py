@@ -12,7 +12,6 @@ Disk errors are logged and counted, and the save is retried.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 from concurrent.futures import ThreadPoolExecutor
 from enum import StrEnum
@@ -28,6 +27,7 @@ from rollbook_common.files.durable_files import (
     rename_damaged_file,
 )
 from rollbook_common.program.pacing import paced
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_format
 from rollbook_registry.discovery.snapshots.core.journal_format import JournalEntry, LeaseRemoval, Removals
 from rollbook_registry.discovery.snapshots.core.snapshot_format import (
@@ -233,9 +233,9 @@ class SnapshotManager:
         while True:
             soonest = min(MIN_PAUSE, self._interval)
             await asyncio.sleep(soonest)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(snapshot_pause(self._save_duration, self._interval) - soonest):
-                    await self._save_requested.wait()
+            await wait_for_event(
+                self._save_requested, snapshot_pause(self._save_duration, self._interval) - soonest
+            )
             self._save_requested.clear()
             if self._changed and self._is_catalog_complete():
                 started = loop.time()

@@ -11,13 +11,13 @@ applies any change.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
 import structlog
 
 from rollbook.errors import Problem
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES, MAX_CHANGES, StoreOutcome
 from rollbook_registry.storage.etcd.client import EtcdError, NoLeaderError, WriteProgress
 from rollbook_registry.storage.etcd.core import json_codec
@@ -123,9 +123,7 @@ class EtcdCommitter:
                 if writes := self._take_compatible_writes():
                     self._has_response.clear()
                     sending.create_task(self._send_writes(writes), name="commit")
-                    with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(MAX_COMMIT_SPACING):
-                            await self._has_response.wait()
+                    await wait_for_event(self._has_response, MAX_COMMIT_SPACING)
 
     def _take_compatible_writes(self) -> list[_PendingWrite]:
         taken: list[_PendingWrite] = []

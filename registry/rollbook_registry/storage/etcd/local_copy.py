@@ -21,6 +21,7 @@ import structlog
 from rollbook.backoff import compute_backoff
 from rollbook.errors import Problem
 from rollbook_common.files.durable_files import find_numbered_files, rename_damaged_file
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.storage.core.interface import (
     KeyChange,
     StoreOpenError,
@@ -177,8 +178,8 @@ class EtcdCopy:
         if self._path is None:
             return
         while True:
-            await _wait_for_event(self._has_queued, CHECK_INTERVAL)
-            await _wait_for_event(self._is_full, COPY_DELAY)
+            await wait_for_event(self._has_queued, CHECK_INTERVAL)
+            await wait_for_event(self._is_full, COPY_DELAY)
             self._has_queued.clear()
             if self._needs_rebuild:
                 await self._is_loaded.wait()
@@ -315,12 +316,6 @@ class EtcdCopy:
             raise
         self._file = file
         return file
-
-
-async def _wait_for_event(event: asyncio.Event, seconds: float) -> None:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()
 
 
 def _classify_error(error: OSError) -> StoreOutcome:

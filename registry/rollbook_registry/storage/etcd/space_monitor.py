@@ -15,6 +15,7 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook_common.api.store_failures import EtcdSpace
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.runtime.essential_tasks import start_essential_task, stop_task
 from rollbook_registry.storage.core.interface import StoreExhaustedError, StoreOutcome
 from rollbook_registry.storage.etcd.client import EtcdError
@@ -147,9 +148,7 @@ class SpaceMonitor:
                 log.exception("etcd_space_check_failed")
                 interval = SURVEY_INTERVAL
             await asyncio.sleep(MIN_SURVEY_INTERVAL)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(interval):
-                    await self._survey_requested.wait()
+            await wait_for_event(self._survey_requested, interval)
 
     async def _check_space(self) -> float:
         """Survey the members, take at most one action, and return the seconds until the next survey."""

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 import structlog
 
 from rollbook.errors import Problem
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.runtime.essential_tasks import start_essential_task, stop_task
 from rollbook_registry.storage.core.interface import (
     KeyChange,
@@ -250,9 +251,7 @@ class EtcdStore(RecordStore):
             await self._health.close()
             if self._waiting_requests:
                 self._idle.clear()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(self._timeout):
-                        await self._idle.wait()
+                await wait_for_event(self._idle, self._timeout)
             await self._stack.aclose()
 
     # --- opening ---------------------------------------------------------------------------------------

@@ -15,7 +15,6 @@ missing records as deleted.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import heapq
 import itertools
 import math
@@ -27,6 +26,7 @@ import structlog
 
 from rollbook.backoff import compute_backoff
 from rollbook_common.program.pacing import Pacer, paced
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.runtime.essential_tasks import stop_task
 from rollbook_registry.storage.core.interface import StoreOutcome
 from rollbook_registry.storage.etcd.client import EtcdError
@@ -415,9 +415,7 @@ class EtcdWatcher:
 
     async def wait_for_progress(self, seconds: float | None) -> bool:
         moved = self._progressed
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await moved.wait()
+        await wait_for_event(moved, seconds)
         return moved.is_set()
 
     def _notify_progress(self) -> None:

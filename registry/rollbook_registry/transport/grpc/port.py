@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.runtime.essential_tasks import start_essential_task, stop_task
 from rollbook_registry.transport.core.incomplete_grpc_messages import IncompleteMessages
 from rollbook_registry.transport.http_ports import LISTEN_BACKLOG, serve_listeners
@@ -119,9 +120,7 @@ class GrpcPort:
             connection.close_gracefully()
         if self.connections:
             self._all_closed.clear()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CLOSE_GRACE):
-                    await self._all_closed.wait()
+            await wait_for_event(self._all_closed, CLOSE_GRACE)
         for connection in list(self.connections):
             connection.abort_connection()
 

@@ -11,7 +11,6 @@ terminates a stream or turns away a second client on a connection.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from itertools import product
 from typing import TYPE_CHECKING, Any, Final
@@ -25,6 +24,7 @@ from rollbook_common.nacos import messages
 from rollbook_common.nacos.messages import ErrorCode
 from rollbook_common.nacos.payload import PROTO_MODULE, InvalidPayload, Payload, decode_payload
 from rollbook_common.program.pacing import run_paced
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.api.json_size import MAX_JSON_VALUES, MAX_UNCHECKED_BYTES
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.config_parameters import make_config_client
@@ -326,9 +326,7 @@ class NacosGrpcServer:
         self.reset_connections()
         if self._streams:
             self._all_disconnected.clear()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(DRAIN_TIMEOUT):
-                    await self._all_disconnected.wait()
+            await wait_for_event(self._all_disconnected, DRAIN_TIMEOUT)
 
     def reset_connections(self) -> None:
         """Ask all clients to reconnect, which may move them to another replica."""
