@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 import structlog
 
@@ -49,33 +49,12 @@ class ProbeFunction(Protocol):
     def __call__(self, target: ProbeTarget, *, timeout: float) -> Awaitable[ProbeResult]: ...
 
 
-class CheckStatus(NamedTuple):
-    """A snapshot of an instance's check state, for use in tests.
-
-    Attributes:
-        alive: The current verdict, or ``None`` if there is none yet.
-        failing_checks: The number of consecutive results that disagree with ``alive``.
-        last_result_age: Seconds since the last check finished.
-    """
-
-    check: Check
-    target: ProbeTarget
-    alive: bool | None
-    reason: VerdictReason | None
-    failing_checks: int
-    last_result: ProbeResult | None
-    last_result_age: float
-
-
 @dataclasses.dataclass(slots=True, eq=False)
 class _CheckedInstance:
     ref: EntryRef
     check: Check
     target: ProbeTarget
     evaluator: HealthEvaluator = dataclasses.field(default_factory=HealthEvaluator)
-    reason: VerdictReason | None = None
-    last_result: ProbeResult | None = None
-    last_checked_at: float = 0.0
     assigned: bool = False
     task: asyncio.Task[None] | None = None
 
@@ -175,20 +154,6 @@ class ActiveHealthChecker:
                 gone.append(ref)
         return gone
 
-    def check_status(self, ref: EntryRef) -> CheckStatus | None:
-        instance = self._instances.get(ref)
-        if instance is None or not instance.assigned:
-            return None
-        return CheckStatus(
-            check=instance.check,
-            target=instance.target,
-            alive=instance.evaluator.alive,
-            reason=instance.reason,
-            failing_checks=instance.evaluator.contradicting_checks,
-            last_result=instance.last_result,
-            last_result_age=self._clock() - instance.last_checked_at if instance.last_result else 0.0,
-        )
-
     async def run_checks(self) -> None:
         try:
             while True:
@@ -230,7 +195,6 @@ class ActiveHealthChecker:
     def _stop_checks(self, instance: _CheckedInstance) -> None:
         instance.assigned = False
         instance.evaluator = HealthEvaluator()
-        instance.reason = instance.last_result = None
         self._schedule.unschedule_check(instance.ref)
         self._pending_verdicts.pop(instance.ref, None)
         if instance.task is not None:
@@ -260,7 +224,7 @@ class ActiveHealthChecker:
         if instance.task is not asyncio.current_task():
             return  # The check was removed, replaced or reassigned while the probe was running.
         now = self._clock()
-        instance.task, instance.last_result, instance.last_checked_at = None, result, now
+        instance.task = None
         self._metrics.record_check_result(target.type, result.outcome, now - started)
         missed = self._schedule.reschedule_check(instance.ref, now=now)
         if missed:
@@ -273,7 +237,6 @@ class ActiveHealthChecker:
             self._record_verdict(instance, reason, result)
 
     def _record_verdict(self, instance: _CheckedInstance, reason: VerdictReason, result: ProbeResult) -> None:
-        instance.reason = reason
         alive = bool(instance.evaluator.alive)
         ref = instance.ref
         why = "" if alive else f"{instance.target}: {result.detail or result.outcome.value}"

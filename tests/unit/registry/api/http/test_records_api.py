@@ -163,7 +163,7 @@ async def test_a_patch_leaves_absent_fields(registry, application):
         assert (status, body["term"]) == (200, 0)
         assert (instance["weight"], instance["enabled"], instance["metadata"]) == expected
     ref = EntryRef(service="orders", ip="127.0.0.1", port=port)
-    assert registry.server._checker.check_status(ref).target.path == "/up"
+    assert registry.server._checker._instances[ref].target.path == "/up"
 
 
 async def test_an_instance_is_unhealthy_while_it_does_not_listen(registry, application):
@@ -259,8 +259,8 @@ async def test_check_results_survive_a_restart_until_checks_contradict_them(star
     assert (await only(second))["healthy"] is False
     assert await rules(second, f"127.0.0.1:{application.port}") == ["check_failed", "verdict"]
     assert instance_checks.find_last_verdict(other) is None
-    account = await until(lambda: checker.check_status(ref).last_result and checker.check_status(ref))
-    assert (account.last_result.outcome.value, account.alive) == ("passed", False)
+    await until(lambda: checker._instances[ref].evaluator.contradicting_checks)
+    assert checker._instances[ref].evaluator.alive is False
     assert second.catalog.get_service(ORDERS).healthy == 0
     await until(lambda: second.catalog.get_service(ORDERS).healthy == 1)
 

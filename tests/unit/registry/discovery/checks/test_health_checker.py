@@ -248,7 +248,7 @@ async def test_new_thresholds_apply_to_earlier_results(harness):
     for _ in range(3):
         assert await harness.check(REFUSED) == []
     harness.define(1, Check(failures=4))
-    assert harness.checker.check_status(harness.verdicts[0].ref).alive is True
+    assert harness.checker._instances[harness.verdicts[0].ref].evaluator.alive is True
     assert await harness.check(REFUSED) == [(1, False, VerdictReason.FAILED)]
 
 
@@ -272,7 +272,7 @@ async def test_a_removed_instance_is_not_probed_or_reported(harness):
     harness.checker.remove_check(refs[1])
     assert harness.checker.start_due_checks() is None
     assert harness.verdicts == []
-    assert harness.checker.check_status(refs[1]) is None
+    assert refs[1] not in harness.checker._instances
 
 
 async def test_concurrency_is_limited_and_the_longest_waiting_check_is_next():
@@ -321,12 +321,7 @@ async def test_inconclusive_results_are_counted_and_change_nothing(harness, find
     assert await harness.check(PASSED) == [(1, True, VerdictReason.FIRST_SUCCESS)]
     assert await harness.check(ProbeResult(finding, "why")) == []
     assert harness.meter.found["tcp", finding] == 2
-    account = harness.checker.check_status(harness.verdicts[0].ref)
-    assert (account.alive, account.reason, account.last_result) == (
-        True,
-        VerdictReason.FIRST_SUCCESS,
-        ProbeResult(finding, "why"),
-    )
+    assert harness.checker._instances[harness.verdicts[0].ref].evaluator.alive is True
 
 
 async def test_an_exception_of_a_probe_is_inconclusive(harness):
@@ -376,7 +371,7 @@ async def test_only_assigned_instances_are_checked():
     assert harness.checker.reassign_checks() == [refs[1], refs[2]]
     assert harness.checker.reassign_checks() == []
     await soon(lambda: harness.cancelled == [2])
-    assert harness.checker.check_status(refs[1]) is None
+    assert not harness.checker._instances[refs[1]].assigned
     await harness.begin(3)
     assert await harness.answer() == [(3, True, VerdictReason.FIRST_SUCCESS)]
     # A reassigned instance gets a new verdict: the last one is old.
@@ -405,20 +400,6 @@ async def test_a_known_verdict_is_not_changed_by_one_check():
     await harness.begin(8)
     assert await harness.answer(REFUSED) == [(1, False, VerdictReason.FIRST_FAILURE)]
     await harness.close()
-
-
-async def test_the_status_of_a_check_is_available(harness):
-    ref = harness.define(1)
-    assert harness.checker.check_status(ref)._asdict() == {
-        "check": DEFAULT, "target": ProbeTarget("tcp", "10.0.0.1", 1), "alive": None, "reason": None,
-        "failing_checks": 0, "last_result": None, "last_result_age": 0.0,
-    }  # fmt: skip
-    await harness.check(PASSED, after=0)
-    await harness.check(REFUSED)
-    harness.now += 4.0
-    account = harness.checker.check_status(ref)
-    assert (account.alive, account.failing_checks, account.last_result) == (True, 1, REFUSED)
-    assert (account.reason, account.last_result_age) == (VerdictReason.FIRST_SUCCESS, 4.0)
 
 
 # On real sockets

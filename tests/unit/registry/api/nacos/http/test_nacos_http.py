@@ -864,7 +864,7 @@ async def test_cluster_has_its_own_check_and_metadata(registry, nacos, nacos2):
         assert await nacos.ok("PUT", "/ns/cluster", **(CLUSTER | http | other_port)) == "ok"
         definitions = registry.catalog.durable_records.persistent_instances
         (ref,) = (ref for ref in definitions if ref.cluster == "C1")
-        target = registry.server._checker.check_status(ref).target
+        target = registry.server._checker._instances[ref].target
         assert (target.type, target.host, target.port, target.path) == ("http", "127.0.0.1", port, "/up")
         await until(lambda: registry.server.instance_checks.find_last_verdict(ref) is False)
         assert await healthy() == {"C1": False, "C2": True}
