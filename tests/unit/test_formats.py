@@ -23,6 +23,7 @@ from tests.support.storage.format_samples import (
     RECORD_CHANGES,
     REMOVED,
 )
+from tests.support.storage.record_exports import parse_export
 
 from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef
@@ -40,7 +41,6 @@ from rollbook_registry.replication.core import digest_encoding, messages, peer_h
 from rollbook_registry.storage.core import codec
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.store import SqliteStore
-from rollbook_registry.tools.records import export_format as export
 from rollbook_sidecar.discovery import cache_file
 from rollbook_sidecar.discovery.cache_file import CorruptCacheError
 
@@ -65,7 +65,7 @@ def test_what_the_released_version_has_written_is_read_whole():
     sent = msgspec.msgpack.decode(golden("peer-messages"), type=list[bytes])
     assert [messages.decode_peer_message(data) for data in sent] == MESSAGES
     assert cache_file.decode_cache_file(golden("lists")) == LISTS
-    exported = export.parse_export(golden("records.jsonl")).records
+    exported = parse_export(golden("records.jsonl")).records
     assert RECORD_CODEC.decode_records(
         [KeyChange(key, exported[key]) for key, _ in format_samples.changes()]
     ) == (
@@ -75,7 +75,7 @@ def test_what_the_released_version_has_written_is_read_whole():
 
 
 def test_configurations_are_read_whole():
-    exported = export.parse_export(golden("configs.jsonl")).records
+    exported = parse_export(golden("configs.jsonl")).records
     records, unreadable = RECORD_CODEC.decode_records(KeyChange(*record) for record in exported.items())
     assert (sorted(records, key=str), unreadable) == (sorted(CONFIG_CHANGES, key=str), [])
     catalog = ConfigCatalog()

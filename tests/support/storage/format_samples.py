@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 
 import msgspec
+from tests.support.storage.record_exports import encode_export
 
 from rollbook.model import Entry, EntryRef, Instance
 from rollbook.model.balancing_settings import Balancing
@@ -54,7 +55,6 @@ from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.replication.core import messages
 from rollbook_registry.replication.core.messages import RefusalReason, ReplicaRank
 from rollbook_registry.storage.sqlite.store import SqliteStore
-from rollbook_registry.tools.records import export_format as export
 from rollbook_sidecar.discovery import cache_file
 from rollbook_sidecar.discovery.cache_file import SavedList
 
@@ -307,10 +307,8 @@ def files() -> dict[str, bytes]:
         "peer-messages": msgspec.msgpack.encode(
             [messages.encode_peer_message(message) for message in MESSAGES]
         ),
-        "records.jsonl": b"".join(export.encode_export({change.key: change.value for change in changes()})),
-        "configs.jsonl": b"".join(
-            export.encode_export({change.key: change.value for change in config_changes()})
-        ),
+        "records.jsonl": b"".join(encode_export({change.key: change.value for change in changes()})),
+        "configs.jsonl": b"".join(encode_export({change.key: change.value for change in config_changes()})),
         "lists": cache_file.encode_cache_file(LISTS),
     }
 

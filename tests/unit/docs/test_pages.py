@@ -25,6 +25,7 @@ from tests.support.programs.doc_examples import (
     installs_example,
     names_other_hosts,
 )
+from tests.support.storage.record_exports import parse_export
 
 from rollbook.errors import ProblemDetails
 from rollbook.model import ServiceList
@@ -44,7 +45,6 @@ from rollbook_registry.storage.core.codec import UnreadableRecord
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.tools.etcd.cli import main as etcd
 from rollbook_registry.tools.records.cli import main as records
-from rollbook_registry.tools.records.export_format import parse_export
 from rollbook_sidecar.cli import main as sidecar
 
 BLOCKS = [block for page in PAGES for block in blocks(page)]

@@ -10,11 +10,10 @@ the number of records. Handwritten files can omit both.
 from __future__ import annotations
 
 import base64
-import io
 import json
 import re
 import sys
-from typing import IO, TYPE_CHECKING, Final, NamedTuple
+from typing import IO, TYPE_CHECKING, Final
 
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
@@ -26,7 +25,7 @@ from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES, KeyChange,
 from rollbook_registry.tools.records.record_validation import check_imported_record
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator
 
 EXPORT_FORMAT: Final = 1
 """Increment this only if older versions would misinterpret an export."""
@@ -45,13 +44,6 @@ class _ExportLine(msgspec.Struct, omit_defaults=True):
     records: int | UnsetType | None = UNSET
 
 
-class ParsedExport(NamedTuple):
-    """The parsed records by key, and warnings about likely mistakes such as misspelled fields."""
-
-    records: dict[str, bytes]
-    notes: list[str]
-
-
 class ExportEncoder:
     """Encodes an export line by line. Without its closing line, an export cannot be imported."""
 
@@ -68,20 +60,6 @@ class ExportEncoder:
         # The format version goes in ``key`` and ``value``, which older parsers ignore in the closing line.
         line = _ExportLine(key="format", value=Raw(b"%d" % EXPORT_FORMAT), records=self.count)
         return msgspec.json.encode(line) + b"\n"
-
-
-def encode_export(records: Mapping[str, bytes]) -> Iterator[bytes]:
-    """Encode records that fit in memory."""
-    encoder = ExportEncoder()
-    for key in sorted(records):
-        yield encoder.encode_record(key, records[key])
-    yield encoder.encode_closing_line()
-
-
-def parse_export(data: bytes, *, keep_unreadable: bool = False) -> ParsedExport:
-    """Parse an export that fits in memory. See `ExportReader`."""
-    reader = ExportReader(io.BytesIO(data), keep_unreadable=keep_unreadable)
-    return ParsedExport({key: value for key, value, _ in reader.read_records()}, reader.notes)
 
 
 class ExportReader:

@@ -10,6 +10,7 @@ import pytest
 from aiohttp import web
 from tests.support.network.ports import free_port
 from tests.support.storage.fake_etcd import ScriptedEtcd
+from tests.support.storage.record_exports import encode_export, parse_export
 
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.storage.core.codec import RecordCodec
@@ -18,7 +19,7 @@ from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess
 from rollbook_registry.storage.etcd.store import EtcdStore
 from rollbook_registry.storage.record_service import RecordService
 from rollbook_registry.storage.sqlite.store import SqliteStore
-from rollbook_registry.tools.records import export_format, record_validation
+from rollbook_registry.tools.records import record_validation
 
 
 class Note(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -97,9 +98,9 @@ async def test_it_is_stored_changed_deleted_and_read_again_after_a_restart(make_
 def test_it_is_exported_and_imported(monkeypatch):
     monkeypatch.setattr(record_validation, "RECORD_CODEC", CODEC)
     records = {"note/a": b'{"text":"one"}'}
-    lines = b"".join(export_format.encode_export(records))
-    assert export_format.parse_export(lines) == (records, [])
+    lines = b"".join(encode_export(records))
+    assert parse_export(lines) == (records, [])
     with pytest.raises(Problem, match="at most 10 characters"):
-        export_format.parse_export(b'{"key":"note/a","value":{"text":"much too long"}}')
+        parse_export(b'{"key":"note/a","value":{"text":"much too long"}}')
     with pytest.raises(Problem, match="keys must have the form note/TITLE"):
-        export_format.parse_export(b'{"key":"note/a/b","value":{"text":"one"}}')
+        parse_export(b'{"key":"note/a/b","value":{"text":"one"}}')

@@ -11,6 +11,7 @@ from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.nacos.http_client import Nacos
 from tests.support.registry.logins import start_with_users
 from tests.support.registry.servers import until
+from tests.support.storage.record_exports import encode_export, parse_export
 
 from rollbook.model.configs import make_config_key
 from rollbook_registry.auth.api_server_client import ApiServerClient
@@ -18,7 +19,6 @@ from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, make_user_
 from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord
 from rollbook_registry.configs.core.write_request import Author
 from rollbook_registry.record_kinds import RECORD_CODEC
-from rollbook_registry.tools.records import export_format
 
 PASSWORD = "correct horse"
 ANN = make_user_identity("ann", admin=False)
@@ -238,11 +238,11 @@ def test_roles_are_exported_and_imported():
     role = RoleRecord(users=("ann",), grants=(Grant(access="read", namespace="shop"),))
     change = RECORD_CODEC.encode_record(RoleChange("readers", role))
     assert change == ("role/readers", b'{"users":["ann"],"grants":[{"access":"read","namespace":"shop"}]}')
-    lines = b"".join(export_format.encode_export({change.key: change.value}))
-    assert export_format.parse_export(lines) == ({change.key: change.value}, [])
+    lines = b"".join(encode_export({change.key: change.value}))
+    assert parse_export(lines) == ({change.key: change.value}, [])
     wrong = b'{"key":"role/a","value":{"grants":[{"access":"read","data_id":"a b"}]}}'
     with pytest.raises(Exception, match=r"invalid grants\[0\].data_id 'a b'"):
-        export_format.parse_export(wrong)
+        parse_export(wrong)
 
 
 # --- Nacos' calls ----------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from click.testing import CliRunner
+from tests.support.storage.record_exports import encode_export
 
 from rollbook.errors import Problem
 from rollbook_registry.storage.core.interface import KeyChange
@@ -99,7 +100,7 @@ def run(*arguments, given=None, status=0):
 
 
 def encode(records):
-    return b"".join(export_format.encode_export(dict(records)))
+    return b"".join(encode_export(dict(records)))
 
 
 @pytest.fixture

@@ -19,6 +19,7 @@ from click.testing import CliRunner
 from tests.support.network.ports import free_port
 from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import serve_scripted_etcd
+from tests.support.storage.record_exports import parse_export
 
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreState
@@ -26,7 +27,7 @@ from rollbook_registry.storage.etcd.store import EtcdStore
 from rollbook_registry.storage.move_state import summarize_database
 from rollbook_registry.storage.sqlite.store import SqliteStore
 from rollbook_registry.storage.store_factory import make_store
-from rollbook_registry.tools.records import export_format, move
+from rollbook_registry.tools.records import move
 from rollbook_registry.tools.records.cli import main
 
 RECORDS = {"a": b"1", "b": b"1", "c": b"1", "d": b"1"}
@@ -182,7 +183,7 @@ async def test_a_conflict_changes_nothing_until_a_side_is_chosen(site, in_file, 
     assert "new" in site.in_etcd()
     if prefer == "sqlite":
         saved = (site.directory / "rulings.db.replaced-1").read_bytes()
-        assert export_format.parse_export(saved, keep_unreadable=True).records.get("a") == in_etcd
+        assert parse_export(saved, keep_unreadable=True).records.get("a") == in_etcd
 
 
 async def test_the_records_of_one_configuration_are_not_mixed(site):
@@ -394,7 +395,7 @@ async def test_earlier_versions_respect_the_marker_and_open_a_database_with_a_ba
     assert (await run_old("records.cli", "move", site.file, "--etcd-endpoints", site.url)).returncode == 0
     await site.run("move-back")
     done = await run_old("records.cli", "export", site.file)
-    assert export_format.parse_export(done.stdout.encode(), keep_unreadable=True).records == RECORDS
+    assert parse_export(done.stdout.encode(), keep_unreadable=True).records == RECORDS
 
 
 # --- starting with etcd ----------------------------------------------------------------------------------

@@ -17,13 +17,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.network.ports import free_port
 from tests.support.storage.fake_etcd import ScriptedEtcd
+from tests.support.storage.record_exports import encode_export, parse_export
 
 from rollbook.errors import Problem
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.local_socket import SocketStore, serve_store_socket, store_socket_path
 from rollbook_registry.storage.sqlite.store import SqliteStore
-from rollbook_registry.tools.records import export_format
 from rollbook_registry.tools.records.cli import main
 from rollbook_registry.tools.records.import_plan import plan_import
 
@@ -48,20 +48,20 @@ GOOD = {
 
 
 def read(data):
-    return export_format.parse_export(data, keep_unreadable=True).records
+    return parse_export(data, keep_unreadable=True).records
 
 
 def exported(found):
-    return b"".join(export_format.encode_export(found))
+    return b"".join(encode_export(found))
 
 
 @given(st.dictionaries(st.text(st.characters(exclude_categories=["Cs"])), st.binary()))
 def test_an_export_restores_the_same_bytes(found):
-    assert read(b"".join(export_format.encode_export(found))) == found
+    assert read(b"".join(encode_export(found))) == found
 
 
 def test_each_record_is_a_line_with_unchanged_json():
-    text = list(export_format.encode_export(MIXED))
+    text = list(encode_export(MIXED))
     assert len(text) == len(MIXED) + 1
     assert b'{"key":"user/nacos","value":{"admin": true,  "n":1e3}}\n' in text
     assert read(b"".join(text)) == MIXED
@@ -80,7 +80,7 @@ def test_each_record_is_a_line_with_unchanged_json():
     ids=["mark", "CRLF", "PowerShell", "UTF-16", "empty lines"],
 )
 def test_an_export_is_read_in_any_encoding(saved):
-    assert export_format.parse_export(saved(exported(GOOD))) == (GOOD, [])
+    assert parse_export(saved(exported(GOOD))) == (GOOD, [])
 
 
 def released_version(found):
@@ -90,7 +90,7 @@ def released_version(found):
 
 
 def test_an_export_of_the_released_version_is_read():
-    assert export_format.parse_export(released_version(GOOD)) == (GOOD, [])
+    assert parse_export(released_version(GOOD)) == (GOOD, [])
 
 
 class ReleasedLine(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
@@ -103,9 +103,7 @@ class ReleasedLine(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=Tru
 
 
 def test_the_released_version_reads_an_export():
-    *lines, last = [
-        msgspec.json.decode(line, type=ReleasedLine) for line in export_format.encode_export(GOOD)
-    ]
+    *lines, last = [msgspec.json.decode(line, type=ReleasedLine) for line in encode_export(GOOD)]
     assert last.records == len(GOOD)
     assert [line.records for line in lines] == [None] * len(GOOD)
     found = [RECORD_CODEC.decode_record(KeyChange(line.key, bytes(line.value))) for line in lines]
@@ -115,17 +113,17 @@ def test_the_released_version_reads_an_export():
 def test_a_file_written_by_hand_needs_no_closing_line():
     text = '{"key": "service/public/DEFAULT_GROUP/café", "value": {"protect_threshold": 0.3}}'
     key = "service/public/DEFAULT_GROUP/café"
-    assert export_format.parse_export(text.encode()).records == {key: b'{"protect_threshold": 0.3}'}
+    assert parse_export(text.encode()).records == {key: b'{"protect_threshold": 0.3}'}
 
 
 def test_an_export_truncated_at_any_byte_is_recognized():
     whole = exported(GOOD).rstrip(b"\n")
     for end in range(len(whole)):
         with pytest.raises(Problem):
-            export_format.parse_export(whole[:end])
-    assert export_format.parse_export(whole).records == GOOD
+            parse_export(whole[:end])
+    assert parse_export(whole).records == GOOD
     with pytest.raises(Problem, match=r'truncated.*end the file with the line \{"records":1\}'):
-        export_format.parse_export(exported(GOOD).splitlines()[0])
+        parse_export(exported(GOOD).splitlines()[0])
 
 
 SERVICE = '{"key":"service/public/DEFAULT_GROUP/orders","value":%s}'
@@ -188,7 +186,7 @@ INSTANCE = (
 )  # fmt: skip
 def test_an_unreadable_record_is_refused_with_field_and_accepted_form(line, message):
     with pytest.raises(Problem) as refused:
-        export_format.parse_export(f'{{"key":"namespace/first","value":{{}}}}\n\n{line}\n'.encode())
+        parse_export(f'{{"key":"namespace/first","value":{{}}}}\n\n{line}\n'.encode())
     assert refused.value.detail.startswith("line 3: ")
     assert message in refused.value.detail
     assert "hunter2" not in refused.value.detail
@@ -196,7 +194,7 @@ def test_an_unreadable_record_is_refused_with_field_and_accepted_form(line, mess
 
 def test_a_limited_number_of_wrong_lines_is_named():
     with pytest.raises(Problem) as refused:
-        export_format.parse_export(b'{"key":"x","value":1}\n' * 12)
+        parse_export(b'{"key":"x","value":1}\n' * 12)
     assert refused.value.detail.count("\nline ") == 9
     assert refused.value.detail.endswith("and 2 more invalid lines")
 
@@ -212,20 +210,18 @@ def test_a_limited_number_of_wrong_lines_is_named():
 )
 def test_an_incomplete_export_is_refused(text, message):
     with pytest.raises(Problem, match=message):
-        export_format.parse_export(text.encode())
+        parse_export(text.encode())
 
 
 def test_a_code_page_is_named_as_the_cause():
     with pytest.raises(Problem, match=r"line 1 is not valid UTF-8.*Windows code page"):
-        export_format.parse_export(
-            released_version(GOOD).decode().replace("订单𝄞", "").encode("cp1252", "ignore")
-        )
+        parse_export(released_version(GOOD).decode().replace("订单𝄞", "").encode("cp1252", "ignore"))
 
 
 def test_the_records_of_the_documentation_are_imported():
     page = (Path(__file__).parents[5] / "docs/guides/backup-and-restore.md").read_text()
     text = page.partition("### Handwritten records")[2].partition("```json\n")[2].partition("```")[0]
-    found = export_format.parse_export(text.encode())
+    found = parse_export(text.encode())
     assert [key.partition("/")[0] for key in found.records] == [
         "namespace",
         "service",
@@ -239,7 +235,7 @@ def test_the_records_of_the_documentation_are_imported():
 def test_a_record_in_a_later_format_is_refused_or_kept():
     line = (SERVICE % '{"format":9}').encode()
     with pytest.raises(Problem, match=r"line 1: .* uses format 9.*--keep-unreadable"):
-        export_format.parse_export(line)
+        parse_export(line)
     assert read(line) == {"service/public/DEFAULT_GROUP/orders": b'{"format":9}'}
 
 
@@ -251,7 +247,7 @@ def test_another_unknown_field_makes_another_value():
 
 def test_fields_of_later_versions_are_kept_and_named():
     value = '{"protect_treshold":0.3,"check":{"type":"tcp","colour":"red"}}'
-    found = export_format.parse_export((SERVICE % value).encode())
+    found = parse_export((SERVICE % value).encode())
     assert found.records == {"service/public/DEFAULT_GROUP/orders": value.encode()}
     assert [note.partition("ignores the unknown field ")[2] for note in found.notes] == [
         "protect_treshold; did you mean protect_threshold?",
