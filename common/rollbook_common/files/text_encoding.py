@@ -62,11 +62,6 @@ def explain_decoding_error(encoding: str, *, line: int) -> str:
     return f"line {line} is not valid {encoding.upper()}: {cause}"
 
 
-def decode_leniently(data: bytes) -> str:
-    """Decode text and strip its byte order mark, replacing any invalid bytes."""
-    return data.decode(detect_encoding(data), "replace").removeprefix(BYTE_ORDER_MARK)
-
-
 def convert_to_utf8(data: bytes, *, is_exported: bool = False) -> bytes:
     """Convert configuration content to UTF-8 if `detect_content_encoding` finds another encoding.
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
-from urllib.parse import quote
 
 from rollbook.model.identifiers import check_namespace
 from rollbook_common.program.wording import format_count
@@ -137,10 +136,6 @@ class NamespacePages:
             back=NAMESPACES_PATH,
             is_destructive=True,
         )
-
-
-def make_namespace_url(name: str) -> str:
-    return f"{NAMESPACES_PATH}/{quote(name, safe='')}"
 
 
 def _make_fields(record: Namespace) -> tuple[FormField, ...]:
