@@ -134,7 +134,7 @@ class _RoleList(msgspec.Struct):
     warning: str = ""
 
 
-class _Permissions(msgspec.Struct):
+class Permissions(msgspec.Struct):
     client: str
     configs: list[Grant]
     services: list[ServiceGrant] = []
@@ -302,7 +302,7 @@ async def set_role(api: ApiClient, role: str, *, yes: bool, **options: Any) -> N
 
 
 async def _warn_if_not_enforced(api: ApiClient) -> None:
-    if not (await api.fetch_json("/permissions", _Permissions, scoped=False)).services_enforced:
+    if not (await api.fetch_json("/permissions", Permissions, scoped=False)).services_enforced:
         click.echo(_NOT_ENFORCED, err=True)
 
 
@@ -394,7 +394,7 @@ async def check_permissions(api: ApiClient, client: str | None, service: str | N
     With --service, exits with code 1 if service permissions are enforced and none of them covers the service.
     """
     query = {"client": client} if client else {}
-    found = await api.fetch_json("/permissions", _Permissions, query=query, scoped=False)
+    found = await api.fetch_json("/permissions", Permissions, query=query, scoped=False)
     if service is not None:
         named = _parse_grant(api, READ, "--service", service, "service")
         key = make_service_key(named["service"], namespace=named["namespace"], group=named["group"])

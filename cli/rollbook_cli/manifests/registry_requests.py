@@ -27,7 +27,7 @@ from rollbook.model.records import (
 from rollbook.net.http_client import config_url_path, instance_url_path, service_url_path
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_cli.admin.namespaces import fetch_namespaces, namespace_url_path
-from rollbook_cli.admin.roles import ServiceGrant, fetch_roles, role_url_path
+from rollbook_cli.admin.roles import Permissions, fetch_roles, role_url_path
 from rollbook_cli.api_client import RefusedError
 from rollbook_cli.configs.content import fetch_formal_text, write_config
 from rollbook_cli.manifests.schema import (
@@ -79,19 +79,6 @@ class StoredRecord(NamedTuple):
     md5: str = ""
 
 
-class _Grant(msgspec.Struct):
-    access: str
-    namespace: str
-    group: str
-    data_id: str
-
-
-class _Permissions(msgspec.Struct):
-    configs: list[_Grant]
-    services: list[ServiceGrant] = []
-    services_enforced: bool = False
-
-
 class _GrayRule(msgspec.Struct):
     gray: str
     ips: list[str]
@@ -123,7 +110,7 @@ async def map_in_parallel(function: Callable[[T], Awaitable[R]], items: Sequence
 async def can_read_all_services(api: ApiClient, namespace: str) -> bool:
     """Return whether lists of service records are complete for this client. ``*`` means all namespaces."""
     try:
-        found = await api.get("/permissions", _Permissions)
+        found = await api.get("/permissions", Permissions)
     except RefusedError:
         return True  # this registry predates roles
     return not found.services_enforced or any(
@@ -141,7 +128,7 @@ async def can_read_all_configs(api: ApiClient, *, namespace: str, group: str) ->
         and matches_wildcards(grant.namespace, namespace)
         and matches_wildcards(grant.group, group)
         and matches_wildcards(grant.data_id, WILDCARD)
-        for grant in (await api.get("/permissions", _Permissions)).configs
+        for grant in (await api.get("/permissions", Permissions)).configs
     )
 
 
