@@ -8,7 +8,6 @@ outage, including deletions, are picked up by a later round. The resources there
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import datetime as dt
 import functools
@@ -23,6 +22,7 @@ from rollbook import events
 from rollbook.model.identifiers import format_url_host
 from rollbook_common.kubernetes.kubernetes_api import APPLY_PATCH, KubeError
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_operator import retry
 from rollbook_operator.concurrency import run_concurrently
 from rollbook_operator.core.registry_errors import EPOCH_SUPERSEDED
@@ -252,9 +252,7 @@ class ResourceController:
         failures, compared_at = 0, time.monotonic()
         await self._all_kinds_checked.wait()
         # Wait for the registry first, so that an operator restart does not make the statuses flap.
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(OUTAGE_GRACE_PERIOD):
-                await self._registry_reached.wait()
+        await wait_for_event(self._registry_reached, OUTAGE_GRACE_PERIOD)
         while True:
             self._changed.clear()
             if time.monotonic() - compared_at >= self._interval:
@@ -270,9 +268,7 @@ class ResourceController:
                 is_done = False
             failures = 0 if is_done else failures + 1
             await asyncio.sleep(MIN_ROUND_INTERVAL)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._next_round_delay(failures, compared_at)):
-                    await self._changed.wait()
+            await wait_for_event(self._changed, self._next_round_delay(failures, compared_at))
 
     def _next_round_delay(self, failures: int, compared_at: float) -> float:
         now = time.monotonic()
