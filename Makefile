@@ -20,7 +20,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-console test-cluster test-sdks test-all test-faults sdks cluster cluster-down lint format bench docs image images requirements clean
+.PHONY: help demo test test-console test-cluster test-sdks test-all test-faults sdks cluster cluster-down lint format bench docs reference image images requirements clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -70,6 +70,9 @@ bench: $(VENV)/.dev ## Run the benchmarks and save the results in build/benchmar
 
 docs: $(VENV)/.docs ## Build the manual as a searchable site in build/site
 	@$(BIN)/mkdocs build --strict
+
+reference: $(VENV)/.dev ## Regenerate the tables of settings, metrics, alerts, chart values and custom resources
+	@$(BIN)/python -m docs.tools.reference
 
 images: ## Build and push the images (REGISTRY=registry.example.com [TAG=...] [CONTAINER_TOOL=podman])
 	@test -n "$(REGISTRY)" || { echo "REGISTRY is required, for example: make images REGISTRY=registry.example.com" >&2; exit 2; }

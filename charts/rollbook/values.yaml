@@ -1,7 +1,7 @@
 # Default values for the Rollbook chart.
 #
-# The table in README.md is generated from the comments that start with `--`. After editing them, run:
-#   python tests/unit/chart/test_chart_readme.py --write
+# docs/reference/chart-values.md is generated from the comments that start with `--`. After editing them, run
+# `make reference`.
 
 # -- Overrides the chart name in labels and object names.
 nameOverride: ""

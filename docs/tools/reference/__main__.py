@@ -1,0 +1,6 @@
+from __future__ import annotations
+
+from docs.tools.reference.pages import PAGES, regenerate
+
+for page in PAGES:
+    page.write_text(regenerate(page.read_text()))
