@@ -31,7 +31,7 @@ demo: $(VENV)/.demo ## Run a registry, two instances and a caller locally (DEMO_
 test: $(VENV)/.dev ## Run the unit tests and a local end-to-end test; requires only Python
 	@$(BIN)/pytest tests/main_job tests/unit -n $(TEST_WORKERS) --dist worksteal -m "not thorough"
 
-test-console: $(VENV)/.dev ## Test the console in a browser (install one with tests/console/install-chromium.sh)
+test-console: $(VENV)/.dev docs ## Test the console and the manual in a browser (install one with tests/console/install-chromium.sh)
 	@$(BIN)/pytest tests/console
 
 test-cluster: $(VENV)/.dev ## Test the chart on a real Kubernetes cluster (ROLLBOOK_CLUSTER=auto|kind|testbed|kubeconfig)

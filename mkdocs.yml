@@ -26,47 +26,79 @@ validation:
 
 nav:
   - Home: index.md
+  - FAQ: faq.md
   - Getting started:
       - getting-started/local.md
       - getting-started/kubernetes.md
   - Concepts:
       - concepts/overview.md
       - concepts/services.md
-      - concepts/health.md
       - concepts/draining.md
-      - concepts/consistency.md
-      - concepts/configurations.md
       - concepts/load-balancing.md
-  - Guides:
-      - guides/install.md
+      - concepts/failures.md
+  - Services:
       - guides/register-pods.md
       - guides/call-services.md
-      - guides/configurations.md
+      - guides/proxy.md
+      - guides/kubernetes-services.md
+      - guides/grpc.md
+      - guides/take-offline.md
       - guides/outside-kubernetes.md
-      - guides/spring-boot-and-dubbo.md
+  - Configurations:
+      - guides/configurations.md
+      - guides/configuration-files.md
+      - guides/configmaps.md
+  - Nacos applications:
+      - guides/spring-boot.md
+      - guides/dubbo.md
       - guides/migrate-from-nacos.md
-      - guides/manifests.md
+      - guides/import-from-nacos.md
+  - Tools:
       - guides/console.md
+      - guides/cli.md
+      - guides/manifests.md
+      - guides/python-sdk.md
+      - guides/http-api.md
+  - Installation:
+      - guides/install.md
+      - guides/private-registry.md
+      - guides/sizing.md
+      - guides/ingress.md
       - guides/high-availability.md
-      - guides/tls.md
+      - guides/upgrading.md
+  - Security:
       - guides/access-control.md
+      - guides/users-and-roles.md
+      - guides/passwords.md
+      - guides/tls.md
+  - Operations:
       - guides/monitoring.md
       - guides/backup-and-restore.md
-      - guides/upgrading.md
-      - guides/troubleshooting.md
+      - guides/change-topology.md
+      - guides/repair-storage.md
+  - Troubleshooting:
+      - troubleshooting/index.md
+      - troubleshooting/services.md
+      - troubleshooting/calls.md
+      - troubleshooting/configurations.md
+      - troubleshooting/registry.md
+      - troubleshooting/bridge.md
   - Reference:
       - reference/annotations.md
       - reference/custom-resources.md
-      - reference/kubernetes-services.md
-      - reference/http-api.md
-      - reference/sidecar-api.md
-      - reference/xds.md
-      - reference/nacos-compatibility.md
-      - reference/bridge.md
-      - reference/cli.md
-      - reference/sdk.md
+      - reference/chart-values.md
+      - reference/kubernetes-permissions.md
       - reference/settings.md
       - reference/metrics.md
+      - reference/alerts.md
+      - reference/cli.md
+      - reference/sdk.md
+      - reference/http-api.md
+      - reference/sidecar-api.md
+      - reference/session-protocol.md
+      - reference/record-format.md
+      - reference/nacos-compatibility.md
+      - reference/bridge.md
       - reference/limits.md
       - reference/benchmarks.md
   - Development:
