@@ -1,4 +1,4 @@
-# Two gRPC servers and a client that calls them through xDS. See docs/guides/call-services.md.
+# Two gRPC servers and a client that calls them through xDS. See docs/guides/grpc.md.
 # The containers install grpcio when they start, so they run as root and need access to PyPI.
 apiVersion: apps/v1
 kind: Deployment

@@ -4,6 +4,11 @@ A service is down if it lost its last instance unexpectedly, or if it has subscr
 receive traffic. Losses and recoveries are detected from catalog events, which every replica sees. Subscribers
 are counted periodically, which keeps that work off the registration and subscription paths.
 
+Any exit without a deregistration counts as unexpected, including a pod that is deleted while the operator is
+down. The bridge deregisters its copies cleanly, so a crash in a remote registry causes an outage only if the
+service has subscribers here. Subscribers alone do not make an unknown name an outage, because frameworks such
+as Dubbo routinely subscribe to services that do not exist.
+
 Replicas exchange their outage records and subscriber counts. Merging records gives the same result in any
 order, so a restarted replica can learn about current outages and their dismissals from any peer. A standalone
 registry restores them from its data directory instead. This module performs no I/O.

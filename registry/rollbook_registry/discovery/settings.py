@@ -76,7 +76,8 @@ class DiscoverySettings(SettingsGroup):
     outage_retention: float = setting(
         86400.0,
         "How long a service that lost its last instance unexpectedly is reported as down, unless it recovers "
-        "or the outage is dismissed. A service that has subscribers is reported for as long as it has them.",
+        "or the outage is dismissed. A service that has subscribers is reported for as long as it has them. "
+        "Set this to 0 to report only services that have subscribers.",
         unit="s",
         minimum=0.0,
         maximum=30 * 86400.0,
