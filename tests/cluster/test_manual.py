@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
 TUTORIAL = "docs/getting-started/kubernetes.md"
 HIGH_AVAILABILITY = "docs/guides/high-availability.md"
+CHANGE_TOPOLOGY = "docs/guides/change-topology.md"
 CLEAN_UP = "kubectl delete namespace shop"
 """The first command of the tutorial's last section."""
 
@@ -74,7 +75,7 @@ def test_the_high_availability_guide_keeps_the_values_the_records_and_the_traffi
     etcd.lend_image(cluster, "registry.example.com")
     shell(f"{CLI} namespace set retail --title 'Set before scaling'")
     replicas = []
-    for step in commands_of(HIGH_AVAILABILITY):
+    for step in commands_of(HIGH_AVAILABILITY) + commands_of(CHANGE_TOPOLOGY):
         shell(step.text)
         if step.text.startswith("helm upgrade"):
             registry = json.loads(shell("kubectl -n rollbook get statefulset/rollbook-registry -o json"))

@@ -14,7 +14,7 @@ from tests.support.programs.debian_packages import unpacked
 from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreOutcome
 from rollbook_registry.storage.sqlite.store import SqliteStore
 
-PAGE = (Path(__file__).parents[2] / "docs/guides/backup-and-restore.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/guides/repair-storage.md").read_text()
 COMMANDS = re.findall(r"^ *\$ (sqlite3 .*rescued\.db.*)$", PAGE, re.MULTILINE)
 
 

@@ -165,7 +165,9 @@ def _normalize_ip(value: str, field: str) -> str:
             and not re.fullmatch(r"[\d.]+", value)
         ):
             return value.lower()
-        raise bad_value(field, value, "an IPv4 or IPv6 address, or a host name") from None
+        raise bad_value(
+            field, value, f"an IPv4 or IPv6 address, or a host name of at most {MAX_HOST_LENGTH} characters"
+        ) from None
     if "%" in value and not re.fullmatch(f"[^%]+{ZONE_REGEX}", value):
         raise bad_value(
             field, value, "an IPv6 address whose zone is 1 to 64 letters, digits, '.', '_' or '-'"

@@ -94,7 +94,7 @@ _OUTCOMES_BY_ERROR_CODE: Final = {
 
 _DAMAGED_FILE_ADVICE: Final = (
     "restore it from a backup, or move it and its -wal file away to start without durable records (see "
-    "docs/guides/backup-and-restore.md for how to salvage records)"
+    "docs/guides/repair-storage.md for how to salvage records)"
 )
 
 

@@ -219,8 +219,8 @@ def test_a_code_page_is_named_as_the_cause():
 
 
 def test_the_records_of_the_documentation_are_imported():
-    page = (Path(__file__).parents[5] / "docs/guides/backup-and-restore.md").read_text()
-    text = page.partition("### Handwritten records")[2].partition("```json\n")[2].partition("```")[0]
+    page = (Path(__file__).parents[5] / "docs/reference/record-format.md").read_text()
+    text = page.partition("## Handwritten records")[2].partition("```json\n")[2].partition("```")[0]
     found = parse_export(text.encode())
     assert [key.partition("/")[0] for key in found.records] == [
         "namespace",
