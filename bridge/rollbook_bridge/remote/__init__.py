@@ -11,4 +11,13 @@ Every failure is a :class:`~rollbook.errors.Problem` with one of these codes:
 - ``unauthenticated``, ``forbidden``: the login failed, or the user lacks a permission.
 - ``bad_value``, ``precondition_failed``: the server rejected this particular request.
 - ``limit_reached``, ``internal``: the request may succeed later, and the connection remains usable.
+
+The servers differ in ways that affect the copies:
+
+- Nacos hides disabled instances from subscribers, so their copies are removed. r-nacos also hides unhealthy
+  instances.
+- Nacos 2 does not announce a change to only the description or tags of a configuration. That change is
+  imported with the next content change or reconnection.
+- r-nacos ignores compare-and-set, so a merge can overwrite a Dubbo mapping that a provider writes at the same
+  moment. Its listings include the content of every configuration, which makes polling more expensive.
 """

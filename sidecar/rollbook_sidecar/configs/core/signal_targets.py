@@ -7,7 +7,8 @@ because they would exit or forward it to a program that may not be ready. The ex
 trap that is evidently meant for reloads, which may render a template or restart its child.
 
 The kernel reveals that a handler exists, but not what it does. An application that exits from its handler
-cannot be protected.
+cannot be protected. The same applies to an unrecognized wrapper that forwards the signal, and to a script
+whose trap exits. A daemon that has left the container's process tree cannot be found at all.
 """
 
 from __future__ import annotations
