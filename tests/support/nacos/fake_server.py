@@ -1,4 +1,7 @@
-"""An in-process Nacos server that has the behaviors in which Nacos 2.5 and 3.0 differ from Rollbook."""
+"""An in-process Nacos server that has the behaviors in which Nacos 2.5 and 3.0 differ from Rollbook.
+
+No suite runs the bridge against a real Nacos server, so extend this fake when you find another difference.
+"""
 
 from __future__ import annotations
 

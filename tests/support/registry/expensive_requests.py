@@ -1,7 +1,20 @@
 """The most expensive known requests for every entry point of the registry.
 
-A new route, Nacos call, gRPC request, or session message needs a case in this table, or an
-entry in ``MEASURED_ELSEWHERE``. In a name, ``{a,b}`` stands for both alternatives.
+A request should not block the registry's event loop for much more than 100 ms or allocate much more than
+64 MiB. This budget never justifies a custom parser. Put a cheap guard in front of a library, and skip
+optional work for extreme input. Even CPU time varies on a shared machine, so a test fails only if a pause is
+several times longer than the budget.
+
+A new route, Nacos call, gRPC request, or session message needs a case in this table, or an entry in
+``MEASURED_ELSEWHERE``. No test detects a missing case for a console page, so remember to add one. In a name,
+``{a,b}`` stands for both alternatives.
+
+``make test`` runs the cases marked ``quick`` against a small registry. The following commands print the
+measured costs. The first runs all cases against a registry at its default limits and takes about 3 minutes.
+The second covers syntax checks and diffs of expensive content::
+
+    .venv/bin/pytest -s tests/robustness/test_request_budget_full_size.py
+    .venv/bin/pytest -s tests/unit/registry/console/test_content_costs.py
 """
 
 from __future__ import annotations

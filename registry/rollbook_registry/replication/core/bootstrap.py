@@ -8,6 +8,10 @@ versions of its own leases may exist on its disk and on each peer. The rank of a
 - If no peer is ready, the replica loads its snapshot and merges in each peer's copy of its own leases,
   keeping the newer version of each lease. It then serves clients with rank ``PROVISIONAL``, and becomes
   ``READY`` once all clients have had time to reconnect.
+- A replica without a snapshot copies the catalog of any serving peer, or waits for a peer to load its
+  snapshot. It starts empty only if all replicas, or after a short wait a quorum of them, are empty too.
+
+A replica writes no snapshot before it serves clients, because that would overwrite a more complete one.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@ A peer is *heard* if a ping from it arrived within ``peer_timeout``. It is *link
 replica. A replica that is not linked still counts as alive if a linked peer has a link to it. Liveness
 extends over only one such hop. Otherwise, two replicas could keep a dead replica alive by echoing each
 other's reports.
+
+A lost peer is *known to be dead* if it announced its shutdown, or if its connection closed without a
+WebSocket close frame, as happens when a process dies. Any other lost peer is *silent*. It may only be stalled
+or partitioned, and it may still have clients.
 """
 
 from __future__ import annotations

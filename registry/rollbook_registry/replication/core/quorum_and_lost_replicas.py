@@ -3,6 +3,13 @@
 Orphans remain visible while their clients reconnect to other replicas, and are hidden after ``orphan_ttl``. A
 replica without a quorum is more cautious, because it may be the one that is cut off. It hides orphans only if
 there are few of them and the missing replicas are known to be dead.
+
+The timer for orphans runs only while the replica has a quorum, so after a partition heals, the replica has
+time to hear from all its peers before it hides anything.
+
+A replica that is cut off tells its sessions to reconnect elsewhere, because the replicas that have the quorum
+would otherwise hide their instances. It also rejects new sessions briefly, because a Kubernetes Service could
+route the clients straight back to it.
 """
 
 from __future__ import annotations
