@@ -42,7 +42,7 @@ etcdctl compact --physical --command-timeout=2m "$revision"
 etcdctl defrag --cluster --command-timeout=2m
 etcdctl alarm disarm
 """
-"""The procedure for an external etcd in docs/guides/troubleshooting.md."""
+"""The procedure for an external etcd in docs/troubleshooting/registry.md."""
 
 
 async def fill_with_revisions(store):

@@ -1,7 +1,7 @@
 # Prometheus alerting rules for Rollbook. The chart installs them if registry.prometheusRule.enabled is set.
 #
 # If you do not use the Prometheus Operator, add this file to `rule_files` and name your scrape jobs after the
-# groups below. docs/guides/monitoring.md explains how to respond to each alert.
+# groups below. Each description says how to respond to the alert.
 groups:
   - name: rollbook
     rules:
@@ -12,7 +12,7 @@ groups:
           severity: critical
         annotations:
           summary: The registry is down
-          description: Prometheus cannot scrape any registry replica. Until the registry recovers, sidecars serve cached data, new instances cannot register, and subscribers receive no updates.
+          description: Prometheus cannot scrape any registry replica. Until the registry recovers, sidecars serve cached data, new instances cannot register, and subscribers receive no updates. Check the status and logs of the registry pods.
       - alert: RollbookReplicaMissing
         expr: rollbook_cluster_peers{job="rollbook",state="linked"} < ignoring(state) rollbook_cluster_peers{job="rollbook",state="expected"}
         for: 5m
@@ -20,7 +20,7 @@ groups:
           severity: warning
         annotations:
           summary: A registry replica is disconnected from a peer
-          description: "{{ $labels.instance }} is connected to only {{ $value }} of its peers. Run `rollbook cluster` to identify the missing replicas."
+          description: "{{ $labels.instance }} is connected to only {{ $value }} of its peers. Run `rollbook cluster` to identify the missing replicas. Look for a Pending pod or a network fault. If a replica is permanently lost, lower registry.replicas."
       - alert: RollbookReplicaNotReady
         expr: rollbook_cluster_ready{job="rollbook"} == 0
         for: 2m
@@ -28,7 +28,7 @@ groups:
           severity: warning
         annotations:
           summary: A registry replica is not ready
-          description: "{{ $labels.instance }} has incomplete data. Its /readyz endpoint reports the reason."
+          description: "{{ $labels.instance }} has incomplete data. Run `rollbook cluster` or query its /readyz endpoint to see the reason."
       - alert: RollbookNoMajority
         expr: rollbook_cluster_majority{job="rollbook"} == 0
         for: 1m
@@ -36,7 +36,7 @@ groups:
           severity: critical
         annotations:
           summary: A registry replica has lost quorum
-          description: "{{ $labels.instance }} cannot reach a majority of the replicas. It redirects its clients to its peers and does not expire instances that belong to other replicas."
+          description: "{{ $labels.instance }} cannot reach a majority of the replicas. It redirects its clients to its peers and does not expire instances that belong to other replicas. Start the missing replicas or repair the network."
       - alert: RollbookReplicaBehind
         # The threshold equals 5 seconds of lag at 1,000 changes per second. Far fewer changes are normally in
         # flight between two pings.
@@ -46,7 +46,7 @@ groups:
           severity: warning
         annotations:
           summary: Replication is lagging
-          description: A peer of {{ $labels.instance }} is {{ $value }} changes behind.
+          description: A peer of {{ $labels.instance }} is {{ $value }} changes behind. Check whether it is short of CPU (rollbook_loop_lateness_seconds), and then check the network.
       - alert: RollbookReplicasDiverge
         expr: increase(rollbook_replica_digest_mismatch_total{job="rollbook"}[10m]) > 0
         labels:
@@ -95,7 +95,7 @@ groups:
           severity: critical
         annotations:
           summary: A registered service is down
-          description: In the Rollbook namespace {{ $labels.service_namespace }}, {{ $value }} services lost their last instance unexpectedly or have subscribers but no healthy instance. Run `rollbook top` to list them, and `rollbook dismiss` if an outage is expected.
+          description: In the Rollbook namespace {{ $labels.service_namespace }}, {{ $value }} services lost their last instance unexpectedly or have subscribers but no healthy instance. Run `rollbook top` to list them, and `rollbook dismiss` if an outage is expected. A restart of the registry can resolve this alert without a recovery, so check the services yourself in that case.
       - alert: RollbookProtectionActive
         expr: rollbook_protection_active{job="rollbook"} == 1
         for: 1m
@@ -119,7 +119,7 @@ groups:
           severity: warning
         annotations:
           summary: The registry's certificate expires in less than 14 days
-          description: Renew the certificate. {{ $labels.instance }} reloads it automatically when the Secret is updated.
+          description: Renew the certificate. {{ $labels.instance }} reloads it automatically when the Secret is updated. If cert-manager issues it, run `kubectl describe certificate` to find out why it was not renewed.
       # Sidecars report to the registry, so the next two alerts work even if the sidecars are not scraped.
       - alert: RollbookConfigFilesLate
         expr: sum by (job, namespace) (rollbook_config_delivery_problems{job="rollbook",state=~"write_failed|write_pending"}) > 0
@@ -146,7 +146,7 @@ groups:
           severity: warning
         annotations:
           summary: The operator is down
-          description: Pods with a sidecar continue to register themselves. Pods without a sidecar keep their last known state for 10 minutes and are then removed.
+          description: Pods with a sidecar continue to register themselves. Pods without a sidecar keep their last known state for 10 minutes and are then removed. Check the status and logs of the operator pods.
       - alert: RollbookOperatorCutOff
         expr: max by (job, namespace) (rollbook_operator_registry_connected{job="rollbook-operator"}) == 0
         for: 2m
@@ -154,7 +154,7 @@ groups:
           severity: warning
         annotations:
           summary: The operator cannot reach the registry
-          description: Changes to pods without a sidecar are not reaching the registry. Pods with a sidecar are unaffected.
+          description: Changes to pods without a sidecar are not reaching the registry. Pods with a sidecar are unaffected. Read the operator's logs, and check NetworkPolicies, the operator's token, and the registry's certificate.
       - alert: RollbookOperatorSlow
         expr: histogram_quantile(0.99, sum by (job, namespace, le) (rate(rollbook_operator_pod_event_to_registered_seconds_bucket{job="rollbook-operator"}[5m]))) > 1
         for: 10m
@@ -162,7 +162,7 @@ groups:
           severity: warning
         annotations:
           summary: The operator is slow to register pods
-          description: The 99th percentile of the time from a pod event to its registration is {{ $value | humanizeDuration }}.
+          description: The 99th percentile of the time from a pod event to its registration is {{ $value | humanizeDuration }}. Check the operator's CPU usage and the metric rollbook_operator_queue.
       - alert: RollbookReconcileOverdue
         expr: time() - max by (job, namespace) (rollbook_operator_last_reconcile_timestamp_seconds{job="rollbook-operator"}) > 600
         for: 5m
@@ -203,7 +203,7 @@ groups:
           severity: warning
         annotations:
           summary: The webhook is down
-          description: New pods are starting without a sidecar, although the operator still registers them. Recreate those pods after the webhook recovers. Pods that request configurations are rejected, unless webhook.configsFailurePolicy is Ignore.
+          description: New pods are starting without a sidecar, although the operator still registers them. Pods that request configurations are rejected, unless webhook.configsFailurePolicy is Ignore. Read the webhook's logs, and after it recovers, recreate the pods that have no sidecar.
       - alert: RollbookInjectionFails
         expr: increase(rollbook_webhook_reviews_total{job="rollbook-webhook",reason="failed"}[10m]) > 0
         labels:
@@ -228,7 +228,7 @@ groups:
           severity: critical
         annotations:
           summary: The bridge is down
-          description: Prometheus cannot scrape any bridge replica. Without a running replica, clients of each registry cannot find the instances of the other.
+          description: Prometheus cannot scrape any bridge replica. Without a running replica, clients of each registry cannot find the instances of the other. Check the status and logs of the bridge pods.
       - alert: RollbookBridgeDisconnected
         expr: rollbook_bridge_connected{job="rollbook-bridge"} == 0
         for: 1m
@@ -236,7 +236,7 @@ groups:
           severity: warning
         annotations:
           summary: A bridge replica cannot reach a registry
-          description: The {{ $labels.link }} link of {{ $labels.instance }} is down, so this replica is not copying changes. Run `rollbook doctor --cluster` to see the error.
+          description: The {{ $labels.link }} link of {{ $labels.instance }} is down, so this replica is not copying changes. Run `rollbook doctor --cluster` to see the error. If the link stays down for longer than bridge.keepFor, the replica withdraws its copies of the instances.
       - alert: RollbookBridgeLagging
         expr: rollbook_bridge_pending_seconds{job="rollbook-bridge"} > 30
         for: 2m
@@ -244,7 +244,7 @@ groups:
           severity: warning
         annotations:
           summary: The bridge is slow to copy changes
-          description: A change to {{ $labels.kind }} has been waiting on {{ $labels.instance }} for {{ $value | humanizeDuration }}. Check the replica's logs for rejected or throttled requests.
+          description: A change to {{ $labels.kind }} has been waiting on {{ $labels.instance }} for {{ $value | humanizeDuration }}. Check the replica's logs for rejected or throttled requests. Also make sure that it has enough CPU.
       - alert: RollbookBridgeSkippingItems
         expr: max by (job, namespace, kind, direction, reason) (rollbook_bridge_skipped{job="rollbook-bridge"}) > 0
         for: 10m
@@ -262,4 +262,4 @@ groups:
           severity: warning
         annotations:
           summary: More than 10% of sidecars cannot reach the registry
-          description: Only {{ $value | humanizePercentage }} of sidecars are connected. The disconnected sidecars serve cached data and receive no updates.
+          description: Only {{ $value | humanizePercentage }} of sidecars are connected. The disconnected sidecars serve cached data and receive no updates. Check NetworkPolicies and the registry's connection limits.

@@ -19,7 +19,7 @@ _ADVICE_BY_REASON: Final = {
     "io_error": "Check the volume for errors.",
     "locked": "Stop the other process that is using the database file.",
     "replaced": "Restore the original database file, or restart the registry.",
-    "damaged": "The database file is corrupted; see docs/guides/backup-and-restore.md for how to repair it.",
+    "damaged": "The database file is corrupted; see docs/guides/repair-storage.md for how to repair it.",
     "timeout": "Check the latency of the volume, or of etcd if the registry uses it.",
     "refused": "Check the credentials and permissions that the registry uses for etcd.",
     "unreachable": _CHECK_ETCD,
@@ -74,7 +74,7 @@ class EtcdSpace(msgspec.Struct, kw_only=True, frozen=True):
             if self.alarm
             else "Compact etcd and defragment each member, or raise its quota"
         )
-        return f"{steps}; see docs/guides/troubleshooting.md."
+        return f"{steps}; see docs/troubleshooting/registry.md."
 
 
 def get_store_advice(reason: str, space: EtcdSpace | None = None) -> str:

@@ -191,12 +191,22 @@ class ConfigPublisher:
             except Problem as problem:
                 self._is_stale = True
                 failures += 1
-                log.warning("configs_not_published", code=problem.code, detail=problem.detail)
+                log.warning(
+                    "configs_not_published",
+                    code=problem.code,
+                    detail=problem.detail,
+                    remedy="check the registry and its store with `rollbook doctor`; the operator retries",
+                )
                 self._report_outage(failures, f"the registry is unavailable ({problem.code})")
             except retry.API_ERRORS as error:
                 self._is_stale = True
                 failures += 1
-                log.warning("config_map_not_read", attempt=failures, error=str(error) or repr(error))
+                log.warning(
+                    "config_map_not_read",
+                    attempt=failures,
+                    error=str(error) or repr(error),
+                    remedy="check the Kubernetes API server; the operator retries",
+                )
                 self._metrics.retries.labels("list").inc()
                 self._report_outage(failures, "the operator cannot read from the Kubernetes API server")
             await asyncio.sleep(ROUND_PAUSE)
@@ -381,7 +391,14 @@ class ConfigPublisher:
         self._removals_left -= len(due.intersection(unseen))
         self._surplus_since = {key: since for key, since in waiting.items() if key not in due}
         if held_back:
-            log.warning("config_deletions_delayed", configs=len(held_back), interval=self._interval)
+            log.warning(
+                "config_deletions_delayed",
+                configs=len(held_back),
+                interval=self._interval,
+                effect="many ConfigMaps disappeared without delete events, so their configurations are "
+                "deleted in batches (--max-removal-share)",
+                remedy="verify that the Kubernetes API server has not lost data",
+            )
         return [functools.partial(self._delete, key, surplus[key], self._map_changes) for key in due]
 
     async def _delete(self, key: ConfigKey, source: str, map_changes: int) -> None:

@@ -97,7 +97,12 @@ class DeliveryEvents:
                 report = await registry.read_deliveries()
             except Problem as problem:
                 if problem.code != last_error:
-                    log.info("config_deliveries_unknown", detail=problem.detail)
+                    log.info(
+                        "config_deliveries_unknown",
+                        detail=problem.detail,
+                        effect="no Events about configuration files are recorded until a retry succeeds",
+                        remedy="check that the registry is available",
+                    )
                 last_error, self._incomplete_at = problem.code, time.monotonic()
             else:
                 last_error = ""

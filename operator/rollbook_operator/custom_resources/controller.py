@@ -198,7 +198,13 @@ class ResourceController:
     def mark_kind_forbidden(self, kind: ResourceKind, reason: str) -> None:
         """Record that RBAC denies access to the kind, so that it does not block the remaining kinds."""
         if kind not in self._forbidden_kinds:
-            log.error("resources_withheld", kind=kind.manifest_kind, error=reason)
+            log.error(
+                "resources_withheld",
+                kind=kind.manifest_kind,
+                error=reason,
+                effect="changes to resources of this kind are not applied",
+                remedy="run `helm upgrade` with the chart that matches the operator's image",
+            )
             self._forbidden_kinds.add(kind)
             self._metrics.forbidden_kinds.labels(kind.manifest_kind).set(1)
             self._mark_kind_checked(kind)

@@ -173,7 +173,14 @@ class Reconciler:
         entries = self._pod_controller.entry_count
         limit = max_removals(self._previous_entries, self._max_removal_share)
         if self._previous_entries - entries > limit:
-            log.error("list_not_believed", entries=entries, before=self._previous_entries)
+            log.error(
+                "list_not_believed",
+                entries=entries,
+                before=self._previous_entries,
+                effect="many pods disappeared without delete events, so the removal of their instances is "
+                "delayed (--max-removal-share)",
+                remedy="verify that the Kubernetes API server has not lost data",
+            )
             self._previous_entries -= limit
         else:
             self._initial_sync_done = True

@@ -4,6 +4,10 @@ Nacos clients often swallow errors or retry forever, so a rejection can go unnot
 protocol therefore passes its errors to :meth:`RejectionLog.record_rejection` when it sends them. Only one
 entry per setting is kept, and successful requests never reach this module.
 
+Not every rejection is tracked. The exceptions include wrong passwords, expired tokens, most requests to the
+native API that lack credentials, requests from browsers, and requests that configuration permissions or
+namespace quotas deny.
+
 When you add a limit, build its error with `rollbook.errors.over_limit` and add an entry to `SETTINGS`.
 """
 

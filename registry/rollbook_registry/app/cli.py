@@ -91,7 +91,13 @@ def _report_end(supervisor: TaskSupervisor) -> int:
     if supervisor.failure is None:
         log.info("stopped")
         return 0
-    log.error("registry_stopped", task=supervisor.failure.task, error=supervisor.failure.error)
+    log.error(
+        "registry_stopped",
+        task=supervisor.failure.task,
+        error=supervisor.failure.error,
+        remedy="restart the registry; unless the error points to a problem with the host, report a bug and "
+        "include the traceback from the preceding stopped event",
+    )
     return 1
 
 

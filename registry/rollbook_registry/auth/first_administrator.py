@@ -78,7 +78,11 @@ class FirstAdministrator:
                     "the file is ignored because users already exist, and its password does not match an "
                     f"administrator named {FIRST_ADMINISTRATOR!r}"
                 ),
-                remedy="if you do not recognize the existing users, delete them from rulings.db",
+                remedy=(
+                    "if you changed the password on purpose, remove the setting (chart value "
+                    "registry.nacos.adminPassword.existingSecret); if you do not recognize the existing "
+                    "users, another client claimed the account, so reset it (see docs/guides/passwords.md)"
+                ),
             )
         if self._login_required and self._has_no_users():
             log.warning(

@@ -88,7 +88,13 @@ class OutageFile:
                 self._saved = records
         except OSError as error:
             if self._saved is not None:
-                log.error("outages_not_saved", file=str(self._path), reason=error.strerror)  # noqa: TRY400
+                log.error(  # noqa: TRY400
+                    "outages_not_saved",
+                    file=str(self._path),
+                    reason=error.strerror,
+                    effect="recent outages and dismissals would be lost in a restart",
+                    remedy="free up space on the volume, or repair it",
+                )
             self._saved = None
 
 

@@ -107,6 +107,8 @@ class EventLoopMonitor:
             collector=round(collector, 3),
             step=self._slow_frames or "unknown",
             untold=self._unlogged,
+            remedy="if cpu is much lower than seconds, give the registry more CPU; if collector is close to "
+            "seconds, the cause was garbage collection (see --collect-interval); otherwise, report a bug",
         )
         self._logged_at, self._unlogged = now, 0
 

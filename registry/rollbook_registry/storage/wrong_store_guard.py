@@ -129,7 +129,12 @@ class EtcdLocationCheck:
                 f"`rollbook-records move {file}`, or move the file away to start without them",
             )
         if not own.is_unused:
-            log.warning("records_file_ignored", file=str(file), effect="only the records in etcd are served")
+            log.warning(
+                "records_file_ignored",
+                file=str(file),
+                effect="only the records in etcd are served",
+                remedy=f"to merge the records in the file into etcd, run `rollbook-records move {file}`",
+            )
         if copy.is_unused or not copy.origin:  # A copy without an origin is incomplete.
             return
         previous = await asyncio.to_thread(read_marker, file)

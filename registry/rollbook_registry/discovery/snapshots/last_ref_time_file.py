@@ -127,6 +127,7 @@ class ReservedTimeRange:
                     file=str(self._path),
                     reason=reason,
                     effect="if the clock is set back before a restart, Nacos clients may ignore updates",
+                    remedy="free up space on the volume, or repair it",
                 )
             return
         self._reserved_until, self._logged_failure, self._disk_failing = until, "", False

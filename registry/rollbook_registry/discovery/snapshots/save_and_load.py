@@ -80,7 +80,16 @@ class SnapshotEvent(StrEnum):
     JOURNAL_TORN = "journal_torn"  # the process died during a write that was never acknowledged
     SAVED = "saved"
     SAVE_FAILED = "save_failed"
-    JOURNAL_FAILED = "journal_failed"  # a restart before the next snapshot may undo removals
+    JOURNAL_FAILED = "journal_failed"
+
+
+_FAILURE_EFFECTS: Final = {
+    SnapshotEvent.SAVE_FAILED: (
+        "a restart would load an outdated snapshot, and once the journal is full, removed instances could "
+        "reappear"
+    ),
+    SnapshotEvent.JOURNAL_FAILED: "instances removed since the last snapshot could reappear after a restart",
+}
 
 
 class LoadedState(NamedTuple):
@@ -322,7 +331,13 @@ class SnapshotManager:
         reason = error.strerror or str(error)
         if self._logged_failures.get(what) != reason:
             self._logged_failures[what] = reason
-            log.error(what.value, directory=str(self._directory), reason=reason)
+            log.error(
+                what.value,
+                directory=str(self._directory),
+                reason=reason,
+                effect=_FAILURE_EFFECTS[what],
+                remedy="free up space on the volume, or repair it",
+            )
 
     def _record_recovery(self, what: SnapshotEvent) -> None:
         if self._logged_failures.pop(what, None) is not None:
