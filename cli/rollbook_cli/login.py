@@ -115,6 +115,8 @@ def log_out(context: click.Context, name: str | None) -> None:
     """Remove the saved credentials from a context.
 
     NAME defaults to the current context. The context keeps its address, so `rollbook login` can renew it.
+
+    Logging out does not revoke the token. To revoke a user's tokens, change the user's password.
     """
     name = name or collect_global_options(context)["context_name"] or _get_current_name()
     with edit_contexts() as contexts:

@@ -65,7 +65,17 @@ HTTP_STATUS_BY_CODE: Final[dict[str, HTTPStatus]] = {
 
 
 class ProblemDetails(msgspec.Struct, omit_defaults=True, kw_only=True):
-    """The wire format of an error (RFC 9457, section 3.1)."""
+    """The wire format of an error (RFC 9457, section 3.1).
+
+    Attributes:
+        code: Stable, machine-readable error code, such as ``bad_value``.
+        detail: Human-readable description, whose wording can change.
+        field: Name of the invalid input field.
+        accepted: Description of the values that the field accepts.
+        setting: The registry's flag that caused the rejection, such as ``--max-instances``.
+        limit: The limit that was exceeded. For ``epoch_superseded``, the lowest epoch that is accepted.
+        subject: The service or configuration to which access was denied.
+    """
 
     type: str = ""
     title: str = ""

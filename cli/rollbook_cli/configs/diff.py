@@ -75,6 +75,8 @@ async def diff_config(
     configuration in another namespace. By default, shows the most recent change.
 
     Exits with 0 if there are no differences, 1 if there are differences, and 2 on an error.
+
+    Unlike the console, the command does not mask secrets.
     """
     if file and (from_ or to or from_namespace):
         raise click.UsageError("FILE cannot be combined with --from, --to or --from-namespace")

@@ -159,6 +159,9 @@ async def import_configs(
 
     Lists the new and changed configurations, warns about syntax errors, and asks for confirmation. Exits with
     1 if any file or metadata cannot be imported, unless an option asks to skip it.
+
+    A file that is corrupt or larger than 1 MiB aborts the import, unless you pass --skip-unreadable. Files
+    such as .DS_Store and .git are ignored.
     """
     with contextlib.ExitStack() as stack:
         with _report_file_errors(source):

@@ -59,6 +59,8 @@ async def list_drift(api: ApiClient, output: str) -> None:
 
     Shows pods whose state in the registry does not match their state in Kubernetes. This command must connect
     to a registry rather than a sidecar.
+
+    If no operator is connected, the command reports that it cannot detect drift and exits with 0.
     """
     report = await api.fetch_json("/disagreements", DriftReport, scoped=False)
     found = report.disagreements

@@ -120,6 +120,8 @@ async def dismiss_outage(api: ApiClient, service: str) -> None:
 
     Use this command for a service that is not coming back. The service is reported again if a new outage
     begins. Exits with code 1 if the service is not down.
+
+    Requires an administrator, or write access to the service if service permissions are enforced.
     """
     namespace = api.scope["namespace"]
     # Avoid fetch_outages, which tolerates errors. If the server is a sidecar or an older registry, the

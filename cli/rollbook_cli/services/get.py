@@ -99,7 +99,13 @@ class Listing(NamedTuple):
     help="Sort the service list by name, by number of unhealthy instances, or by total number of instances. "
     "Counts are sorted in descending order. Has no effect when listing instances.",
 )
-@click.option("--watch", "-w", is_flag=True, help="Keep running, and print the rows that change.")
+@click.option(
+    "--watch",
+    "-w",
+    is_flag=True,
+    help="Keep running, and print the rows that change. Lists other than a single service are "
+    "polled every 2 seconds.",
+)
 @output_option
 async def list_instances(
     api: ApiClient,

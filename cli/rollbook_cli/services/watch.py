@@ -78,6 +78,8 @@ async def watch_instances(api: ApiClient, service: str, command: tuple[str, ...]
 
     If you specify COMMAND, rollbook runs it at startup and after every change instead of printing the
     changes. COMMAND receives the instance list on standard input, in the same format as `get -o json`.
+
+    COMMAND does not run until a registry that has just started has finished its initial sync.
     """
     if command:
         check_command(command)

@@ -371,7 +371,12 @@ class InstancesApi:
             stop_watching()
 
     async def register_instance(self, request: ApiRequest, values: ParameterValues) -> web.Response:
-        """Register an instance."""
+        """Register an instance.
+
+        An ephemeral instance must send a heartbeat every 5 seconds. With `"ephemeral": false`, the instance
+        is persistent, and the registry checks its health instead. A new persistent instance is alive until
+        its first check, unless `alive` is false.
+        """
         identity = await request.authenticate()
         body = await request.read_json(InstanceBody)
         entry = body.build_validated_entry(parameters.build_service_key(values))

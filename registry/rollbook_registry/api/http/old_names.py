@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
     from rollbook_registry.api.http.route_types import Route
 
-_OLD_PATHS: Final = {"/drift": "/disagreements", "/persistent-instances": "/definitions"}
+OLD_PATHS: Final = {"/drift": "/disagreements", "/persistent-instances": "/definitions"}
 
 # The OpenAPI document keeps these names, because generated clients derive their own names from them.
 RELEASED_SCHEMA_NAMES: Final = {
@@ -40,5 +40,5 @@ def add_old_paths(routes: Iterable[Route]) -> Iterator[Route]:
     """Yield the given routes, each followed by its alias if it has one."""
     for route in routes:
         yield route
-        if old := _OLD_PATHS.get(route.path):
+        if old := OLD_PATHS.get(route.path):
             yield dataclasses.replace(route, path=old, operation_id=old.removeprefix("/"))

@@ -140,6 +140,10 @@ class PrometheusDiscoveryApi:
         The response includes disabled and unhealthy instances, which you can exclude with relabeling or
         `healthy=true`. Instances with port 0 are omitted. During initial sync, the registry returns 503 so
         that Prometheus keeps its existing targets.
+
+        Each target has the labels `namespace`, `group`, `service`, `cluster`, `instance_id`, `owner`,
+        `healthy`, `enabled`, `ready`, `alive`, `ephemeral`, `weight` and `metadata_KEY`, all prefixed with
+        `__meta_rollbook_`. Characters that a label cannot contain are replaced with `_`.
         """
         can_read = await find_service_filter(request)
         if not self._registry.subscriptions.initial_sync_complete:

@@ -122,7 +122,7 @@ class SessionServer:
                 responses=(
                     ResponseSpec(
                         status=101,
-                        description="The session is open. See docs/reference/http-api.md for the protocol.",
+                        description="The session is open. See docs/reference/session-protocol.md.",
                     ),
                 ),
                 requires_write_access=True,

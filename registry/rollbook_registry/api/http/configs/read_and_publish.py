@@ -372,6 +372,10 @@ class ConfigsApi:
 
         The content is returned exactly as it was published. A 404 is authoritative: the configuration does
         not exist.
+
+        A 503 means that the registry cannot tell whether its copy is current, so keep your cached content.
+        The `Config-Gray` header names the gray release if one was served, and `Encrypted-Data-Key` contains
+        the data key if a client encrypted the content.
         """
         key = build_config_key(values)
         self._center.check_enabled()
@@ -480,6 +484,10 @@ class ConfigsApi:
 
         Clients that are watching it are notified immediately. To avoid overwriting a concurrent change, send
         the MD5 hash of the content that you edited in `If-Match`.
+
+        To detect changes to the attributes as well, send the `Config-Version` that you read in
+        `If-Config-Version`. With `If-None-Match: *`, the configuration is only created, never replaced. A
+        configuration that a ConfigMap or a bridge manages is read-only and returns 403.
         """
         key = build_config_key(values)
         author = await authorize_author(self._center, request, key, values[NOTE])
@@ -528,6 +536,8 @@ class ConfigsApi:
         """Delete a configuration and its gray releases.
 
         Its history is retained for 30 days.
+
+        To make the deletion conditional, send `If-Match` or `If-Config-Version`.
         """
         key = build_config_key(values)
         author = await authorize_author(self._center, request, key)

@@ -153,6 +153,9 @@ class OverridesApi:
         """Create or replace an instance's override.
 
         The instance does not have to be registered yet.
+
+        The override lasts until you delete it, you force-delete the instance, or the pod is gone. A
+        replacement pod has a different key, so it does not inherit the override.
         """
         ref = parameters.build_instance_ref(values)
         await self._authorize_override(request, "override an instance", ref)
