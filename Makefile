@@ -115,7 +115,8 @@ $(VENV)/.dev: requirements/dev.txt pyproject.toml | $(VENV)/bin/python
 	@$(BIN)/python -m pip install -q --no-deps -e .
 	@touch $@
 
-$(VENV)/.docs: requirements/docs.txt | $(VENV)/bin/python
+# The reference pages are generated from the code, so the build imports every program.
+$(VENV)/.docs: requirements/docs.txt $(VENV)/.dev
 	@echo "Installing MkDocs into $(VENV) ..."
 	@$(BIN)/python -m pip install -q --require-hashes -r requirements/docs.txt
 	@touch $@

@@ -8,14 +8,39 @@ theme:
   font: false
   features: [navigation.footer, navigation.sections, search.highlight]
 
+plugins:
+  - search
+  - mkdocstrings:
+      enable_inventory: false
+      handlers:
+        python:
+          paths: [sdk]
+          options:
+            extensions: [docs/tools/sdk_reference.py]
+            docstring_section_style: list
+            docstring_options: {warn_missing_types: false, warn_unknown_params: false}
+            filters: ["!^_"]
+            heading_level: 3
+            line_length: 80
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+
+hooks:
+  - docs/tools/cli_reference.py
+  - docs/tools/http_reference.py
+
 markdown_extensions:
+  - attr_list
+  - mkdocs-click
+  - pymdownx.superfences
   - toc:
       permalink: true
-  - pymdownx.superfences:
-      custom_fences:
-        - name: mermaid
-          class: mermaid
-          format: !!python/name:pymdownx.superfences.fence_code_format
 
 # `make docs` builds in strict mode, which turns these warnings into errors.
 validation:

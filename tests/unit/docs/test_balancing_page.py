@@ -22,8 +22,9 @@ def test_page_lists_every_strategy_with_the_default_first():
 
 
 @pytest.mark.parametrize("name", ["pyproject.toml", "rollbook_cpu.py"])
-def test_sdk_reference_shows_the_example_strategy(name):
-    assert (ROOT / "examples/balancer" / name).read_text() in (ROOT / "docs/reference/sdk.md").read_text()
+def test_sdk_guide_shows_the_example_strategy(name):
+    guide = (ROOT / "docs/guides/python-sdk.md").read_text()
+    assert (ROOT / "examples/balancer" / name).read_text() in guide
 
 
 def test_page_has_the_rules_of_ejection():

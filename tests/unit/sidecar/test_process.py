@@ -339,7 +339,7 @@ async def test_unusable_certificate_names_the_setting(start, tmp_path):
 async def test_custom_strategy_is_installed_and_used(
     start, get, free_port, registry, instance, service, tmp_path
 ):
-    """Install the example package from docs/reference/sdk.md with pip."""
+    """Install the example package from docs/guides/python-sdk.md with pip."""
     pip = await start(
         "pip", "install", "--no-deps", "--no-build-isolation", "--no-index", "--quiet",
         "--target", tmp_path, EXAMPLE,
