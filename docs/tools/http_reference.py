@@ -170,15 +170,14 @@ def _describe_type(schema: Json) -> str:
         return _link_schema(schema["$ref"].rpartition("/")[2])
     if "allOf" in schema:
         return _describe_type(schema["allOf"][0])
-    if "enum" in schema and "type" not in schema:
-        return " or ".join(f"`{value}`" for value in schema["enum"])
-    if "anyOf" in schema and "type" not in schema:
-        return " or ".join(map(_describe_type, schema["anyOf"]))
+    if "type" not in schema:
+        values = [f"`{value}`" for value in schema.get("enum", ())]
+        return " or ".join(values or map(_describe_type, schema.get("anyOf", ()))) or "any"
     if schema.get("items"):
         return f"array of {_describe_type(schema['items'])}"
     if isinstance(values := schema.get("additionalProperties"), dict):
         return f"map of {_describe_type(values)}"
-    return schema.get("type", "any")
+    return schema["type"]
 
 
 def _describe_values(schema: Json) -> str:
