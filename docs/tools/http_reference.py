@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import collections
 import functools
+import inspect
 import json
 import re
 from typing import TYPE_CHECKING, Any, Final
@@ -98,7 +99,8 @@ def _render_route(
     route: str, operation: Json, shared: list[tuple[str, str]], common_errors: set[str]
 ) -> Iterator[str]:
     anchor = re.sub(r"\W+", "-", route.lower()).strip("-")
-    yield f"### `{route}` {{ #{anchor} }}"
+    label = re.sub(r"\S*}(?=/)", "…", route).translate(str.maketrans("", "", "{}"))
+    yield f'### `{route}` {{ #{anchor} data-toc-label="{label}" }}'
     yield f"{operation['summary']}. {operation.get('description', '')}"
 
     parameters = operation.get("parameters", ())
@@ -160,7 +162,7 @@ def _render_schemas(document: Json) -> Iterator[str]:
 
 def _split_docstring(docstring: str) -> tuple[str, dict[str, str]]:
     """Separate the text of a docstring from the descriptions in its ``Attributes`` section."""
-    text, _, section = docstring.partition("Attributes:\n")
+    text, _, section = inspect.cleandoc(docstring).partition("Attributes:\n")
     entries = re.findall(r"^ {4}(\w+): (.*(?:\n {8}.*)*)", section, re.MULTILINE)
     return text, {name: about[0].upper() + about[1:] for name, about in entries}
 

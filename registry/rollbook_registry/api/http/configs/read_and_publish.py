@@ -485,7 +485,7 @@ class ConfigsApi:
         Clients that are watching it are notified immediately. To avoid overwriting a concurrent change, send
         the MD5 hash of the content that you edited in `If-Match`.
 
-        To detect changes to the attributes as well, send the `Config-Version` that you read in
+        To detect changes to the attributes as well, send the configuration's version number in
         `If-Config-Version`. With `If-None-Match: *`, the configuration is only created, never replaced. A
         configuration that a ConfigMap or a bridge manages is read-only and returns 403.
         """
