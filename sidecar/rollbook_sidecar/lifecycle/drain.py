@@ -2,6 +2,7 @@
 
 A drain first marks the application's instances unhealthy. It then uses a registry barrier to wait until all
 subscribers have acknowledged the change. Finally, it lingers for callers that had just looked up the address.
+For a service that is published as EndpointSlices, the barrier also allows time for Ingress controllers.
 
 If the registry is unreachable, the drain waits for it, because it may be restarting. In that case, the
 subscribers have been disconnected too. A barrier only covers connected subscribers, so the drain gives them

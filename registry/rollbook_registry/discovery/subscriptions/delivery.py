@@ -57,7 +57,7 @@ class ListDelivery:
         self,
         frames: ListFrames,
         notices: NoticeQueue,
-        barriers: VersionBarriers[Subscription],
+        barriers: VersionBarriers[object],
         *,
         get_service: Callable[[ServiceKey], Service | None],
         wall: Callable[[], float],

@@ -10,7 +10,7 @@ from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION, En
 from rollbook_registry.naming.service_filter import any_service
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook.patterns import Pattern
@@ -35,6 +35,7 @@ class Subscriber:
         can_read: Returns whether the client can currently read a service.
         denied_names: The services that the client has subscribed to by name but cannot read.
         has_denied_matches: Whether a pattern has matched a service that the client cannot read.
+        feeds_proxies: Whether the client passes its lists on to proxies that acknowledge nothing.
     """
 
     transport = "session"
@@ -46,6 +47,7 @@ class Subscriber:
         "can_read",
         "denied_names",
         "encoding",
+        "feeds_proxies",
         "has_denied_matches",
         "has_omitted_services",
         "max_patterns",
@@ -61,6 +63,7 @@ class Subscriber:
         self.max_subscriptions = max_subscriptions
         self.max_patterns = max_patterns
         self.blocked = False
+        self.feeds_proxies = False
         self.subscriptions: dict[ServiceKey, Subscription] = {}
         self.patterns: tuple[Pattern, ...] = ()
         self.has_omitted_services = False
@@ -69,6 +72,9 @@ class Subscriber:
         self.has_denied_matches = False
 
     def send_frame(self, data: bytes) -> None:
+        raise NotImplementedError
+
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> object:
         raise NotImplementedError
 
     def handle_ack_timeout(self, key: ServiceKey, seconds: float) -> None: ...

@@ -6,7 +6,8 @@ of them: subscribing by name, removing a subscriber, and reacting to the catalog
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
 from rollbook_registry.discovery.subscriptions.access_changes import RestrictedSubscribers
 from rollbook_registry.discovery.subscriptions.delivery import ListDelivery
@@ -33,6 +34,13 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
     from rollbook_registry.naming.services import Service
 
+PROXY_DELAY: Final = 4.0
+"""Seconds that a barrier allows for a change to reach the proxies behind the operator's EndpointSlices.
+
+Traefik, for example, applies changes at most every 2 seconds. With the sidecar's default linger time, a pod
+keeps serving for 6 seconds after it was taken out of service.
+"""
+
 
 class Subscriptions:
     """Tracks all subscriptions and decides which frames to send.
@@ -56,6 +64,7 @@ class Subscriptions:
         get_settings: Callable[[ServiceKey], SubscriberSettings] = lambda _: DEFAULT_SUBSCRIBER_SETTINGS,
     ) -> None:
         self._get_service = get_service
+        self._wall = wall
         self.on_pending: Callable[[], None] = lambda: None
         self.describe_udp_subscriptions: Callable[[ServiceKey | None, str], Iterable[ClientSubscription]] = (
             lambda *_: ()
@@ -69,7 +78,7 @@ class Subscriptions:
 
         self._frames = ListFrames(boot, get_settings)
         self._notices = NoticeQueue(self._request_flush)
-        self._barriers: VersionBarriers[Subscription] = VersionBarriers()
+        self._barriers: VersionBarriers[object] = VersionBarriers()
         self._pattern_work = PatternWork(self._request_flush)
         self._delivery = ListDelivery(
             self._frames,
@@ -256,19 +265,29 @@ class Subscriptions:
     # --- barriers --------------------------------------------------------------------------------------
 
     def add_subscriber_barrier(
-        self, keys: Iterable[ServiceKey], on_acknowledged: Callable[[], None]
+        self,
+        keys: Iterable[ServiceKey],
+        on_acknowledged: Callable[[], None],
+        *,
+        wait_for_proxies: bool = True,
     ) -> Callable[[], int]:
         """Call ``on_acknowledged`` once all current subscribers have acknowledged the current versions.
 
         Returns:
             A function that removes the barrier and returns the number of outstanding acknowledgments.
         """
-        waiting = {}
+        waiting: dict[object, int] = {}
         for key in keys:
             service = self._get_service(key)
             version = service.version if service else 0
-            topic = self._topics.get(key)
-            for subscription in topic.subscriptions if topic else ():
+            if (topic := self._topics.get(key)) is None:
+                continue
+            delay = min(PROXY_DELAY, topic.changed_at + PROXY_DELAY - self._wall()) if wait_for_proxies else 0
+            for subscription in topic.subscriptions:
                 if subscription.acked_version < version:
                     waiting[subscription] = version
+                if subscription.subscriber.feeds_proxies and delay > 0:
+                    # The proxies count as one more subscriber, whose acknowledgment is a timer.
+                    waiting[proxies := object()] = version
+                    subscription.subscriber.call_later(delay, partial(self._barriers.stop_waiting, proxies))
         return self._barriers.add_barrier(waiting, on_acknowledged)

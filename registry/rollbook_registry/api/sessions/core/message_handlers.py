@@ -422,7 +422,7 @@ class RegistrySession:
             )
         )
         self.lease = lease
-        self._is_operator = operator
+        self._is_operator = self._transport.feeds_proxies = operator
         self._operator_epoch = frame.epoch
         settings = self._registry.settings
         self._transport.send_response(
