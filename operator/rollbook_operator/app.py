@@ -283,7 +283,10 @@ class OperatorApp:
         if chosen.endpoint_slices:
             from rollbook_operator.endpoint_slices.controller import SliceController  # noqa: PLC0415
 
-            slice_controller = SliceController(kube, client, event_recorder, metrics, chosen)
+            slice_controller = SliceController(
+                kube, client, event_recorder, metrics, chosen, pods_listed=lambda: reconciler.complete
+            )
+            pod_controller.on_changes = slice_controller.handle_pod_changes
             tasks["EndpointSlices"] = slice_controller.reconcile_services
         return _LeaderComponents(
             client, pod_controller, reconciler, kopf_runner, registry_client, elector.epoch, tasks

@@ -12,16 +12,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import shlex
+import shutil
+import subprocess
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from benchmarks.cluster import endpoint_slices
 from benchmarks.harness.comparison import Options
+from tests.support.network.ports import free_port
 from tests.support.programs.processes import RegistryProcess
 
 from clusters import UnsupportedError
 from rollbook import Client, Entry
+from scenes.callers import answered, failed
 from scenes.config_center import InstalledRegistry
 from scenes.control_plane import OperatorProcess
 from scenes.release import CHART, RELEASE_NAMESPACE, ROOT, installed, upgrade
@@ -378,6 +383,117 @@ async def test_slices_outlast_an_operator_restart_and_a_registry_outage(
     assert during_initial_sync
     assert all(current == versions for current in during_initial_sync)
     await services.wait_for_ready("carts", [])
+
+
+class Comparison:
+    """Two pods behind two Services: Rollbook maintains `orders`, and `selected` has a selector."""
+
+    NAMES = ("orders", "selected")
+
+    def __init__(self, kubectl, services, namespace):
+        self.stage, self.services = Stage(kubectl, namespace), services
+        self.stage.wait_for_webhook()
+        self.stage.orders("orders", replicas=2, script="shop.py")
+        ports = [{"name": "http", "port": 80, "targetPort": 8080}]
+        services.create("orders", "orders", ports=ports)
+        spec = {"selector": {"app": "orders"}, "ports": ports}
+        self.stage.apply(
+            {"apiVersion": "v1", "kind": "Service", "metadata": {"name": "selected"}, "spec": spec}
+        )
+        self.stage.rolled_out("orders")
+
+    def start_callers(self, make_url):
+        for name in self.NAMES:
+            self.stage.pod(f"to-{name}", "traffic.py", {}, name, WAY=make_url(name))
+        wait_until(
+            lambda: all(answered(self.stage, f"to-{name}") for name in self.NAMES),
+            what="requests succeed",
+            seconds=PATIENCE,
+        )
+
+    def roll(self):
+        old = [f"pod/{pod['metadata']['name']}" for pod in self.stage.pods("orders")]
+        self.services.kubectl("rollout", "restart", "deployment/orders")
+        self.stage.rolled_out("orders")
+        self.services.kubectl("wait", "--for=delete", *old, f"--timeout={PATIENCE}s")
+
+    def assert_no_call_failed(self):
+        failures = {name: failed(self.stage, [f"to-{name}"]) for name in self.NAMES}
+        print({name: (len(failures[name]), answered(self.stage, f"to-{name}")) for name in self.NAMES})
+        assert failures == {"orders": [], "selected": []}
+        assert {ip for ip, _ in self.services.ready("orders")} == self.stage.ips("orders")
+
+
+@pytest.fixture
+def comparison(registry, kubectl, services, namespace):
+    return Comparison(kubectl, services, namespace)
+
+
+@pytest.mark.thorough
+def test_rollouts_during_an_outage_and_initial_sync_fail_no_more_calls_than_with_a_selector(
+    registry, comparison, kubectl, namespace
+):
+    release = kubectl.within(RELEASE_NAMESPACE)
+    comparison.start_callers(lambda name: f"http://{name}.{namespace}.svc.cluster.local./")
+    release("scale", "statefulset/rollbook-registry", "--replicas=0")
+    try:
+        release("wait", "--for=delete", "pod/rollbook-registry-0", f"--timeout={PATIENCE}s")
+        comparison.roll()
+    finally:
+        release("scale", "statefulset/rollbook-registry", "--replicas=1")
+        registry.wait_until_ready()
+    assert not json.loads(registry.call("GET", "/services/orders"))["settled"]
+    comparison.roll()
+    comparison.assert_no_call_failed()
+
+
+@pytest.mark.thorough
+def test_a_rollout_behind_traefik_fails_no_request(cluster, comparison, namespace, node_address):
+    if not (traefik := shutil.which("traefik")):
+        raise UnsupportedError("this test needs traefik on the PATH; conda-forge has a package")
+    paths = [
+        {
+            "path": f"/{name}",
+            "pathType": "Prefix",
+            "backend": {"service": {"name": name, "port": {"number": 80}}},
+        }
+        for name in Comparison.NAMES
+    ]
+    ingress = {"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": "shop"}}
+    comparison.stage.apply(ingress | {"spec": {"rules": [{"http": {"paths": paths}}]}})
+    address = f"{node_address}:{free_port()}"
+    command = [
+        *(traefik, f"--entrypoints.web.address={address}", "--global.checknewversion=false"),
+        f"--providers.kubernetesingress.namespaces={namespace}",
+    ]
+    with subprocess.Popen(command, env={"KUBECONFIG": str(cluster.kubeconfig)}) as process:
+        try:
+            comparison.start_callers(lambda name: f"http://{address}/{name}")
+            comparison.roll()
+            comparison.roll()
+            comparison.assert_no_call_failed()
+        finally:
+            process.kill()
+
+
+@pytest.mark.thorough
+async def test_the_command_in_the_event_deletes_leftover_slices(cluster, comparison, services):
+    def list_managers():
+        found = services.kubectl.json("get", "endpointslices", "-l", "kubernetes.io/service-name=selected")
+        return {item["metadata"]["labels"][MANAGED_BY] for item in found["items"]}
+
+    (leftover,) = services.slices("selected", "endpointslice-controller.k8s.io")
+    services.kubectl("annotate", "service", "selected", f"{ANNOTATION}=orders")
+    await services.wait_for_warning("selected", "remove spec.selector")
+    services.kubectl("patch", "service", "selected", '--patch={"spec": {"selector": null}}')
+    await services.wait_for_warning("selected", leftover["metadata"]["name"])
+    (note,) = (line for line in services.warnings("selected").splitlines() if "run: " in line)
+    for command in note.partition("run: ")[2].split(" && "):
+        services.kubectl(*shlex.split(command)[1:])
+    await wait_for(list_managers, {MANAGER})
+
+    services.kubectl("scale", "deployment/orders", "--replicas=0")
+    await wait_for(lambda: [item["endpoints"] or [] for item in services.slices("selected")], [[]])
 
 
 @pytest.mark.thorough

@@ -8,10 +8,9 @@ The watch is the only source of the cached slices. After writing, a task waits u
 its writes, because a plan based on the older state would create the same slices again. Updates and deletions
 are conditional on the resource version, which protects a slice that another controller has taken over.
 
-Nothing is written until both the slices and the Services have been listed. The slices are listed first,
-because they record each Service's last valid source. Only complete instance lists are used: while the
-registry is unreachable or in its initial sync, the controller keeps the last complete list or leaves the
-slices alone.
+Nothing is written until the slices, the Services, and the pods have been listed. While the registry is
+unreachable or in its initial sync, its list is outdated or incomplete. The controller then corrects the list
+with what the operator knows about pods, and removes no other endpoint merely because it is missing.
 """
 
 from __future__ import annotations
@@ -19,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import math
 import secrets
 import time
 from http import HTTPStatus
@@ -31,8 +31,9 @@ from rollbook.backoff import compute_backoff
 from rollbook_common.kubernetes.kubernetes_api import WATCH_READ_TIMEOUT, KubeError
 from rollbook_operator import retry
 from rollbook_operator.core.resource_kinds import ResourceName, resource_name
-from rollbook_operator.endpoint_slices.core import planner
+from rollbook_operator.endpoint_slices.core import leftovers, planner, transitions
 from rollbook_operator.endpoint_slices.core.endpoints import EndpointBuilder
+from rollbook_operator.endpoint_slices.core.pod_index import PodIndex
 from rollbook_operator.endpoint_slices.core.service_annotations import (
     ExposedService,
     RejectedService,
@@ -42,14 +43,16 @@ from rollbook_operator.endpoint_slices.watch import StateWatch
 from rollbook_operator.kube_clients.event_recorder import ObjectReference
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
     from rollbook.client import Client
-    from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
-    from rollbook.subscription import Subscription
     from rollbook_common.kubernetes.kubernetes_api import KubeApi
-    from rollbook_operator.endpoint_slices.core.planner import Json, SliceWrite
+    from rollbook_operator.endpoint_slices.core.endpoints import DesiredEndpoints
+    from rollbook_operator.endpoint_slices.core.planner import Json, PublishedEndpoint, SliceWrite
     from rollbook_operator.kube_clients.event_recorder import EventRecorder
     from rollbook_operator.metrics import OperatorMetrics
+    from rollbook_operator.pods.controller import RegistryChanges
     from rollbook_operator.settings import OperatorSettings
 
 log = structlog.get_logger("rollbook.operator")
@@ -61,6 +64,8 @@ MAX_PAUSE: Final = 1.0
 """Range of the pause between updates of a Service, in seconds. The pause doubles while a burst lasts."""
 
 MAX_CONCURRENT_WRITES: Final = 8
+
+POD_LIST_POLL_INTERVAL: Final = 0.05
 
 MAX_WARNINGS: Final = 5
 WARNING_WINDOW: Final = 300.0
@@ -74,19 +79,22 @@ _REJECTIONS: Final = {HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.U
 
 @dataclasses.dataclass(slots=True)
 class _TrackedService:
+    """A Service that asks for endpoints.
+
+    Attributes:
+        inherited: The endpoints that existed at the first sync and that the registry has not confirmed yet.
+        pod_hosts: The addresses and ports that have belonged to pods since the last complete list.
+    """
+
     parsed: ExposedService | RejectedService
+    inherited: list[PublishedEndpoint] | None = None
+    pod_hosts: set[tuple[str, int]] = dataclasses.field(default_factory=set)
+    has_had_instances: bool = False
+    may_have_leftovers: bool = True
+    leftovers_checked_at: float = -math.inf
     skipped: int = 0
     warnings: dict[str, tuple[str, float]] = dataclasses.field(default_factory=dict)
     warned_at: tuple[float, ...] = ()
-
-
-@dataclasses.dataclass(slots=True)
-class _Source:
-    """A registry service, the Services that expose it, and its last complete instance list."""
-
-    subscription: Subscription
-    users: set[ResourceName] = dataclasses.field(default_factory=set)
-    settled_list: tuple[tuple[Instance, ...], float | None] | None = None
 
 
 class SliceController:
@@ -97,7 +105,10 @@ class SliceController:
         event_recorder: EventRecorder,
         metrics: OperatorMetrics,
         settings: OperatorSettings,
+        *,
+        pods_listed: Callable[[], bool],
     ) -> None:
+        self._pods_listed = pods_listed
         self._kube = kube
         self._client = client
         self._event_recorder = event_recorder
@@ -106,7 +117,9 @@ class SliceController:
         self._rules = settings.namespace_rules
         self._builder = EndpointBuilder(settings.endpoint_slices_networks)
         self._services: dict[ResourceName, _TrackedService] = {}
-        self._sources: dict[ServiceKey, _Source] = {}
+        self._sources: dict[ServiceKey, set[ResourceName]] = {}  # the Services that expose each source
+        self._pods = PodIndex(self._rules)
+        self._is_unreachable = False
         self._slices: dict[ResourceName, dict[ResourceName, Json]] = {}  # by Service, then by slice
         self._slice_owners: dict[ResourceName, ResourceName] = {}
         self._unseen_writes: dict[ResourceName, asyncio.Event] = {}
@@ -115,7 +128,7 @@ class SliceController:
         self._due: asyncio.Queue[ResourceName] = asyncio.Queue()
         self._write_slots = asyncio.Semaphore(MAX_CONCURRENT_WRITES)
         client.listen(self._handle_session_event)
-        metrics.slice_services.set_function(lambda: sum(len(s.users) for s in self._sources.values()))
+        metrics.slice_services.set_function(lambda: sum(map(len, self._sources.values())))
         metrics.skipped_instances.set_function(lambda: sum(s.skipped for s in self._services.values()))
 
     async def reconcile_services(self) -> None:
@@ -142,6 +155,8 @@ class SliceController:
             for watch in (slices, services):
                 tasks.create_task(watch.follow_changes())
                 await watch.listed.wait()
+            while not self._pods_listed():  # noqa: ASYNC110  # only at startup
+                await asyncio.sleep(POD_LIST_POLL_INTERVAL)
             tasks.create_task(self._resync_periodically())
             while True:
                 tasks.create_task(self._sync_until_idle(await self._due.get()))
@@ -164,8 +179,21 @@ class SliceController:
             changes = (
                 len(event.change.put) + len(event.change.drop) if isinstance(event, events.ListChanged) else 0
             )
-            for name in self._sources[event.service].users:
+            for name in self._sources[event.service]:
                 self._request_sync(name, changes)
+        elif isinstance(event, events.Connected):
+            self._is_unreachable = False
+        elif isinstance(event, events.Disconnected | events.Unreachable) and not self._is_unreachable:
+            self._is_unreachable = True
+            for name in self._services:
+                self._request_sync(name)
+
+    def handle_pod_changes(self, changes: RegistryChanges) -> None:
+        for source in self._pods.apply_changes(
+            put=changes.put, drop=changes.drop, terminating=changes.close, gone=[p.uid for p in changes.fence]
+        ):
+            for name in self._sources.get(source, ()):
+                self._request_sync(name)
 
     def _observe_service(self, name: ResourceName, item: Json | None) -> None:
         old, new = self._services[name].parsed if name in self._services else None, None
@@ -183,12 +211,11 @@ class SliceController:
         else:
             self._services[name] = _TrackedService(new)
         if isinstance(old, ExposedService):
-            self._sources[old.source].users.remove(name)
+            self._sources[old.source].remove(name)
         if isinstance(new, ExposedService):
-            if new.source not in self._sources:
-                self._sources[new.source] = _Source(self._client.follow(new.source))
-            self._sources[new.source].users.add(name)
-        if isinstance(old, ExposedService) and not self._sources[old.source].users:
+            self._client.follow(new.source)
+            self._sources.setdefault(new.source, set()).add(name)
+        if isinstance(old, ExposedService) and not self._sources[old.source]:
             del self._sources[old.source]
             self._client.unfollow(old.source)
         self._request_sync(name)
@@ -212,6 +239,7 @@ class SliceController:
             bursts = bursts + 1 if self._pending_changes.pop(name) > 1 else 0
             if await self._apply_writes(name, self._plan_writes(name)):
                 failures = 0
+                await self._report_leftovers(name)
             else:
                 self._request_sync(name)
                 await retry.wait_before_retry(failures)
@@ -227,23 +255,78 @@ class SliceController:
             return [planner.SliceWrite("delete", item) for item in existing]
         if service.warning:
             self._record_warning(name, "BadAnnotation", service.warning)
-        source = self._sources[service.source]
-        view, problem = source.subscription.view, source.subscription.problem
+        desired = self._build_endpoints(name, tracked, service, existing)
+        if desired is None:
+            return []
+        tracked.skipped = sum(map(len, desired.skipped.values()))
+        if desired.skipped:
+            self._record_warning(name, "InstancesSkipped", desired.describe_skipped())
+        if not desired.has_ready:
+            terminating = self._pods.find_terminating_addresses(service.source)
+            transitions.keep_terminating(
+                desired.groups, planner.read_endpoints(existing, service), terminating
+            )
+        return planner.plan_writes(
+            name, service, groups=desired.groups, existing=existing, make_suffix=lambda: secrets.token_hex(4)
+        )
+
+    def _build_endpoints(
+        self,
+        name: ResourceName,
+        tracked: _TrackedService,
+        service: ExposedService,
+        existing: Collection[Json],
+    ) -> DesiredEndpoints | None:
+        """Return the endpoints for the current instances, or ``None`` if their list is about to arrive."""
+        subscription = self._client.follow(service.source)
+        view, problem = subscription.view, subscription.problem
         if problem is not None:
             self._record_warning(
                 name, "SubscriptionFailed", f"cannot subscribe to {service.source}: {problem.detail}"
             )
-        if view.settled and view.confirmed:
-            source.settled_list = view.instances, view.protect_threshold
-        if source.settled_list is None:
-            return []
-        desired = self._builder.build_endpoints(service, *source.settled_list)
-        tracked.skipped = sum(map(len, desired.skipped.values()))
-        if desired.skipped:
-            self._record_warning(name, "InstancesSkipped", desired.describe_skipped())
-        return planner.plan_writes(
-            name, service, groups=desired.groups, existing=existing, make_suffix=lambda: secrets.token_hex(4)
-        )
+        is_cut_off, nodes = self._is_unreachable or problem is not None, self._pods.find_nodes(service.source)
+        if not (view.known or is_cut_off):
+            return None
+        if view.settled and view.confirmed and not is_cut_off:
+            # A pod can be gone a moment before the registry reports it, and the connection can fail then.
+            tracked.pod_hosts = (tracked.pod_hosts & {(i.ip, i.port) for i in view.instances}) | nodes.keys()
+            tracked.inherited = []
+            desired = self._builder.build_endpoints(service, view.instances, view.protect_threshold, nodes)
+            tracked.has_had_instances |= bool(desired.groups or desired.skipped)
+            if not tracked.has_had_instances:
+                self._record_warning(name, "NoInstances", service.describe_empty_source())
+            return desired
+        if tracked.inherited is None:
+            tracked.inherited = list(planner.read_endpoints(existing, service))
+            tracked.pod_hosts.update(*(e.hosts for e in tracked.inherited if "nodeName" in e.endpoint))
+        listed = {(i.ip, i.port) for i in view.instances}
+        tracked.inherited = [e for e in tracked.inherited if listed.isdisjoint(e.hosts)]
+        tracked.pod_hosts.update(nodes)
+        instances = self._pods.correct_instances(service.source, view.instances, tracked.pod_hosts)
+        desired = self._builder.build_endpoints(service, instances, view.protect_threshold, nodes)
+        transitions.keep_inherited(desired.groups, tracked.inherited)
+        return desired
+
+    async def _report_leftovers(self, name: ResourceName) -> None:
+        """Look for slices that Kubernetes has left behind, once per interval until there are none."""
+        tracked, now = self._services.get(name), time.monotonic()
+        if not (tracked and tracked.may_have_leftovers and isinstance(tracked.parsed, ExposedService)):
+            return
+        if now - tracked.leftovers_checked_at < self._settings.reconcile_interval:
+            return
+        tracked.leftovers_checked_at = now
+        path = f"{DISCOVERY_PATH}/namespaces/{name.namespace}/endpointslices"
+        try:
+            async with self._write_slots:
+                query = {"labelSelector": leftovers.make_leftover_selector(name)}
+                found = await self._kube.request("GET", path, params=query)
+        except retry.API_ERRORS:
+            self._metrics.retries.labels("endpointslice").inc()
+            return
+        slices = [item["metadata"]["name"] for item in found["items"]]
+        tracked.may_have_leftovers = bool(slices)
+        if slices:
+            self._record_warning(name, "LeftoverSlices", leftovers.describe_leftovers(name, slices))
 
     async def _apply_writes(self, name: ResourceName, writes: list[SliceWrite]) -> bool:
         """Send the writes and wait for the watch to report them. Return whether all of them succeeded."""

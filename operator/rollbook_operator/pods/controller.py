@@ -158,7 +158,7 @@ class TrackedPod:
 
 
 @dataclasses.dataclass
-class _RegistryChanges:
+class RegistryChanges:
     put: list[Entry] = dataclasses.field(default_factory=list)
     drop: list[EntryRef] = dataclasses.field(default_factory=list)
     close: list[str] = dataclasses.field(default_factory=list)
@@ -200,6 +200,9 @@ class PodController:
 
         self.differences: Counter[str] = Counter()
         """Number of differences of each kind that the current reconciliation has found."""
+
+        self.on_changes: Callable[[RegistryChanges], None] = lambda _: None
+        """Called with each batch of changes, whether or not the registry is reachable."""
 
         self._queue: CoalescingQueue[str, ObservedPod | PodLookup] = CoalescingQueue()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -317,7 +320,7 @@ class PodController:
     # --- evaluation ------------------------------------------------------------------------------------
 
     def _process_batch(self, items: list[QueuedItem[str, ObservedPod | PodLookup]]) -> None:
-        changes = _RegistryChanges()
+        changes = RegistryChanges()
         for uid, value, queued_at in items:
             if isinstance(value, PodLookup):
                 self._start_task(self._look_up_pod(uid, value, queued_at))
@@ -334,7 +337,8 @@ class PodController:
                 log.exception("evaluation_failed", uid=uid)
         self._send_to_registry(changes)
 
-    def _send_to_registry(self, changes: _RegistryChanges) -> None:
+    def _send_to_registry(self, changes: RegistryChanges) -> None:
+        self.on_changes(changes)
         # Send additions before removals, so that a rollout never leaves a service without instances.
         if changes.put:
             self._registry.put(*changes.put)
@@ -346,7 +350,7 @@ class PodController:
             self._registry.remove(*changes.drop)
 
     def _evaluate_pod(
-        self, changes: _RegistryChanges, observed: ObservedPod, zone: str, queued_at: float
+        self, changes: RegistryChanges, observed: ObservedPod, zone: str, queued_at: float
     ) -> None:
         metadata = observed.pod["metadata"]
         uid, version = metadata["uid"], resource_version(metadata)
@@ -411,7 +415,7 @@ class PodController:
 
     def _update_entries(
         self,
-        changes: _RegistryChanges,
+        changes: RegistryChanges,
         known: TrackedPod,
         desired: DesiredState,
         *,
@@ -465,7 +469,7 @@ class PodController:
             known.awaits_gate, known.gate_opened = False, True
             self._gates.mark_registered(namespace=known.namespace, name=known.name, uid=uid)
 
-    def _fence_pod(self, changes: _RegistryChanges, uid: str, *, reconciling: bool) -> None:
+    def _fence_pod(self, changes: RegistryChanges, uid: str, *, reconciling: bool) -> None:
         """Fence a pod that is gone, and remove its entries.
 
         The pod's addresses are fenced only if the controller saw it running. Otherwise, they may already have
@@ -549,7 +553,7 @@ class PodController:
             self._queue_observed_pod(ObservedPod(found, lookup.reconciling, is_latest=True), queued_at)
         if (found is None or found["metadata"]["uid"] != uid) and uid not in self._fenced_at:
             self._metrics.decisions.labels("not_found").inc()
-            changes = _RegistryChanges()
+            changes = RegistryChanges()
             self._fence_pod(changes, uid, reconciling=lookup.reconciling)
             self._send_to_registry(changes)
 

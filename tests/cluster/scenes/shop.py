@@ -40,6 +40,7 @@ async def ended(_):
 app = web.Application()
 app[SICK] = set()
 app.add_routes([web.get("/", answer), web.post("/", answer), web.get("/live", live), web.post("/sick", sick)])
+app.add_routes([web.post("/{path}", answer)])
 app.on_shutdown.append(ended)
 say(event="start")
 web.run_app(app, port=8080, print=None, access_log=None)

@@ -1,5 +1,5 @@
 """Runs in a pod: callers without a pause, each of which looks up an instance for each request, by ``pick`` or
-``proxy``.
+``proxy``, or calls a fixed URL.
 
 They send POST, which neither the proxy nor aiohttp's client repeats if it may have arrived, so every error is
 visible. The results of all requests sent before ``since`` are logged.
@@ -25,6 +25,8 @@ def say(**what):
 
 
 async def target(http):
+    if WAY.startswith("http://"):
+        return WAY
     if WAY == "proxy":
         return f"{SIDECAR}/proxy/{SERVICE}/"
     async with http.get(f"{SIDECAR}/services/{SERVICE}/pick") as found:
@@ -61,7 +63,9 @@ async def call(http, answers, began, number):
 
 async def main():
     answers, began = Counter(), {}
-    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=20)) as http:
+    # kube-proxy chooses an endpoint only when a connection is opened.
+    connector = aiohttp.TCPConnector(force_close=WAY.startswith("http://"))
+    async with aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=20)) as http:
         # The first request through the proxy is slow, because it loads the proxy's modules.
         async with aiohttp.ClientSession() as first:
             while not await works(first):

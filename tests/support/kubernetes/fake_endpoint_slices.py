@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+import itertools
+import re
 
 from aiohttp import web
 from tests.support.kubernetes.fake_api_server import FakeKube
@@ -66,6 +68,17 @@ class SliceKube(FakeKube):
             if item["metadata"]["labels"].get("kubernetes.io/service-name") == service and _is_ours(item)
         ]
 
+    def conditions(self, address):
+        """Return the successive conditions of an endpoint, each as the set of conditions that are true."""
+        slices = [new for _, _, new, _ in self.history if new and new["kind"] == "EndpointSlice"]
+        found = [
+            {name for name, is_true in endpoint["conditions"].items() if is_true}
+            for item in slices
+            for endpoint in item["endpoints"]
+            if endpoint["addresses"] == [address]
+        ]
+        return [conditions for conditions, _ in itertools.groupby(found)]
+
     def notes(self, reason):
         return [event["note"] for event in self.events if event["reason"] == reason]
 
@@ -78,11 +91,24 @@ class SliceKube(FakeKube):
         wants = super()._watch_filter(request)
         return lambda item: item["kind"] not in _KINDS.values() and wants(item)
 
-    def _answer(self, request, path, body):
+    def _select_slices(self, namespace, request):
+        pattern = rf"kubernetes.io/service-name=(.*),{MANAGED_BY} in \((.*)\)"
+        service, managers = re.fullmatch(pattern, request.query["labelSelector"]).groups()
+        return [
+            item
+            for item in self.stored.values()
+            if item["metadata"]["namespace"] == namespace
+            and item["metadata"]["labels"].get("kubernetes.io/service-name") == service
+            and item["metadata"]["labels"][MANAGED_BY] in managers.split(",")
+        ]
+
+    def _answer(self, request, path, body):  # noqa: PLR0911  # one response per kind of request
         if path in _KINDS:
             return self._list(list(filter(self._watch_filter(request), self.stored.values())), request, "")
         if "/endpointslices" not in path:
             return super()._answer(request, path, body)
+        if request.method == "GET":
+            return self._list(self._select_slices(path.split("/")[5], request), request, "")
         name = body["metadata"]["name"] if request.method == "POST" else path.split("/")[-1]
         old = self.stored.get(("EndpointSlice", path.split("/")[5], name))
         if old is None and request.method != "POST":

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import ipaddress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from rollbook import balance
 from rollbook.model import identifiers
@@ -17,13 +17,13 @@ from rollbook_common.net.address_filter import AddressFilter
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Sequence
+    from collections.abc import Collection, Iterable, Mapping, Sequence
 
     from rollbook.model import Instance
     from rollbook_operator.endpoint_slices.core.service_annotations import ExposedService, ServicePort
 
 MAX_EXAMPLES: Final = 3
-"""Number of skipped instances that an Event names for each cause."""
+"""Number of instances or slices that an Event names for each problem."""
 
 _NO_MATCHING_PORT: Final = f"no Service port matches the port number or the {PORT_NAME_KEY} metadata"
 
@@ -35,6 +35,13 @@ class SliceShape(NamedTuple):
     ports: tuple[tuple[str, int, str, str], ...]
 
 
+EndpointGroups: TypeAlias = dict[SliceShape, dict[str, dict[str, Any]]]
+
+
+def format_examples(names: Collection[str]) -> str:
+    return ", ".join(sorted(names)[:MAX_EXAMPLES]) + (", ..." if len(names) > MAX_EXAMPLES else "")
+
+
 class DesiredEndpoints(NamedTuple):
     """The endpoints that a Service should have.
 
@@ -43,13 +50,18 @@ class DesiredEndpoints(NamedTuple):
         skipped: The addresses of the skipped instances, keyed by cause.
     """
 
-    groups: dict[SliceShape, dict[str, dict[str, Any]]]
+    groups: EndpointGroups
     skipped: dict[str, list[str]]
+
+    @property
+    def has_ready(self) -> bool:
+        return any(
+            e.get("conditions", {}).get("ready") for group in self.groups.values() for e in group.values()
+        )
 
     def describe_skipped(self) -> str:
         return "; ".join(
-            f"skipped {format_count(len(hosts), 'instance')} ({', '.join(sorted(hosts)[:MAX_EXAMPLES])}"
-            f"{', ...' if len(hosts) > MAX_EXAMPLES else ''}): {cause}"
+            f"skipped {format_count(len(hosts), 'instance')} ({format_examples(hosts)}): {cause}"
             for cause, hosts in sorted(self.skipped.items())
         )
 
@@ -69,8 +81,13 @@ class EndpointBuilder:
         self._read_address = functools.lru_cache(maxsize=32_768)(self._parse_address)
 
     def build_endpoints(
-        self, service: ExposedService, instances: Iterable[Instance], protect_threshold: float | None = None
+        self,
+        service: ExposedService,
+        instances: Iterable[Instance],
+        protect_threshold: float | None = None,
+        nodes: Mapping[tuple[str, int], str] | None = None,
     ) -> DesiredEndpoints:
+        """``nodes`` contains the nodes of the instances that are pods, keyed by address and port."""
         selected = service.instance_filter.filter_instances(instances)
         # At a threshold of 1, health is ignored, but disabled instances still receive no traffic.
         threshold = 1 if service.publishes_not_ready else protect_threshold
@@ -94,6 +111,8 @@ class EndpointBuilder:
                     group[address.text] = _make_endpoint(
                         address, is_ready=is_ready, is_named=service.is_headless
                     )
+                    if nodes and (node := nodes.get((instance.ip, instance.port))):
+                        group[address.text]["nodeName"] = node
         for instance in unmatched:
             # It is normal for a Service to expose only some of an application's named ports.
             if PORT_NAME_KEY not in instance.metadata or instance.ip not in exposed:

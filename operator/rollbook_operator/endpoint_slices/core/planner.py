@@ -37,6 +37,24 @@ class SliceWrite(NamedTuple):
     body: Json
 
 
+class PublishedEndpoint(NamedTuple):
+    shape: SliceShape
+    address: str
+    endpoint: Json
+
+    @property
+    def hosts(self) -> set[tuple[str, int]]:
+        return {(self.address, port[1]) for port in self.shape.ports}
+
+
+def read_endpoints(existing: Iterable[Json], service: ExposedService) -> Iterator[PublishedEndpoint]:
+    """Yield the endpoints that were published for this Service from its current source."""
+    for item in existing:
+        if find_source_path([item], service.uid) == service.source_path:
+            shape = _read_shape(item)
+            yield from (PublishedEndpoint(shape, e["addresses"][0], e) for e in item["endpoints"])
+
+
 def find_service_name(item: Json) -> ResourceName | None:
     """Return the Service that a slice with our label belongs to, or ``None`` if the slice is not ours."""
     metadata, owner = item["metadata"], _find_owner(item)
@@ -62,7 +80,11 @@ def plan_writes(
     existing: Iterable[Json],
     make_suffix: Callable[[], str],
 ) -> list[SliceWrite]:
-    """Return the necessary writes, with deletions last so that the Service never lacks endpoints."""
+    """Return the next writes, with removals last so that the Service never lacks endpoints.
+
+    Some Ingress controllers miss the deletion of a slice. A slice is therefore emptied first and deleted by a
+    later plan, and a Service without endpoints keeps one empty slice.
+    """
     labels = {**service.labels, SERVICE_NAME_LABEL: name.name, MANAGED_BY_LABEL: MANAGER}
     labels.pop(HEADLESS_LABEL, None)
     if service.is_headless:
@@ -71,24 +93,28 @@ def plan_writes(
     common = {"namespace": name.namespace, "labels": labels, "ownerReferences": [owner]}
     writes: list[SliceWrite] = []
     deletions: list[Json] = []
+    emptied: list[SliceWrite] = []
     reusable: dict[SliceShape, list[Json]] = {shape: [] for shape in groups}
     for item in sorted(existing, key=lambda item: item["metadata"]["name"]):
         # The garbage collector is about to delete the slices of an earlier Service with the same name.
         is_current = (_find_owner(item) or owner)["uid"] == service.uid
-        (reusable.get(_read_shape(item), deletions) if is_current else deletions).append(item)
-    for shape, endpoints in groups.items():
-        for old, members in _distribute_endpoints(endpoints, reusable[shape]):
+        (reusable.setdefault(_read_shape(item), []) if is_current else deletions).append(item)
+    needs_placeholder = not groups
+    for shape, slices in reusable.items():
+        for old, members in _distribute_endpoints(groups.get(shape, {}), slices):
             annotations = old["metadata"].get("annotations", {}) if old else {}
             metadata = common | {"annotations": annotations | {SOURCE_ANNOTATION: service.source_path}}
             if old is None:
                 # ingress-nginx expects the full Service name as a prefix, but generateName can truncate it.
                 new_metadata = {**metadata, "name": f"{name.name}-{make_suffix()}"}
                 writes.append(SliceWrite("create", _make_slice(new_metadata, shape, members)))
-            elif not members:
+            elif not (members or old["endpoints"] or needs_placeholder):
                 deletions.append(old)
             elif members != old["endpoints"] or old["metadata"] != old["metadata"] | metadata:
-                writes.append(SliceWrite("update", _make_slice(old["metadata"] | metadata, shape, members)))
-    return writes + [SliceWrite("delete", item) for item in deletions]
+                body = _make_slice(old["metadata"] | metadata, shape, members)
+                (writes if members else emptied).append(SliceWrite("update", body))
+            needs_placeholder = False
+    return writes + emptied + [SliceWrite("delete", item) for item in deletions]
 
 
 def _distribute_endpoints(

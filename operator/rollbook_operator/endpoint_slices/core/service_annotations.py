@@ -53,6 +53,13 @@ class ExposedService(NamedTuple):
     def is_headless(self) -> bool:
         return "None" in self.cluster_ips
 
+    def describe_empty_source(self) -> str:
+        clusters = ", ".join(sorted(self.instance_filter.clusters or ()))
+        return (
+            f"{self.source} has no instances{clusters and f' in cluster {clusters}'}; if it should, check "
+            f"the spelling of the annotations {', '.join(sorted(SERVICE_ANNOTATIONS))}"
+        )
+
 
 class RejectedService(NamedTuple):
     """A Service that asks for endpoints but cannot have them, with the reason and note for an Event."""

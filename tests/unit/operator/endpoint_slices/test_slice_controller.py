@@ -10,7 +10,7 @@ import sys
 
 import pytest
 from aiohttp.test_utils import TestServer
-from tests.support.kubernetes.fake_api_server import until
+from tests.support.kubernetes.fake_api_server import make_pod, until
 from tests.support.kubernetes.fake_endpoint_slices import (
     MANAGED_BY,
     SERVICES,
@@ -30,10 +30,12 @@ from rollbook_operator.app import OperatorApp
 from rollbook_operator.endpoint_slices import controller
 from rollbook_operator.settings import OperatorSettings
 from rollbook_registry.auth.api_server_client import ApiServerClient
+from rollbook_registry.discovery.subscriptions import subscriptions
 
 SHOP_SLICES = "/apis/discovery.k8s.io/v1/namespaces/shop/endpointslices"
 SLOW_EXPIRY = {"unhealthy_after": 600.0, "remove_after": 1200.0}
 VALID = {"rollbook.io/endpoints-from": "orders"}
+TERMINATING = {"metadata__deletionTimestamp": "2026-01-01T00:00:00Z"}
 TYPO = VALID | {"rollbook.io/namspace": "prod"}
 
 
@@ -91,6 +93,14 @@ class Scene:
     async def expect(self, *ips, service="orders"):
         await until(lambda: [e[0] for e in list_endpoints(self.api.slices(service))] == sorted(ips))
 
+    async def expect_empty_slice(self):
+        await until(lambda: [item["endpoints"] for item in self.api.slices()] == [[]])
+
+    def put_pod(self, number, *, ready=True, **fields):
+        ip, conditions = f"10.1.0.{number}", [{"type": "Ready", "status": str(ready)}]
+        status = {"status__podIP": ip, "status__podIPs": [{"ip": ip}], "status__conditions": conditions}
+        self.api.put(make_pod(f"orders-{number}", **status, **fields))
+
     async def catch_up(self):
         """Wait until the controller has handled the earlier changes, by giving it something to report."""
         for _ in range(3):
@@ -128,9 +138,10 @@ async def test_slices_follow_the_registry(scene, operator):
     await scene.registry.request("PUT", "/services/orders/settings", json={"protect_threshold": 0.9})
     await scene.expect("10.0.0.1", "10.0.0.2")
     await scene.provider.aclose()
-    await until(lambda: read_metric(operator, "writes_total", operation="delete"))
-    assert scene.api.slices() == []
-    assert scene.api.writes == ["POST", "PUT", "PUT", "PUT", "DELETE"]
+    await scene.expect_empty_slice()
+    assert scene.api.conditions("10.0.0.1") == [{"ready", "serving"}, {"terminating"}]
+    assert scene.api.writes == ["POST", *["PUT"] * 5]
+    await until(lambda: read_metric(operator, "writes_total", operation="update") == 5)
 
 
 async def test_slices_go_away_when_the_service_no_longer_qualifies(scene, operator):
@@ -311,9 +322,121 @@ async def test_slices_are_kept_until_the_registry_has_settled(scene):
         async with scene.running_registry(settled=False, **ports) as registry:
             await scene.register("10.0.0.2")
             await wait_for_unsettled_list(operator)
-            assert scene.api.writes == ["POST", "POST"]
+            await scene.expect("10.0.0.1", "10.0.0.2")
+            await scene.register("10.0.0.3")
+            await scene.expect("10.0.0.1", "10.0.0.2", "10.0.0.3")
+            await scene.provider.deregister(an_entry(ip="10.0.0.3").ref)
+            await scene.expect("10.0.0.1", "10.0.0.2")
+            assert scene.api.writes == ["POST", "POST", "PUT", "PUT", "PUT"]
             registry.core.complete_initial_sync()
             await scene.expect("10.0.0.2")
+
+
+@pytest.mark.parametrize("restarts_operator", [False, True])
+@pytest.mark.parametrize("phase", ["outage", "initial sync"])
+async def test_pods_are_followed_without_a_complete_list(scene, phase, restarts_operator):
+    ports = {"session_port": free_port(), "http_port": free_port()}
+    async with contextlib.AsyncExitStack() as registry, contextlib.AsyncExitStack() as operator:
+        await registry.enter_async_context(scene.running_registry(**ports))
+        await operator.enter_async_context(scene.running_operator())
+        scene.put_pod(1)
+        scene.put_pod(2)
+        await scene.register("10.0.0.1")
+        await scene.expect("10.0.0.1", "10.1.0.1", "10.1.0.2")
+        await scene.provider.aclose(release=False)
+        await registry.aclose()
+        if restarts_operator:
+            await operator.aclose()
+        scene.api.delete("shop", "orders-1")
+        scene.put_pod(3, ready=False)
+        if phase == "initial sync":
+            await registry.enter_async_context(scene.running_registry(settled=False, **ports))
+        if restarts_operator:
+            await operator.enter_async_context(scene.running_operator())
+        await scene.expect("10.0.0.1", "10.1.0.2")
+        scene.put_pod(3)
+        await scene.expect("10.0.0.1", "10.1.0.2", "10.1.0.3")
+        scene.put_pod(2, **TERMINATING)
+        await scene.expect("10.0.0.1", "10.1.0.3")
+        scene.put_pod(3, ready=False)
+        await scene.expect("10.0.0.1")
+
+
+async def test_an_outage_admits_no_pod_that_the_registry_would_keep_out(scene):
+    rules = {"kubernetes_namespaces": ("shop=public/orders", "lab=public/carts")}
+    async with contextlib.AsyncExitStack() as registry, contextlib.AsyncExitStack() as operator:
+        await registry.enter_async_context(scene.running_registry())
+        await operator.enter_async_context(scene.running_operator(**rules))
+        scene.put_pod(1)
+        await scene.expect("10.1.0.1")
+        (instance,) = (await scene.provider.subscribe("orders")).instances
+        await scene.registry.request(
+            "PUT", f"/services/orders/instances/{instance.key}/override", json={"enabled": False}
+        )
+        await scene.expect()
+        await registry.aclose()
+        scene.put_pod(2, namespace="lab")
+        scene.put_pod(
+            3, annotations=make_pod()["metadata"]["annotations"] | {"rollbook.io/register": "false"}
+        )
+        scene.put_pod(4)
+        await scene.expect("10.1.0.4")
+        await operator.aclose()
+        scene.put_pod(5)
+        async with scene.running_operator(**rules):
+            await scene.expect("10.1.0.4", "10.1.0.5")
+
+
+async def test_the_last_pod_serves_until_it_is_gone(scene):
+    async with scene.running_registry(), scene.running_operator():
+        scene.put_pod(1)
+        await scene.expect("10.1.0.1")
+        scene.put_pod(1, **TERMINATING)
+        await scene.expect()
+        await scene.catch_up()
+        assert [e["nodeName"] for e in scene.api.slices()[0]["endpoints"]] == ["node-1"]
+        scene.api.delete("shop", "orders-1")
+        await scene.expect_empty_slice()
+    assert scene.api.conditions("10.1.0.1") == [{"ready", "serving"}, {"serving", "terminating"}]
+
+
+@pytest.mark.parametrize(
+    ("annotations", "text"),
+    [
+        ({"rollbook.io/endpoints-from": "ordres"}, "public/DEFAULT_GROUP@@ordres has no instances;"),
+        (VALID | {"rollbook.io/cluster": "b"}, "@@orders has no instances in cluster b;"),
+    ],
+)
+async def test_a_misspelled_source_is_reported(scene, operator, annotations, text):
+    scene.api.store(make_service(annotations=annotations))
+    await until(lambda: any(text in note for note in scene.api.notes("NoInstances")))
+    await scene.expect_empty_slice()
+
+
+async def test_slices_that_kubernetes_left_behind_are_reported(scene, operator):
+    scene.api.store(make_service("carts", selector={"app": "carts"}))
+    for name, manager in {"carts-a": "endpointslice-controller.k8s.io", "carts-b": "staff"}.items():
+        labels = {"kubernetes.io/service-name": "carts", MANAGED_BY: manager}
+        scene.api.store(
+            {"kind": "EndpointSlice", "metadata": {"namespace": "shop", "name": name, "labels": labels}}
+        )
+    scene.api.store(make_service("carts"))
+    (note,) = await until(lambda: scene.api.notes("LeftoverSlices"))
+    assert "(carts-a)" in note
+    assert "kubectl -n shop delete --ignore-not-found endpoints carts" in note
+
+
+async def test_only_drains_of_exposed_services_wait_for_proxies(scene, operator, monkeypatch):
+    monkeypatch.setattr(subscriptions, "PROXY_DELAY", 600)
+    await scene.provider.subscribe("carts")
+    await scene.register("10.0.0.9", service="carts")
+    assert await scene.provider.barrier(an_entry(service="carts").service_key, timeout=30)
+    await scene.register("10.0.0.2")
+    await scene.expect("10.0.0.1", "10.0.0.2")  # the wait delays no update
+    assert not await scene.provider.barrier(an_entry().service_key, timeout=0.2)
+    monkeypatch.setattr(subscriptions, "PROXY_DELAY", 0.2)
+    await scene.register("10.0.0.3")
+    assert await scene.provider.barrier(an_entry().service_key, timeout=30)
 
 
 async def test_a_burst_is_coalesced_and_its_events_are_bounded(scene, operator):
@@ -328,7 +451,8 @@ async def test_a_burst_is_coalesced_and_its_events_are_bounded(scene, operator):
     assert len(await until(lambda: scene.api.notes("InstancesSkipped"))) <= controller.MAX_WARNINGS
 
 
-async def test_a_lagging_watch_causes_no_duplicate_slices(scene, operator):
+async def test_a_lagging_watch_causes_no_duplicate_slices(scene, operator, monkeypatch):
+    monkeypatch.setattr(subscriptions, "PROXY_DELAY", 0)
     await scene.catch_up()
     scene.api.silence_watches()
     await scene.register("10.0.0.2", port=9090)

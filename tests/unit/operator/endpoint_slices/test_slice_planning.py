@@ -233,11 +233,20 @@ def test_each_change_to_a_large_service_rewrites_one_slice():
         assert [e[0] for e in list_endpoints(slices.values())] == sorted(i.ip for i in instances if i.healthy)
 
 
-def test_duplicate_slices_are_removed_and_deletions_come_last():
-    existing = [*build([instance()]), *build([instance()])]
-    assert [write.operation for write in plan([instance()], existing=existing)] == ["delete"]
-    assert [w.operation for w in plan([instance(port=1)], existing=existing)] == [
+def test_duplicate_slices_are_emptied_and_deletions_come_last():
+    kept, duplicate = [*build([instance()]), *build([instance()])]
+    (duplicate,) = build([instance()], existing=[kept, duplicate])
+    assert duplicate["endpoints"] == []
+    assert plan([instance()], existing=[kept, duplicate]) == [("delete", duplicate)]
+    assert [w.operation for w in plan([instance(port=1)], existing=[duplicate, kept])] == [
         "create",
-        "delete",
+        "update",
         "delete",
     ]
+
+
+def test_a_service_without_instances_keeps_one_empty_slice():
+    emptied = build([], existing=build([instance(port=1), instance(port=2)]))
+    assert [item["endpoints"] for item in emptied] == [[], []]
+    assert plan([], existing=emptied) == [("delete", emptied[1])]
+    assert plan([], existing=emptied[:1]) == []

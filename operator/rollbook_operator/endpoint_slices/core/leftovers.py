@@ -1,0 +1,32 @@
+"""Describes the slices that Kubernetes leaves behind when a Service loses its selector.
+
+Kubernetes stops updating them, and also starts to mirror the abandoned Endpoints object into further slices.
+They belong to other controllers, so the operator only reports them.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from rollbook_operator.endpoint_slices.core.endpoints import format_examples
+from rollbook_operator.endpoint_slices.core.planner import MANAGED_BY_LABEL, SERVICE_NAME_LABEL
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from rollbook_operator.core.resource_kinds import ResourceName
+
+_KUBERNETES_MANAGERS: Final = "endpointslice-controller.k8s.io,endpointslicemirroring-controller.k8s.io"
+
+
+def make_leftover_selector(service: ResourceName) -> str:
+    return f"{SERVICE_NAME_LABEL}={service.name},{MANAGED_BY_LABEL} in ({_KUBERNETES_MANAGERS})"
+
+
+def describe_leftovers(service: ResourceName, slices: Collection[str]) -> str:
+    delete = f"kubectl -n {service.namespace} delete --ignore-not-found"
+    return (
+        f"Kubernetes left EndpointSlices behind ({format_examples(slices)}), and their addresses receive "
+        f"traffic even after the pods are gone. To delete them, run: {delete} endpoints {service.name} && "
+        f"{delete} endpointslices -l '{make_leftover_selector(service)}'"
+    )
