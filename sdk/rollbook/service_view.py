@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model.balancing_settings import DEFAULT_BALANCING
 from rollbook.model.digest import compute_instance_digest, compute_list_digest, format_digest
+from rollbook.model.proxy_settings import DEFAULT_PROXY_SETTINGS, ProxySettings
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -50,6 +51,7 @@ class ServiceView:
         """Whether the registry has confirmed this list since the client last connected."""
         self.protect_threshold: float | None = None
         self.balancing = DEFAULT_BALANCING
+        self.proxy = DEFAULT_PROXY_SETTINGS
         self._registry_instances: dict[InstanceKey, Instance] = {}
         self._retained_instances: dict[InstanceKey, Instance] = {}
         self._instances: tuple[Instance, ...] | None = ()
@@ -83,6 +85,7 @@ class ServiceView:
         *,
         protect_threshold: float | None = None,
         balancing: Balancing = DEFAULT_BALANCING,
+        proxy: ProxySettings = DEFAULT_PROXY_SETTINGS,
     ) -> None:
         """Initialize the view from an instance list that was cached on disk."""
         self._registry_instances = {i.key: i for i in instances}
@@ -93,6 +96,7 @@ class ServiceView:
         self.revision = revision
         self.protect_threshold = protect_threshold
         self.balancing = balancing
+        self.proxy = proxy
 
     def apply_snapshot(self, frame: Snapshot) -> InstanceChanges:
         before = {i.key: i for i in self.instances}
@@ -208,6 +212,7 @@ class ServiceView:
 
     def _update_list_settings(self, frame: Snapshot | Current | Delta) -> None:
         self.protect_threshold = frame.protect_threshold
+        self.proxy = frame.proxy
         if frame.balancing != self.balancing:
             # Balancers detect changes by identity, so replace the object only if its value differs.
             self.balancing = frame.balancing

@@ -33,6 +33,7 @@ from rollbook.model.identifiers import (
     ServiceKey,
 )
 from rollbook.model.limits import MAX_WEIGHT
+from rollbook.model.proxy_settings import MAX_PROXY_ATTEMPTS
 from rollbook.net.registry_address import check_registry_addresses
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
@@ -325,7 +326,11 @@ class SidecarSettings:
         "http://{service}.rollbook/... from clients that use the sidecar as their HTTP proxy.",
     )
     proxy_tries: int = setting(
-        3, "Maximum number of instances to try for each proxied request.", minimum=1, maximum=3
+        3,
+        "Maximum number of instances to try for each proxied request, unless the service sets "
+        "proxy.attempts. A request that times out is retried only if the service sets it.",
+        minimum=1,
+        maximum=MAX_PROXY_ATTEMPTS,
     )
     proxy_retry_share: float = setting(
         0.2,
@@ -345,7 +350,8 @@ class SidecarSettings:
     )
     proxy_answer_timeout: float = setting(
         60.0,
-        "How long the proxy waits for an instance to start responding.",
+        "How long the proxy waits for an instance to start responding, unless the service sets "
+        "proxy.timeout. A longer X-Rollbook-Deadline request header extends it.",
         unit="s",
         minimum=0.1,
         maximum=_MAX_TIMING,

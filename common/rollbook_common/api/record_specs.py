@@ -25,6 +25,7 @@ from rollbook.model.identifiers import (
     check_service,
 )
 from rollbook.model.limits import check_fraction
+from rollbook.model.proxy_settings import ProxySettings, check_proxy_settings
 from rollbook.model.records import (
     Check,
     PersistentInstance,
@@ -72,6 +73,7 @@ def parse_policy_spec(spec: Mapping[str, Any]) -> tuple[ServiceKey, ServiceSetti
         protect_threshold=check_fraction(spec.get("protectThreshold"), "spec.protectThreshold"),
         metadata=metadata,
         balancing=_parse_balancing_spec(spec.get("balancing")),
+        proxy=_parse_proxy_spec(spec.get("proxy")),
         check=parse_check_spec(spec.get("check")),
     )
 
@@ -105,6 +107,14 @@ def _parse_balancing_spec(spec: Mapping[str, Any] | None) -> Balancing | None:
         slow_start=slow_start,
     )
     return check_balancing(balancing, "spec.balancing.")
+
+
+def _parse_proxy_spec(spec: Mapping[str, Any] | None) -> ProxySettings | None:
+    if spec is None:
+        return None
+    text = spec.get("timeout")
+    timeout = None if text is None else _parse_duration("spec.proxy.timeout", text)
+    return check_proxy_settings(ProxySettings(timeout=timeout, attempts=spec.get("attempts")), "spec.proxy")
 
 
 def _parse_duration(field: str, text: str) -> float:

@@ -9,6 +9,7 @@ and ``transport``.
 from __future__ import annotations
 
 import operator
+import os
 import re
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Protocol, cast
@@ -115,6 +116,23 @@ class AiohttpConnection(web.RequestHandler):
 
     def has_queued_requests(self) -> bool:
         return bool(self._messages)
+
+    def owes_response(self) -> bool:
+        """Return whether all requests are complete, and the response to the last one has not started."""
+        if self._upgraded or not self.latest_request_body.is_eof():
+            return False
+        request = self._current_request
+        if self._messages or request is None:
+            return not self.is_idle()
+        return not request.writer.output_size
+
+    def close_after_last_response(self) -> None:
+        if not self._messages:
+            self.close()
+            return
+        message, body = self._messages[-1]
+        if isinstance(message, RawRequestMessage):
+            self._messages[-1] = message._replace(should_close=True), body
 
     def fail_request_body(self, error: Exception) -> None:
         """Raise ``error`` in the handler that reads the latest request body, unless the body is complete."""
@@ -361,6 +379,11 @@ def open_multipart_body(request: web.BaseRequest, on_line: Callable[[bytes], Non
 # --- client connections ----------------------------------------------------------------------------------
 
 
+def take_unread_data(body: StreamReader) -> bytes:
+    """Return the data that arrived before a body failed, which the public methods withhold."""
+    return body._read_nowait(-1)  # noqa: SLF001
+
+
 class AiohttpClientConnection(BaseProtocol):
     """Sends raw requests, one at a time, and parses their responses with aiohttp's parser.
 
@@ -376,6 +399,9 @@ class AiohttpClientConnection(BaseProtocol):
         self.loop = loop
         self._max_line_bytes = max_line_bytes
         self._bodiless = False
+        self._descriptor = -1
+        self._closed_locally = False
+        self._disconnected = False
         self.busy = False
         self.must_close = False
         self.awaiting_first_byte = True
@@ -447,7 +473,21 @@ class AiohttpClientConnection(BaseProtocol):
             return True
 
     def close(self) -> None:
-        self.must_close = True
+        self.must_close = self._closed_locally = True
+        if self.transport is not None:
+            self.transport.abort()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._descriptor = transport.get_extra_info("socket").fileno()
+
+    def pause_reading(self) -> None:
+        # After a disconnect, nothing would resume the parser.
+        if not self._disconnected:
+            super().pause_reading()
+
+    def eof_received(self) -> None:
+        # A normal close would wait for the server to read the rest of the request, which it may never do.
         if self.transport is not None:
             self.transport.abort()
 
@@ -496,16 +536,38 @@ class AiohttpClientConnection(BaseProtocol):
         complete = all(payload.is_eof() and message.code >= 200 for message, payload in messages)  # noqa: PLR2004  # not 1xx
         return list(messages) if complete else []
 
+    def _parse_remaining_data(self, error: BaseException | None) -> BaseException | None:
+        """Parse what the event loop left unread in the socket, and return the connection's error, if any.
+
+        The loop stops reading when a write fails, although the server may have responded before it closed the
+        connection. uvloop also reports a reset as a normal close if it arrives together with data.
+        """
+        data = bytearray()
+        try:
+            while part := os.read(self._descriptor, _RESPONSE_BUFFER_BYTES):
+                data += part
+        except OSError as failure:
+            error = error or failure
+        if data or not self.awaiting_first_byte:
+            self.data_received(bytes(data))
+            self.data_received(b"")  # in case the parser was paused
+        return error
+
     def connection_lost(self, exc: BaseException | None) -> None:
-        self.must_close = True
+        self.must_close = self._disconnected = True
+        ended_normally = False
+        if self.busy and not self._closed_locally:
+            error = self._parse_remaining_data(exc)
+            # A write fails with EPIPE instead of ECONNRESET if the server had finished sending.
+            ended_normally = error is None or isinstance(error, BrokenPipeError)
         parser, self._parser = self._parser, None
         parser_error = None
-        if parser is not None and self.busy and not self._upgraded:
+        if parser is not None and ended_normally and not self._upgraded:
             try:
-                # A response without Content-Length or chunked framing ends when the connection closes.
+                # A response without Content-Length or chunked framing ends with a normal close.
                 parser.feed_eof()
-            except HttpProcessingError as error:
-                parser_error = error.message
+            except HttpProcessingError as failure:
+                parser_error = failure.message
         elif self._upgraded and self.response_body is not None and not self.response_body.is_eof():
             self.response_body.feed_eof()
         self._reading_paused = False

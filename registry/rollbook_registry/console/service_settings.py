@@ -9,6 +9,7 @@ import msgspec
 from rollbook.balance.strategies import DEFAULT_STRATEGY, STRATEGIES
 from rollbook.model.balancing_settings import Balancing
 from rollbook.model.identifiers import check_cluster, make_service_key
+from rollbook.model.proxy_settings import ProxySettings
 from rollbook.model.records import CHECK_TYPES, Check, ClusterSettings, ServiceSettings
 from rollbook_registry.console.action_form import Action, compute_version
 from rollbook_registry.console.allowed_actions import Abilities
@@ -57,6 +58,30 @@ def make_check_fields(check: Check | None) -> tuple[FormField, ...]:
             kind="number",
             value=format_number_field(known.interval) if check is not None else "",
             placeholder="5",
+        ),
+    )
+
+
+def _make_proxy_fields(proxy: ProxySettings) -> tuple[FormField, ...]:
+    return (
+        FormField(
+            name="proxy.timeout",
+            label="Proxy timeout (seconds)",
+            kind="number",
+            value=format_number_field(proxy.timeout),
+            placeholder="60",
+            help="How long a sidecar's proxy waits for an instance to start responding.",
+        ),
+        FormField(
+            name="proxy.attempts",
+            label="Proxy attempts",
+            kind="number",
+            value=format_number_field(proxy.attempts),
+            placeholder="3",
+            help=(
+                "The maximum number of instances to try for each request. An idempotent request that times "
+                "out is retried only if you set this field."
+            ),
         ),
     )
 
@@ -119,9 +144,14 @@ class SettingsActions:
                 "prefer_zone": values.get_number("balancing.prefer_zone"),
                 "slow_start": values.get_number("balancing.slow_start"),
             }
+            proxy = {
+                "timeout": values.get_number("proxy.timeout"),
+                "attempts": values.get_integer("proxy.attempts"),
+            }
             changed = {
                 "protect_threshold": values.get_number("protect_threshold"),
                 "balancing": drop_empty(balancing),
+                "proxy": drop_empty(proxy),
                 "check": read_check(values, settings.check),
                 "metadata": values.get_pairs("metadata"),
             }
@@ -213,6 +243,7 @@ class SettingsActions:
                     "instances also receive traffic. Leave empty to disable."
                 ),
             ),
+            *_make_proxy_fields(settings.proxy or ProxySettings()),
             *make_check_fields(settings.check),
             _make_metadata_field(settings.metadata),
         )

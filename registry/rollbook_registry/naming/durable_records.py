@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing
+from rollbook.model.proxy_settings import DEFAULT_PROXY_SETTINGS, ProxySettings
 from rollbook_registry.naming.merge import ListedInstance
 from rollbook_registry.naming.overrides import apply_override, instance_ref
 from rollbook_registry.naming.record_kinds import (
@@ -33,6 +34,7 @@ class SubscriberSettings(NamedTuple):
 
     protect_threshold: float | None = None
     balancing: Balancing = DEFAULT_BALANCING
+    proxy: ProxySettings = DEFAULT_PROXY_SETTINGS
 
 
 DEFAULT_SUBSCRIBER_SETTINGS: Final = SubscriberSettings()
@@ -87,4 +89,8 @@ class DurableRecords:
         settings = self.service_settings.get(service)
         if settings is None:
             return DEFAULT_SUBSCRIBER_SETTINGS
-        return SubscriberSettings(settings.protect_threshold, settings.balancing or DEFAULT_BALANCING)
+        return SubscriberSettings(
+            settings.protect_threshold,
+            settings.balancing or DEFAULT_BALANCING,
+            settings.proxy or DEFAULT_PROXY_SETTINGS,
+        )

@@ -10,6 +10,7 @@ from rollbook.errors import Problem, bad_value
 from rollbook.model import Entry, EntryRef, check_entry, check_metadata, check_weight, identifiers
 from rollbook.model.balancing_settings import check_balancing
 from rollbook.model.limits import check_fraction, check_length
+from rollbook.model.proxy_settings import check_proxy_settings
 from rollbook.model.records import (
     MIN_CHECK_INTERVAL,
     Check,
@@ -134,6 +135,8 @@ def _check_stored_settings(_: ServiceKey, settings: ServiceSettings) -> None:
         _check_stored_health_check(cluster.check, f"clusters.{name}.check")
     if settings.balancing is not None:
         check_balancing(settings.balancing, "balancing.")
+    if settings.proxy is not None:
+        check_proxy_settings(settings.proxy)
 
 
 def _check_stored_health_check(check: Check | None, field: str) -> None:

@@ -13,6 +13,7 @@ from rollbook.model import Entry, check_metadata, check_weight, identifiers
 from rollbook.model.balancing_settings import Balancing, check_balancing
 from rollbook.model.instances import RESOURCE_METADATA_KEY as RESOURCE_METADATA_KEY  # noqa: PLC0414
 from rollbook.model.limits import check_fraction, check_length
+from rollbook.model.proxy_settings import ProxySettings, check_proxy_settings
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -156,6 +157,7 @@ class ServiceSettings(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_
         ephemeral: the service type that a Nacos client declared. The registry accepts both ephemeral and
             persistent instances regardless of this value.
         balancing: the default load balancing settings for callers.
+        proxy: the timeout and the number of attempts for requests through a sidecar's proxy.
         made_by: the role and name of the creator, such as ``administrator:ops/admin``.
     """
 
@@ -165,6 +167,7 @@ class ServiceSettings(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_
     clusters: dict[str, ClusterSettings] = {}
     ephemeral: bool | None = None
     balancing: Balancing | None = None
+    proxy: ProxySettings | None = None
     made_by: str = ""
 
 
@@ -176,6 +179,8 @@ def check_service_settings(settings: ServiceSettings) -> None:
     check_cluster_settings(settings.clusters)
     if settings.balancing is not None:
         check_balancing(settings.balancing, "balancing.")
+    if settings.proxy is not None:
+        check_proxy_settings(settings.proxy)
 
 
 class Override(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):

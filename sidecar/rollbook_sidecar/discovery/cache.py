@@ -222,6 +222,7 @@ class ServiceCache:
                 instances=cached.snapshot.instances,
                 protect_threshold=cached.snapshot.protect_threshold,
                 balancing=cached.snapshot.balancing,
+                proxy=cached.snapshot.proxy,
             )
             for cached in self._services.values()
             if cached.snapshot is not None
@@ -238,6 +239,7 @@ class ServiceCache:
                 saved.revision,
                 protect_threshold=saved.protect_threshold,
                 balancing=saved.balancing,
+                proxy=saved.proxy,
             )
             cached.last_confirmed = unix_epoch + min(saved.heard, now)
             self._replace_snapshot(cached)
@@ -256,10 +258,11 @@ class ServiceCache:
         if event.change:
             return True
         view = cached.view
-        return (view.settled, view.protect_threshold, view.balancing) != (
+        return (view.settled, view.protect_threshold, view.balancing, view.proxy) != (
             snapshot.settled,
             snapshot.protect_threshold,
             snapshot.balancing,
+            snapshot.proxy,
         )
 
     def _replace_snapshot(self, cached: CachedService) -> None:

@@ -24,6 +24,7 @@ import xxhash
 from rollbook.model import Instance
 from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing
 from rollbook.model.identifiers import ServiceKey
+from rollbook.model.proxy_settings import DEFAULT_PROXY_SETTINGS, ProxySettings
 from rollbook.model.unknown_fields import TolerantDecoder
 from rollbook_common.files.durable_files import AtomicFile
 
@@ -49,6 +50,7 @@ class SavedList(msgspec.Struct, frozen=True, kw_only=True):
     instances: tuple[Instance, ...]
     protect_threshold: float | None = None
     balancing: Balancing = DEFAULT_BALANCING
+    proxy: ProxySettings = DEFAULT_PROXY_SETTINGS
 
 
 class CorruptCacheError(Exception): ...

@@ -41,6 +41,7 @@ class ListSnapshot:
         self.instances = view.instances
         self.protect_threshold = view.protect_threshold
         self.balancing = view.balancing
+        self.proxy = view.proxy
         self._json_by_filter: dict[InstanceFilter, bytes] = {}
         self._candidates_by_filter: dict[InstanceFilter, InstanceCandidates] = {}
 

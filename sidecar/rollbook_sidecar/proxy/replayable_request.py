@@ -76,24 +76,27 @@ class UpstreamRequest:
         deadline: the number of seconds that the client will wait for the response headers, or 0 for no limit.
         deadline_at: the event loop time at which the deadline expires.
         is_last_hop: whether ``Max-Forwards`` has reached 0, in which case the proxy responds itself.
+        response_timeout: the number of seconds that each attempt waits for the response headers.
+        repeats_if_slow: whether the request is retried after an attempt has timed out.
         winner_started_at: the start time of the attempt that produced the first good response. Attempts that
             started earlier and are still running are recorded as failures.
     """
 
     __slots__ = (
-        "_body_task", "_header_lines", "_idempotent", "_target", "body", "deadline", "deadline_at",
-        "instance_filter", "is_last_hop", "key", "request", "service", "websocket", "winner_started_at",
+        "_body_task", "_header_lines", "_idempotent", "body", "deadline", "deadline_at",
+        "instance_filter", "is_last_hop", "key", "max_attempts", "repeats_if_slow", "request", "response_timeout", "service",
+        "target", "websocket", "winner_started_at",
     )  # fmt: skip
 
     def __init__(self, request: web.BaseRequest, allowed_hosts: Collection[str], home_namespace: str) -> None:
         method = request.method
         self.request = request
-        self._target: RequestTarget = request_target.parse_request_target(
+        self.target: RequestTarget = request_target.parse_request_target(
             method, request.raw_path, home_namespace
         )
-        self.service = self._target.service
+        self.service = self.target.service
         lines, values = headers.filter_headers(request.raw_headers)
-        if not self._target.host:
+        if not self.target.host:
             check_browser_origin(values, allowed_hosts)
         chunked = headers.is_chunked_request(values)
         max_forwards = headers.make_max_forwards_header(method, values)
@@ -119,6 +122,9 @@ class UpstreamRequest:
             )
         self.deadline = _parse_header(values, headers.DEADLINE_HEADER, parse_duration) or 0.0
         self.deadline_at = math.inf
+        self.response_timeout = 0.0
+        self.max_attempts = 1
+        self.repeats_if_slow = False
         self.winner_started_at = -math.inf
         self.body = ReplayableBody(request.content, chunked=chunked)
         self._body_task: asyncio.Task[None] | None = None
@@ -132,25 +138,27 @@ class UpstreamRequest:
         return self._idempotent and self.body.replayable
 
     def send_to_instance(
-        self,
-        connection: UpstreamConnection,
-        instance: Instance,
-        *,
-        response_timeout: float,
-        idle_timeout: float,
+        self, connection: UpstreamConnection, instance: Instance, *, idle_timeout: float
     ) -> None:
-        _, target, host = self._target
+        target, host = self.target.target, self.target.host
         method, body = self.request.method, self.body
         first = f"{method} {target} HTTP/1.1\r\nHost: {host or format_authority(instance)}\r\n"
         connection.start_request(
             first.encode("utf-8", "surrogateescape") + self._header_lines + body.sent_bytes,
             bodiless=method == "HEAD",
-            idle_timeout=response_timeout if body.complete else idle_timeout,
+            idle_timeout=self.response_timeout if body.complete else idle_timeout,
         )
         if not body.complete:
             self._body_task = asyncio.create_task(
-                self._send_remaining_body(connection, response_timeout), name="rollbook-proxy"
+                self._send_remaining_body(connection), name="rollbook-proxy"
             )
+
+    async def finish_sending(self, connection: UpstreamConnection) -> None:
+        """Wait until the rest of the body has been sent or the connection has closed."""
+        if self._body_task is not None and connection.transport is not None:
+            connection.on_disconnect = self._body_task.cancel
+            await asyncio.wait([self._body_task])
+            connection.on_disconnect = None
 
     async def stop_sending(self) -> None:
         task, self._body_task = self._body_task, None
@@ -158,7 +166,7 @@ class UpstreamRequest:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
 
-    async def _send_remaining_body(self, connection: UpstreamConnection, response_timeout: float) -> None:
+    async def _send_remaining_body(self, connection: UpstreamConnection) -> None:
         # Connection errors can be ignored here. The upstream connection reports its own failure, possibly
         # after delivering a response, and a client disconnect cancels the handler.
         try:
@@ -169,7 +177,7 @@ class UpstreamRequest:
             connection.abort_request(UpstreamError(problem.detail))
             return
         if not connection.response_started:
-            connection.set_idle_timeout(response_timeout)
+            connection.set_idle_timeout(self.response_timeout)
 
 
 def format_authority(instance: Instance) -> str:

@@ -6,18 +6,29 @@ that aiohttp does not write anything itself.
 
 from __future__ import annotations
 
+import contextlib
+import socket
+import struct
 from typing import TYPE_CHECKING, Final
 
 from aiohttp import HttpVersion11, web
 
-from rollbook_common.net.aiohttp_internals import AlreadySentResponse, RawInput, get_raw_writer
-from rollbook_sidecar.proxy.core import headers
+from rollbook_common.net.aiohttp_internals import (
+    AlreadySentResponse,
+    RawInput,
+    get_raw_writer,
+    take_unread_data,
+)
+from rollbook_sidecar.proxy.core import headers, response_urls
+from rollbook_sidecar.proxy.replayable_request import format_authority
 from rollbook_sidecar.proxy.upstream_connection import UpstreamError
 
 if TYPE_CHECKING:
     from aiohttp import StreamReader
 
+    from rollbook.model import Instance
     from rollbook_common.net.aiohttp_internals import ResponseHead
+    from rollbook_sidecar.proxy.replayable_request import UpstreamRequest
     from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection
 
 NO_CONTENT: Final = 204
@@ -36,15 +47,41 @@ def filter_response_headers(message: ResponseHead) -> tuple[bytes, dict[bytes, b
         raise UpstreamError(f"invalid HTTP response: {error}") from None
 
 
+def _translate_response_headers(
+    message: ResponseHead, proxied: UpstreamRequest, instance: Instance
+) -> tuple[bytes, dict[bytes, bytes]]:
+    lines, values = filter_response_headers(message)
+    if not headers.URL_HEADERS.isdisjoint(values):
+        lines = response_urls.translate_header_lines(lines, proxied.target, format_authority(instance))
+    return lines, values
+
+
+def abort_client(request: web.BaseRequest) -> None:
+    """Close the client's connection in such a way that a truncated response cannot look complete."""
+    transport = request.transport
+    if transport is None or transport.is_closing():
+        return
+    if request.version < HttpVersion11:
+        # Without chunked encoding, only a reset distinguishes a failure from the end of the body.
+        with contextlib.suppress(OSError):
+            transport.get_extra_info("socket").setsockopt(
+                socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
+            )
+    transport.abort()
+
+
 def _encode_status_line(message: ResponseHead) -> bytes:
     return f"HTTP/1.1 {message.code} {message.reason}\r\n".encode("utf-8", "surrogateescape")
 
 
 class RelayedResponse:
-    __slots__ = ("_chunked", "_header_block", "_keep_alive", "_payload", "_write")
+    __slots__ = ("_chunked", "_header_block", "_keep_alive", "_payload", "_request", "_write")
 
-    def __init__(self, message: ResponseHead, payload: StreamReader, request: web.BaseRequest) -> None:
-        lines, values = filter_response_headers(message)
+    def __init__(
+        self, message: ResponseHead, payload: StreamReader, proxied: UpstreamRequest, instance: Instance
+    ) -> None:
+        request = proxied.request
+        lines, values = _translate_response_headers(message, proxied, instance)
         encoding = values.get(b"transfer-encoding")
         if encoding is not None and not headers.parse_header_options(encoding) <= _DECODED_ENCODINGS:
             raise UpstreamError("the response uses an unsupported transfer encoding")
@@ -73,19 +110,28 @@ class RelayedResponse:
         self._chunked = chunked
         self._keep_alive = keep
         self._payload = payload
+        self._request = request
         self._write = get_raw_writer(request)
 
     async def relay_response(self) -> web.StreamResponse:
         payload, write = self._payload, self._write
-        if payload.is_eof():
+        if payload.is_eof() and payload.exception() is None:
             # Most responses arrive in one piece, so send the headers and the body in a single write.
             await write(
                 self._header_block + headers.frame_whole_body(payload.read_nowait(-1), chunked=self._chunked)
             )
         else:
             await write(self._header_block)
-            while data := await payload.readany():
-                await write(headers.frame_body_part(data, chunked=self._chunked))
+            try:
+                while data := await payload.readany():
+                    await write(headers.frame_body_part(data, chunked=self._chunked))
+            except UpstreamError:
+                # Pass on what arrived before the failure, which may explain it, without waiting for the
+                # client.
+                transport = self._request.transport
+                if (data := take_unread_data(payload)) and transport is not None:
+                    transport.write(headers.frame_body_part(data, chunked=self._chunked))
+                raise
             if self._chunked:
                 await write(headers.frame_body_part(b"", chunked=True))
         return SENT_KEEP_ALIVE if self._keep_alive else SENT_AND_CLOSE
@@ -99,9 +145,10 @@ async def relay_interim_response(message: ResponseHead, request: web.BaseRequest
 
 
 async def relay_websocket(
-    message: ResponseHead, request: web.BaseRequest, connection: UpstreamConnection
+    message: ResponseHead, proxied: UpstreamRequest, instance: Instance, connection: UpstreamConnection
 ) -> web.StreamResponse:
-    lines, _ = filter_response_headers(message)
+    request = proxied.request
+    lines, _ = _translate_response_headers(message, proxied, instance)
     write = get_raw_writer(request)
     client_data = RawInput(request, connection.write_tunnel_data, connection.close)
     payload = connection.start_tunnel(client_data.resume_reading)

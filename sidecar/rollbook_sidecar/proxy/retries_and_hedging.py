@@ -6,12 +6,14 @@ A failed request is retried on another instance only if all of the following con
 - The part of the body that was already sent is still buffered.
 - The request is idempotent, or it never reached the instance.
 - The service's retry budget is not exhausted.
+- The instance did not time out after receiving the request, unless the service sets its number of attempts.
+  A request that is slow on one instance is usually slow on all of them.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 from urllib.parse import urlsplit
 
@@ -135,18 +137,25 @@ class ProxyHandler:
     async def _forward_before_deadline(
         self, proxied: UpstreamRequest, upstream: UpstreamService
     ) -> UpstreamResponse:
+        service_settings = upstream.cached.current_snapshot.proxy
+        timeout = service_settings.timeout or self._settings.proxy_answer_timeout
+        proxied.response_timeout = max(timeout, proxied.deadline)
+        proxied.max_attempts = service_settings.attempts or self._settings.proxy_tries
+        proxied.repeats_if_slow = service_settings.attempts is not None
         limit = proxied.deadline or self._settings.proxy_deadline
         if not limit:
-            return await self._forward_with_retries(proxied, upstream)
+            return await self._forward_with_retries(proxied, upstream, hedge=False)
+        # A header that extends the timeout announces a slow request, which hedging would run everywhere.
+        hedge = proxied.repeats_if_slow or proxied.deadline <= timeout
         proxied.deadline_at = asyncio.get_running_loop().time() + limit
         try:
             async with asyncio.timeout_at(proxied.deadline_at):
-                return await self._forward_with_retries(proxied, upstream)
+                return await self._forward_with_retries(proxied, upstream, hedge=hedge)
         except TimeoutError:
             raise Problem("instance_late", f"no response within the deadline of {limit:g} s") from None
 
     async def _forward_with_retries(
-        self, proxied: UpstreamRequest, upstream: UpstreamService
+        self, proxied: UpstreamRequest, upstream: UpstreamService, *, hedge: bool
     ) -> UpstreamResponse:
         upstream.retry_budget.count_request(self._clock())
         tried: set[InstanceKey] = set()
@@ -155,15 +164,14 @@ class ProxyHandler:
             raise Problem("no_instance", f"{proxied.service} has no eligible instance")
         while True:
             tried.add(instance.key)
-            if proxied.deadline_at < math.inf and proxied.retryable and proxied.body.complete:
+            if hedge and proxied.retryable and proxied.body.complete:
                 result = await self._send_hedged_request(proxied, instance, upstream, tried)
             else:
                 result = await self._attempt_request(proxied, instance, upstream)
             if isinstance(result, UpstreamResponse) and result.acceptable:
                 return result
-            was_received = isinstance(result, UpstreamResponse) or result.failure.request_sent
             next_instance = None
-            if proxied.retryable or (not was_received and proxied.body.replayable):
+            if _may_retry(proxied, result):
                 next_instance = self._choose_next_instance(proxied, upstream, tried)
             if next_instance is None:
                 if isinstance(result, FailedAttempt):
@@ -176,7 +184,7 @@ class ProxyHandler:
     def _choose_next_instance(
         self, proxied: UpstreamRequest, upstream: UpstreamService, tried: Collection[InstanceKey]
     ) -> Instance | None:
-        if len(tried) >= self._settings.proxy_tries or not upstream.retry_budget.take_retry(self._clock()):
+        if len(tried) >= proxied.max_attempts or not upstream.retry_budget.take_retry(self._clock()):
             return None
         next_instance = upstream.choose_instance(proxied.instance_filter, proxied.key, tried)
         if next_instance is not None:
@@ -197,7 +205,7 @@ class ProxyHandler:
         return await run_hedged(
             self._attempt_request(proxied, instance, upstream),
             start_next,
-            hedge_delay=time_left / (self._settings.proxy_tries - len(tried) + 1),
+            hedge_delay=time_left / (proxied.max_attempts - len(tried) + 1),
             is_good=lambda result: isinstance(result, UpstreamResponse) and result.acceptable,
             discard=lambda result: _discard_result(result, upstream),
         )
@@ -260,12 +268,7 @@ class ProxyHandler:
     async def _send_over_connection(
         self, connection: UpstreamConnection, proxied: UpstreamRequest, instance: Instance
     ) -> tuple[ResponseHead, StreamReader]:
-        proxied.send_to_instance(
-            connection,
-            instance,
-            response_timeout=self._settings.proxy_answer_timeout,
-            idle_timeout=self._settings.proxy_idle_timeout,
-        )
+        proxied.send_to_instance(connection, instance, idle_timeout=self._settings.proxy_idle_timeout)
         message, payload = await connection.read_response_head()
         while message.code < 200 and message.code != SWITCHING_PROTOCOLS:  # noqa: PLR2004  # 1xx status
             await response_relay.relay_interim_response(message, proxied.request)
@@ -283,21 +286,23 @@ class ProxyHandler:
         try:
             connection.set_idle_timeout(self._settings.proxy_idle_timeout)
             if message.code == SWITCHING_PROTOCOLS:
-                relaying = response_relay.relay_websocket(message, request, connection)
+                relaying = response_relay.relay_websocket(message, proxied, instance, connection)
             else:
-                relaying = response_relay.RelayedResponse(message, payload, request).relay_response()
+                relaying = response_relay.RelayedResponse(
+                    message, payload, proxied, instance
+                ).relay_response()
             upstream.metrics.count_response(message.code)
             relay_started = True
-            # Abort the client connection, because a clean close could make a truncated response look
-            # complete.
-            connection.on_truncated = None if request.transport is None else request.transport.abort
+            connection.on_truncated = lambda: response_relay.abort_client(request)
             sent = await relaying
+            if not proxied.fully_sent and message.code < HTTPStatus.MULTIPLE_CHOICES:
+                # An instance may accept an upload before it has read all of it.
+                await proxied.finish_sending(connection)
             complete = True
         except UpstreamError as failure:
             if not relay_started:
                 raise _make_upstream_problem(failure, instance, 1) from None
-            if request.transport is not None:
-                request.transport.abort()
+            response_relay.abort_client(request)
             return response_relay.SENT_AND_CLOSE
         else:
             return sent
@@ -365,6 +370,15 @@ def create_address_filter(settings: SidecarSettings) -> AddressFilter:
     """Create a filter that allows loopback instances only if a registry is local, as in development."""
     hosts = (urlsplit(parse_session_url(address)).hostname or "" for address in settings.registry)
     return AddressFilter(allow=LOOPBACK_NETWORKS if any(is_loopback_host(host) for host in hosts) else ())
+
+
+def _may_retry(proxied: UpstreamRequest, result: AttemptResult) -> bool:
+    if isinstance(result, FailedAttempt):
+        if not result.failure.request_sent:
+            return proxied.body.replayable
+        if result.failure.timed_out and not proxied.repeats_if_slow:
+            return False
+    return proxied.retryable
 
 
 def _discard_result(result: AttemptResult, upstream: UpstreamService) -> None:

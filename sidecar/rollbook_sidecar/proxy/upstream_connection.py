@@ -77,6 +77,7 @@ class UpstreamConnection(AiohttpClientConnection):
         self._on_writable: Callable[[], None] | None = None
         self.response_started = False
         self.on_truncated: Callable[[], None] | None = None
+        self.on_disconnect: Callable[[], object] | None = None
         self.response_truncated = False
         self.request_count = 0
         self.idle_since = 0.0
@@ -147,6 +148,8 @@ class UpstreamConnection(AiohttpClientConnection):
             failure = UpstreamError(f"{reason} in the middle of the response: {parser_error}")
         self._fail_response(failure)
         self._on_connection_closed(self)
+        if self.on_disconnect is not None:
+            self.on_disconnect()
 
     def resume_writing(self) -> None:
         super().resume_writing()
@@ -174,7 +177,8 @@ class UpstreamConnection(AiohttpClientConnection):
         if self.fail_response_body(failure):
             self.response_truncated = not failure.timed_out
             if self.on_truncated is not None:
-                self.on_truncated()
+                # Let the relay pass on the data that has arrived first.
+                self.loop.call_soon(self.on_truncated)
         self._wake_response_reader()
 
     def _wake_response_reader(self) -> None:

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import importlib
 import math
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol, cast
 
 from rollbook.errors import Problem
 from rollbook_common.net.browser_origin import check_browser_origin
@@ -70,6 +70,11 @@ class SidecarConnection(FastPathConnection):
         self._server.connections.pop(self, None)
         super().connection_lost(exc)
 
+    def eof_received(self) -> bool:  # type: ignore[override]  # asyncio keeps the connection open if true
+        super().eof_received()
+        protocol = cast("SidecarAiohttpConnection | None", self.aiohttp_protocol)
+        return protocol is not None and protocol.accept_half_close()
+
     def handle_request(self, request: FastPathRequest) -> bytes | Awaitable[bytes] | None:
         method, _, target = request.method_and_target.partition(" ")
         handler = self._server.handler
@@ -84,7 +89,11 @@ class SidecarConnection(FastPathConnection):
         return self._encode_later(response, request)
 
     def create_aiohttp_protocol(self) -> SidecarAiohttpConnection | Awaitable[SidecarAiohttpConnection]:
-        return self._server.create_aiohttp_protocol()
+        created = self._server.create_aiohttp_protocol()
+        if asyncio.iscoroutine(created) and self.transport is not None:
+            # Leave a half-close unread until aiohttp has loaded and can handle it.
+            self.transport.pause_reading()
+        return created
 
     def _encode_response(self, response: SidecarResponse, request: FastPathRequest) -> bytes:
         return self._server.encoder.encode_response(*response, close_connection=request.head.should_close)

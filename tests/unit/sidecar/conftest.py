@@ -17,6 +17,7 @@ from rollbook.model import Instance
 from rollbook.model.balancing_settings import DEFAULT_BALANCING
 from rollbook.model.digest import compute_list_digest, format_digest
 from rollbook.model.identifiers import ServiceKey, format_instance_key
+from rollbook.model.proxy_settings import DEFAULT_PROXY_SETTINGS
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
 
@@ -48,6 +49,7 @@ class FakeRegistry:
         self.revisions: dict[ServiceKey, int] = {}
         self.protect_threshold: float | None = None
         self.balancing = DEFAULT_BALANCING
+        self.proxy = DEFAULT_PROXY_SETTINGS
         self.entries: dict = {}
         self.down: set = set()
         self.silent_lists = False
@@ -97,6 +99,7 @@ class FakeRegistry:
             drop=[k for k in before if k not in after],
             protect_threshold=self.protect_threshold,
             balancing=self.balancing,
+            proxy=self.proxy,
         )
         for ws, wanted in self._sockets.items():
             if service in wanted:
@@ -201,6 +204,7 @@ class FakeRegistry:
                 settled=self.settled,
                 protect_threshold=self.protect_threshold,
                 balancing=self.balancing,
+                proxy=self.proxy,
             )
             await self._send(ws, current)
         else:
@@ -212,6 +216,7 @@ class FakeRegistry:
                 instances=held,
                 protect_threshold=self.protect_threshold,
                 balancing=self.balancing,
+                proxy=self.proxy,
             )
             await self._send(ws, snapshot)
 

@@ -122,6 +122,22 @@ spec:
                       x-kubernetes-validations:
                         - rule: "self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h)$') && duration(self) <= duration('1h')"
                           message: "invalid spec.balancing.slowStart: must be a duration of at most 1h, such as 30s"
+                proxy:
+                  type: object
+                  description: Settings for requests through a sidecar's proxy. They take precedence over the sidecar's own settings.
+                  properties:
+                    timeout:
+                      type: string
+                      description: How long each attempt waits for the response to start. A longer X-Rollbook-Deadline request header extends it.
+                      maxLength: 400
+                      x-kubernetes-validations:
+                        - rule: "self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h)$') && duration(self) >= duration('100ms') && duration(self) <= duration('24h')"
+                          message: "invalid spec.proxy.timeout: must be a duration between 100ms and 24h, such as 2m"
+                    attempts:
+                      type: integer
+                      description: Maximum number of instances to try for each request. An idempotent request that times out is retried only if this field is set.
+                      minimum: 1
+                      maximum: 10
                 check:
                   type: object
                   description: Default health check for the service's persistent instances. An instance's own check takes precedence.

@@ -125,4 +125,5 @@ class ListFrames:
             "digest": format_digest(service.digest if service else 0),
             "protect_threshold": settings.protect_threshold,
             "balancing": settings.balancing,
+            "proxy": settings.proxy,
         }

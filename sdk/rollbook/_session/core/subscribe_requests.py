@@ -107,7 +107,7 @@ class ServiceSubscriptions:
         self._outbox.pending.pop(self._subscribe_ids.pop(service, 0), None)
         self.refused_services.pop(service, None)
         at = 0.0
-        settings = (view.protect_threshold, view.balancing)
+        settings = (view.protect_threshold, view.balancing, view.proxy)
         try:
             if isinstance(frame, protocol.Delta):
                 change = view.apply_delta(frame)
@@ -125,7 +125,7 @@ class ServiceSubscriptions:
         if defer_ack is None or not defer_ack(ack):
             self._outbox.frames.append(ack)
         # Report a snapshot even if nothing changed, because callers may be waiting for the first list.
-        settings_changed = settings != (view.protect_threshold, view.balancing)
+        settings_changed = settings != (view.protect_threshold, view.balancing, view.proxy)
         if change or settings_changed or not isinstance(frame, protocol.Delta):
             self._outbox.events.append(events.ListChanged(service, change, at))
 

@@ -29,8 +29,12 @@ _OWN_HEADERS: Final = {IDEMPOTENT_HEADER, DEADLINE_HEADER, BALANCING_KEY_HEADER,
 _DROPPED_HEADERS: Final = (
     _HOP_BY_HOP_HEADERS | _OWN_HEADERS | frozenset(b"content-length host max-forwards".split())
 )
-_INSPECTED_HEADERS: Final = _DROPPED_HEADERS | frozenset(
-    b"expect forwarded origin sec-fetch-site via x-forwarded-for".split()
+URL_HEADERS: Final = frozenset(b"content-location location refresh set-cookie".split())
+"""The response headers that ``response_urls`` translates."""
+_INSPECTED_HEADERS: Final = (
+    _DROPPED_HEADERS
+    | URL_HEADERS
+    | frozenset(b"expect forwarded origin sec-fetch-site via x-forwarded-for".split())
 )
 _MAX_FORWARDS_DIGITS: Final = 9
 _KNOWN_CONNECTION_OPTIONS: Final = frozenset({b"close", b"keep-alive", b"upgrade", b""})

@@ -38,11 +38,15 @@ class RequestTarget(NamedTuple):
     Attributes:
         target: the path and query to send to the instance, exactly as the client sent them.
         host: the host from an absolute URL, or an empty string if the service was named in the path.
+        prefix: the part of the client's path that names the service, such as ``/proxy/orders``, if any.
+        has_path: whether a path follows the prefix.
     """
 
     service: ServiceKey
     target: str
     host: str
+    prefix: str = ""
+    has_path: bool = True
 
 
 def parse_request_target(method: str, raw_target: str, home_namespace: str) -> RequestTarget:
@@ -63,7 +67,13 @@ def parse_request_target(method: str, raw_target: str, home_namespace: str) -> R
     found = _PROXY_PATH.match(raw_target)
     if found is not None:
         service, path, query = found.groups()
-        return RequestTarget(_parse_path_service(service, home_namespace), f"{path or '/'}{query or ''}", "")
+        return RequestTarget(
+            _parse_path_service(service, home_namespace),
+            f"{path or '/'}{query or ''}",
+            "",
+            raw_target[: found.end(1)],
+            bool(path),
+        )
     found = _ABSOLUTE_URL.match(raw_target)
     if found is None:
         raise Problem("not_found", f"no such endpoint: {raw_target[:80]}", accepted="/proxy/{service}/...")

@@ -33,6 +33,7 @@ COMPLETE = [
     manifest("Namespace", "shop", title="t", description="d", maxServices=9, maxInstances=9),
     manifest("ServicePolicy", **SCOPE, service="s", protectThreshold=0.5, check=CHECK, metadata={"a": "b"},
              balancing={"strategy": "random", "preferZone": 0.5, "slowStart": "1s"}, ephemeral=False,
+             proxy={"timeout": "2m", "attempts": 2},
              clusters={"a": {"check": CHECK, "metadata": {"a": "b"}}}),
     manifest("ExternalInstance", **SCOPE, service="s", ip="127.0.0.1", port=1, cluster="a", weight=1,
              enabled=True, metadata={"a": "b"}, check=CHECK),

@@ -183,6 +183,7 @@ CHECK = st.fixed_dictionaries(
 BALANCING = st.fixed_dictionaries(
     {}, optional={"strategy": st.just("random"), "prefer_zone": FRACTION, "slow_start": st.integers(0, 3600)}
 )
+PROXY = st.fixed_dictionaries({}, optional={"timeout": st.integers(1, 86400), "attempts": st.integers(1, 10)})
 QUOTA = st.integers(100, 2**53)
 TAGS = st.lists(TEXT | WORDS, max_size=3)
 CONTENT = st.builds("{}{}".format, TEXT, WORDS | TEXT)
@@ -204,7 +205,7 @@ SERVICE_WRITES = st.tuples(
     requests(nacos_instance, SERVICE | ADDRESS, **INSTANCE, healthy=st.booleans()),
     requests(
         native_settings, SERVICE, protect_threshold=FRACTION, metadata=METADATA, check=CHECK,
-        balancing=BALANCING, ephemeral=st.booleans(),
+        balancing=BALANCING, proxy=PROXY, ephemeral=st.booleans(),
         clusters=st.dictionaries(CLUSTER, st.fixed_dictionaries({"check": CHECK}), max_size=2),
     ),
     requests(

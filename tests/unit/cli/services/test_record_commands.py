@@ -90,6 +90,16 @@ async def test_settings_change_one_by_one(run):
     assert await run("settings", "get", "orders") == (1, "No settings found for service orders\n")
 
 
+async def test_proxy_settings_change_one_by_one(run):
+    await run("settings", "set", "orders", "--proxy-timeout", "2m")
+    await run("settings", "set", "orders", "--proxy-attempts", "2")
+    await run("settings", "set", "orders", "--strategy", "random")
+    status, output = await run("settings", "set", "orders", "--proxy-attempts", "0")
+    assert (status != 0, "proxy.attempts" in output) == (True, True), output
+    table = (await run("settings", "get"))[1].splitlines()
+    assert table[1].split() == ["DEFAULT_GROUP", "orders", "random", "120s", "2"]
+
+
 async def test_an_override_keeps_what_is_not_changed(run):
     await run("register", "db", "127.0.0.1:5432", "--check", "none")
     assert await run("override", "set", "db", "127.0.0.1:5432", "--weight", "0.5", "-m", "a=b") == (

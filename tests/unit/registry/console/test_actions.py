@@ -118,6 +118,15 @@ async def test_settings_keep_what_the_form_lacks(registry, ann):
     assert ORDERS not in registry.catalog.durable_records.service_settings
 
 
+async def test_proxy_settings_can_be_edited(registry, ann):
+    await ann.open(f"{SERVICE}/settings")
+    await ann.submit(proxy__timeout="90", proxy__attempts="2")
+    await ann.open(f"{SERVICE}/settings")
+    await ann.submit(proxy__attempts="")
+    proxy = registry.catalog.durable_records.service_settings[ORDERS].proxy
+    assert (proxy.timeout, proxy.attempts) == (90, None)
+
+
 async def test_pages_link_only_to_actions_that_exist(registry, ann):
     key = await register(registry, "orders")
     await registry.request("POST", f"/services/orders/instances/{key}/offline")

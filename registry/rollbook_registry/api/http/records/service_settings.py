@@ -9,6 +9,7 @@ from aiohttp import web
 
 from rollbook.errors import Problem
 from rollbook.model.balancing_settings import Balancing
+from rollbook.model.proxy_settings import ProxySettings
 from rollbook.model.records import (
     MAX_CONFIGURED_CLUSTERS,
     AllSettings,
@@ -41,6 +42,14 @@ class BalancingBody(Balancing, frozen=True, kw_only=True, forbid_unknown_fields=
     """The default load balancing settings for callers. For omitted fields, callers use their own settings."""
 
 
+class ProxyBody(ProxySettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Settings for requests through a sidecar's proxy. For omitted fields, sidecars use their own settings.
+
+    `timeout` is the number of seconds that each attempt waits for the response to start. `attempts` is the
+    maximum number of instances to try. An idempotent request that times out is retried only if it is set.
+    """
+
+
 class ClusterBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """Settings for one instance cluster. If `check` is omitted, the service's health check applies."""
 
@@ -68,6 +77,7 @@ class SettingsBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     clusters: _Clusters = {}
     ephemeral: bool | None = None
     balancing: BalancingBody | None = None
+    proxy: ProxyBody | None = None
     made_by: str = ""
 
 

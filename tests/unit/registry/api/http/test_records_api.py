@@ -805,6 +805,21 @@ async def test_balancing_settings_apply_to_callers_at_once(registry):
     assert share(mine) == 0.5
 
 
+async def test_proxy_settings_reach_subscribers_and_survive_nacos_edits(registry):
+    orders = await (await registry.client()).subscribe("orders")
+    proxy = {"timeout": 200.0, "attempts": 2}
+    await registry.request("PUT", f"{SERVICE}/settings", json={"proxy": proxy})
+    await until(lambda: orders.view.proxy.timeout == 200)
+    for name, value in (("timeout", 0), ("timeout", 1e9), ("attempts", 0), ("attempts", 11), ("tries", 1)):
+        status, problem, *_ = await registry.request(
+            "PUT", f"{SERVICE}/settings", json={"proxy": {name: value}}
+        )
+        assert (status, problem["field"]) == (400, f"proxy.{name}")
+    await registry.request("PUT", "/nacos/v2/ns/service?serviceName=orders&protectThreshold=0.5")
+    stored = (await registry.request("GET", f"{SERVICE}/settings"))[1]
+    assert (stored["protect_threshold"], stored["proxy"]) == (0.5, proxy)
+
+
 async def test_the_sdk_also_picks_unhealthy_instances_of_a_protected_list(registry):
     provider, caller = await registry.client(), await registry.client()
     orders = await caller.subscribe("orders")
