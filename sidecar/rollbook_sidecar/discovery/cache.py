@@ -12,8 +12,11 @@ import contextlib
 from collections import OrderedDict
 from typing import TYPE_CHECKING
 
+from msgspec import UNSET
+
 from rollbook import events
 from rollbook.errors import Problem, copy_problem
+from rollbook.model.proxy_settings import DEFAULT_PROXY_SETTINGS
 from rollbook_sidecar.discovery.cache_file import SavedList
 from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
 from rollbook_sidecar.discovery.picker import InstancePicker
@@ -222,7 +225,7 @@ class ServiceCache:
                 instances=cached.snapshot.instances,
                 protect_threshold=cached.snapshot.protect_threshold,
                 balancing=cached.snapshot.balancing,
-                proxy=cached.snapshot.proxy,
+                proxy=UNSET if cached.snapshot.proxy == DEFAULT_PROXY_SETTINGS else cached.snapshot.proxy,
             )
             for cached in self._services.values()
             if cached.snapshot is not None
@@ -239,7 +242,7 @@ class ServiceCache:
                 saved.revision,
                 protect_threshold=saved.protect_threshold,
                 balancing=saved.balancing,
-                proxy=saved.proxy,
+                proxy=DEFAULT_PROXY_SETTINGS if saved.proxy is UNSET else saved.proxy,
             )
             cached.last_confirmed = unix_epoch + min(saved.heard, now)
             self._replace_snapshot(cached)

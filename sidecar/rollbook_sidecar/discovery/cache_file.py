@@ -24,7 +24,7 @@ import xxhash
 from rollbook.model import Instance
 from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing
 from rollbook.model.identifiers import ServiceKey
-from rollbook.model.proxy_settings import DEFAULT_PROXY_SETTINGS, ProxySettings
+from rollbook.model.proxy_settings import ProxySettings
 from rollbook.model.unknown_fields import TolerantDecoder
 from rollbook_common.files.durable_files import AtomicFile
 
@@ -50,7 +50,7 @@ class SavedList(msgspec.Struct, frozen=True, kw_only=True):
     instances: tuple[Instance, ...]
     protect_threshold: float | None = None
     balancing: Balancing = DEFAULT_BALANCING
-    proxy: ProxySettings = DEFAULT_PROXY_SETTINGS
+    proxy: ProxySettings | msgspec.UnsetType = msgspec.UNSET  # omitted unless the service has any
 
 
 class CorruptCacheError(Exception): ...

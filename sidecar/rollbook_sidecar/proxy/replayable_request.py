@@ -84,8 +84,8 @@ class UpstreamRequest:
 
     __slots__ = (
         "_body_task", "_header_lines", "_idempotent", "body", "deadline", "deadline_at",
-        "instance_filter", "is_last_hop", "key", "max_attempts", "repeats_if_slow", "request", "response_timeout", "service",
-        "target", "websocket", "winner_started_at",
+        "instance_filter", "is_last_hop", "key", "max_attempts", "repeats_if_slow", "request",
+        "response_timeout", "service", "target", "websocket", "winner_started_at",
     )  # fmt: skip
 
     def __init__(self, request: web.BaseRequest, allowed_hosts: Collection[str], home_namespace: str) -> None:
