@@ -139,7 +139,8 @@ def spelled(value, fields):
     config = value.__struct_config__
     if config.array_like:
         return list(fields.values())
-    return ({config.tag_field: config.tag} if config.tag_field else {}) | fields
+    present = {name: each for name, each in fields.items() if each is not msgspec.UNSET}
+    return ({config.tag_field: config.tag} if config.tag_field else {}) | present
 
 
 def as_later(value):
