@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from rollbook.errors import Problem
 from rollbook_common.program.heap import trim_heap
 from rollbook_common.program.pacing import select_paced
-from rollbook_registry.auth.core.config_access import READ, ConfigAccess
+from rollbook_registry.auth.core.config_access import READ, WRITE, ConfigAccess
 from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
 from rollbook_registry.configs.core.delivery_status import Deliveries
 from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
@@ -178,12 +178,18 @@ class ConfigCenter:
         Raises:
             Problem: 401 or 403 if access is denied. During a store outage, 503 ``store_unavailable`` if this
                 replica has no content or the client has different content, which may be newer. Reporting "not
-                found" instead would make clients delete their cached copies.
+                found" instead would make clients delete their cached copies. Also 503 if the store is
+                available but this replica cannot catch up with it in time.
         """
         is_current = not self.needs_confirmation or await self.confirm_current()
         if identity is not None:
             self.access.check_access(identity, key, READ)
         config = self.catalog.find_config(key, client)
+        if not is_current and self._record_service.is_behind:
+            raise Problem(
+                "store_unavailable",
+                f"cannot confirm the current version of {key}: this replica is catching up with the store",
+            )
         if not is_current and (config is None or known_md5 not in {"", config.record.md5}):
             raise Problem(
                 "store_unavailable", f"cannot confirm the current version of {key}: the store is unavailable"
@@ -203,6 +209,18 @@ class ConfigCenter:
             self.catalog.iter_configs(wanted.namespace),
             lambda config: self.access.can_read(identity, config.key.config) and wanted.matches(config),
             sort_key=lambda config: config.key,
+        )
+
+    async def list_accessible_keys(self, identity: ClientIdentity) -> list[ConfigKey]:
+        """Return the configurations that the client can read or write, including deleted ones.
+
+        Raises:
+            Problem: 503 ``store_unavailable`` if this replica cannot confirm that the result is complete.
+        """
+        await self._record_service.require_current()
+        return await select_paced(
+            (key.config for key in self.catalog.iter_version_keys() if key.gray == FORMAL),
+            lambda key: self.access.can_read(identity, key) or self.access.can_access(identity, key, WRITE),
         )
 
     async def search_deleted(self, wanted: ConfigFilter, identity: ClientIdentity) -> list[StoredConfig]:

@@ -101,6 +101,10 @@ class RecordService:
         """Whether callers need `confirm_current`. They do not with SQLite, which has only one writer."""
         return self._store.needs_confirmation
 
+    @property
+    def is_behind(self) -> bool:
+        return self._store.is_behind
+
     async def confirm_current(self) -> bool:
         """Wait until this replica has every committed change. Return ``False`` on a store failure."""
         try:

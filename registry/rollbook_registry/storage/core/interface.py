@@ -129,6 +129,11 @@ class RecordStore(ABC):
         """Whether other replicas also write to the store, so that the sink can lag behind it."""
         return False
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether `confirm_current` failed because the sink lags behind a store that is available."""
+        return False
+
     async def confirm_current(self) -> None:  # noqa: B027  # local stores are always current
         """Wait until the sink has every change that any replica committed before this call.
 

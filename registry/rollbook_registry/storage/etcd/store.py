@@ -207,6 +207,10 @@ class EtcdStore(RecordStore):
     def needs_confirmation(self) -> bool:
         return True
 
+    @property
+    def is_behind(self) -> bool:
+        return self._watcher.is_behind
+
     async def confirm_current(self) -> None:
         await self._read_confirmer.confirm_read()
 

@@ -2,7 +2,8 @@
 
 A silent watch is ambiguous: either nothing has changed, or the member is hung or partitioned. The watcher
 therefore periodically asks the member for the current revision, using a linearizable read that requires a
-quorum.
+quorum. A read or write that is waiting for a change cannot wait for that check, so it moves the watch to the
+member that last responded.
 
 A watch that lags behind that revision is not necessarily broken, because other applications that share the
 etcd cluster also advance the revision. In that case, the watcher asks whether any of Rollbook's records have
@@ -15,6 +16,7 @@ missing records as deleted.
 from __future__ import annotations
 
 import asyncio
+import functools
 import heapq
 import itertools
 import math
@@ -111,6 +113,8 @@ class EtcdWatcher:
         self._stuck_revision = -1
         self._is_reloading = False
         self._has_watched = False
+        self._watched_member: tuple[str, asyncio.Timeout] | None = None
+        self._reported_revision = 0
 
     # --- for writers -----------------------------------------------------------------------------------
 
@@ -118,6 +122,11 @@ class EtcdWatcher:
     def synced_revision(self) -> int:
         """The latest revision for which the sink has received all changes."""
         return 0 if self._is_reloading else max(self._confirmed_revision, self.synced_records.revision)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether etcd is available and has reported a revision that the sink has not reached."""
+        return self.last_error is None and self.synced_revision < self._reported_revision
 
     async def wait_for_revision(self, revision: int) -> None:
         if self.synced_revision >= revision:
@@ -128,8 +137,9 @@ class EtcdWatcher:
             done, _ = await asyncio.wait({reached}, timeout=CATCH_UP_TIMEOUT)
             if not done:
                 self._check_requested.set()
+                self._move_watch_to_preferred_member()
 
-    async def wait_for_foreign_revision(self, revision: int) -> None:
+    async def wait_for_foreign_revision(self, revision: int, *, member_timeout: float | None = None) -> None:
         """Wait for a revision that the watch may never report, because another application created it."""
         scan_time, retries = 0.005 + SECTION_SCAN_TIME * len(self.synced_records.section_keys), 0
         while self.synced_revision < revision:
@@ -137,9 +147,18 @@ class EtcdWatcher:
             # makes etcd scan every record.
             if await self.wait_for_progress(compute_backoff(retries, scan_time, CATCH_UP_TIMEOUT)):
                 continue
-            if await self._confirm_unchanged(revision):
+            if await self._confirm_unchanged(revision, timeout=member_timeout):
                 return
+            self._move_watch_to_preferred_member()
             retries += 1
+
+    def _move_watch_to_preferred_member(self) -> None:
+        """Abandon a lagging watch if requests have failed over to another member."""
+        if self._watched_member is None or self._is_reloading:
+            return
+        url, scope = self._watched_member
+        if url != self._client.endpoints.list_by_preference()[0] and not scope.expired():
+            scope.reschedule(0)
 
     async def wait_until_current(self, *, member_timeout: float) -> None:
         """Wait until the sink has every change that any replica committed before this call.
@@ -157,7 +176,8 @@ class EtcdWatcher:
         if reason := _explain_reset(found.header, cluster=cluster, revision=revision):
             self._check_requested.set()
             raise EtcdError(StoreOutcome.NOT_LOADED, reason)
-        await self.wait_for_foreign_revision(found.header.revision)
+        self._reported_revision = found.header.revision
+        await self.wait_for_foreign_revision(found.header.revision, member_timeout=member_timeout)
 
     def apply_own_commit(self, header: json_codec.ResponseHeader, changes: Sequence[KeyChange]) -> None:
         """Apply a local commit without waiting for the watch, if the sink has all earlier commits."""
@@ -186,7 +206,7 @@ class EtcdWatcher:
             urls = self._client.endpoints.list_by_preference()
             self._has_watched = False
             try:
-                await self._watch_member(urls[0])
+                await self._watch_until_moved(urls[0])
             except _ReloadRequiredError as error:
                 log.warning("store_reloaded", reason=str(error))
                 self.synced_records.cluster = ""
@@ -217,6 +237,25 @@ class EtcdWatcher:
             self.last_error = error
             self.failed_at = min(self.failed_at, asyncio.get_running_loop().time())
             self._notify_progress()
+
+    async def _watch_until_moved(self, url: str) -> None:
+        # The timeout has no deadline. It serves to interrupt whichever request is waiting for the member.
+        scope = asyncio.timeout(None)
+        try:
+            async with scope:
+                self._watched_member = url, scope
+                await self._watch_member(url)
+        except TimeoutError:
+            if not scope.expired():
+                raise
+            log.info(
+                "store_watch_ended",
+                endpoint=url,
+                reason=StoreOutcome.TIMEOUT.value,
+                detail="another member reported changes that this one has not delivered",
+            )
+        finally:
+            self._watched_member = None
 
     async def _watch_member(self, url: str) -> None:
         header = await self._fetch_current_header(url)
@@ -301,7 +340,7 @@ class EtcdWatcher:
             _reload_if_compacted(url, error)
             raise
         synced.cluster, synced.revision = pages.header.cluster_id, pages.header.revision
-        self._confirmed_revision = 0
+        self._confirmed_revision = self._reported_revision = 0
         self._is_reloading = False
         self.loaded.set()
         self._copy.mark_loaded()
@@ -372,7 +411,7 @@ class EtcdWatcher:
                 f"the watch on {url} has stalled: records changed, but no events arrived",
             )
 
-    async def _confirm_unchanged(self, revision: int, *, url: str = "") -> bool:
+    async def _confirm_unchanged(self, revision: int, *, url: str = "", timeout: float | None = None) -> bool:
         """Return whether Rollbook's records are unchanged between the synced revision and ``revision``.
 
         Creations and updates show up as a newer modification revision, and deletions as a different count.
@@ -385,14 +424,15 @@ class EtcdWatcher:
 
         if has_moved():
             return False
+        scan = functools.partial(self._scan_range, url, revision=revision, timeout=timeout)
         # Counting is cheap, because it only uses etcd's index.
-        found = await self._scan_range(url, self._prefix, self._range_end, revision=revision)
+        found = await scan(self._prefix, self._range_end)
         if found.count != len(synced):
             return False
         # To filter by revision, etcd loads every value in the range into memory, so keep the ranges small.
         bounds = [self._prefix, *sorted(self._prefix + key for key in synced.section_keys), self._range_end]
         for key, end in itertools.pairwise(bounds):
-            if has_moved() or (await self._scan_range(url, key, end, revision=revision, since=at + 1)).kvs:
+            if has_moved() or (await scan(key, end, since=at + 1)).kvs:
                 return False
         if has_moved():
             return False
@@ -401,12 +441,12 @@ class EtcdWatcher:
         return True
 
     async def _scan_range(
-        self, url: str, key: bytes, end: bytes, *, revision: int, since: int = 0
+        self, url: str, key: bytes, end: bytes, *, revision: int, timeout: float | None, since: int = 0
     ) -> json_codec.RangeResponse:
         body = json_codec.encode_range_request(
             key, end, revision=revision, limit=1, min_mod_revision=since, keys_only=True
         )
-        timeout = SCAN_TIMEOUT_FACTOR * self._client.timeout
+        timeout = timeout or SCAN_TIMEOUT_FACTOR * self._client.timeout
         if url:
             return await self._fetch_range(url, body, timeout=timeout)
         return await self._client.request_any_member(

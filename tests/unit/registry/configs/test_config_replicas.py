@@ -17,6 +17,7 @@ from rollbook_registry.auth.core.identity import make_user_identity
 from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey
 from rollbook_registry.configs.core.write_preconditions import require_md5
+from rollbook_registry.storage.etcd import store
 
 TXN = "/v3/kv/txn"
 
@@ -193,3 +194,14 @@ async def test_a_role_counts_for_the_next_request_at_every_replica(etcd, tmp_pat
                 await other.read_config(KEY, identity=user)
             with pytest.raises(Problem, match="alice is not allowed to write"):
                 await other.authorize(user, KEY, WRITE)
+
+
+async def test_a_replica_that_knows_it_is_behind_does_not_serve_old_content(etcd, replicas, monkeypatch):
+    one, other = replicas
+    await one.writer.publish(KEY, b"old", author=ALICE)
+    await until_current(other)
+    etcd[0].deaf = True
+    await one.writer.publish(KEY, b"new", author=ALICE)
+    monkeypatch.setattr(store, "MAX_CONFIRMATION_TIME", 0.5)
+    with pytest.raises(Problem, match="cannot confirm the current version"):
+        await other.read_config(KEY)
