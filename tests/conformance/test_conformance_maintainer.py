@@ -116,8 +116,9 @@ async def test_clients_and_subscribers(naming, client_pool, service):
     await client.deregister(service, entry(1))
 
 
-async def test_lists_that_the_client_cannot_decode(registry, client_pool):
-    """The client expects these three responses without the envelope, although Nacos also sends one."""
+async def test_lists_have_an_envelope_except_for_the_client_that_cannot_decode_it(
+    naming, registry, client_pool
+):
     await client_pool.client("java3")
     checkers, selectors, clients = [
         (await registry.ask("GET", f"/nacos/v3/admin/ns/{path}"))[1]["data"]
@@ -126,6 +127,10 @@ async def test_lists_that_the_client_cannot_decode(registry, client_pool):
     assert checkers == {name: {"type": name} for name in ("TCP", "HTTP", "NONE")}
     assert selectors == ["none"]
     assert any("_127.0.0.1_" in id_ for id_ in clients)
+    decoded = await naming.getHealthCheckers()
+    assert (decoded.keys(), decoded["HTTP"]["expectedResponseCode"]) == (checkers.keys(), 200)
+    assert await naming.listSelectorTypes() == selectors
+    assert any("_127.0.0.1_" in id_ for id_ in await naming.getClientList())
 
 
 async def test_configurations(config, service):

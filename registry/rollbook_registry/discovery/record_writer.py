@@ -19,7 +19,7 @@ import msgspec
 from rollbook.errors import Problem
 from rollbook.model import check_metadata
 from rollbook.model.limits import request_too_large
-from rollbook.model.records import ServiceSettings
+from rollbook.model.records import PersistentInstance, ServiceSettings
 from rollbook_common.program.pausable_computations import split_into_steps
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role, format_record_creator
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
 
     from rollbook.model import Entry, EntryRef, Instance
     from rollbook.model.identifiers import ServiceKey
-    from rollbook.model.records import PersistentInstance
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.quotas import Demand
@@ -111,6 +110,13 @@ class RecordWriter:
             if self._pending_instances.get(ref) is entry:
                 del self._pending_instances[ref]
         return self._get_written_instance(ref)
+
+    async def write_persistent_entry(self, entry: Entry) -> None:
+        """Register a persistent instance and keep its health check, which Nacos clients cannot send."""
+        known = self.find_persistent_instance(entry.ref)
+        await self.write_persistent_instance(
+            PersistentInstance(entry=entry, check=known.check if known else None)
+        )
 
     async def update_persistent_instance(
         self, ref: EntryRef, update: Callable[[PersistentInstance], PersistentInstance]

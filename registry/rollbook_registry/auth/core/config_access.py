@@ -67,6 +67,11 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
         if not any(grant.allows(WRITE) for grant, _ in self.list_grants(identity)):
             self._refuse(identity, WRITE, "any configuration")
 
+    def check_covers_everything(self, identity: ClientIdentity, access: str, what: str) -> None:
+        """Deny ``access`` to an unknown configuration unless one of the client's grants covers all names."""
+        if not any(g.namespace == g.group == g.data_id == WILDCARD for g, _ in self.list_grants(identity)):
+            self._refuse(identity, access, what)
+
     def _refuse(self, identity: ClientIdentity, access: str, what: str) -> NoReturn:
         # Return 503 if the roles have not been loaded, because a 403 makes clients stop using their cached
         # copies.

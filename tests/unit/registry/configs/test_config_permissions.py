@@ -130,3 +130,29 @@ async def test_no_call_of_nacos_shows_or_changes_what_a_client_may_not_read(regi
                 assert not any(secret in text for secret in secrets), (line, variant, text)
                 assert "secret.yaml" not in text or response.status == 403, (line, variant, text)
                 assert list(center.catalog.iter_configs()) == before, (line, variant)
+
+
+@pytest.mark.parametrize("path", ["v1/cs/configs?delType=ids&", "v3/admin/cs/config/batch?"])
+@pytest.mark.parametrize(
+    ("user", "access", "names", "status"),
+    [
+        ("ann", "write", ["secret.yaml"], 403),
+        ("ann", "write", ["app.yaml", "secret.yaml"], 403),
+        ("ann", "write", ["missing.yaml"], 403),
+        ("ann", "read", ["app.yaml"], 403),
+        ("ann", "write", ["app.yaml"], 200),
+        ("ann", "write-only", ["app.yaml"], 200),
+        ("root", "read", ["app.yaml", "missing.yaml"], 200),
+    ],
+)
+async def test_deleting_by_id_succeeds_only_if_the_configurations_are_gone(
+    registry, path, user, access, names, status
+):
+    await grant(registry, access)
+    ids = ",".join(get_config_id(make_config_key(name)) for name in names)
+    for _ in range(2):
+        found, body, _ = await registry.exchange(
+            "DELETE", f"/nacos/{path}ids={ids}&username={user}&password={PASSWORD}"
+        )
+        assert (found, b"secret" in body) == (status, False)
+        assert registry.server.configs.catalog.has_config(make_config_key("app.yaml")) is (status != 200)

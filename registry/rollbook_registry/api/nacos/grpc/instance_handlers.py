@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model.records import PersistentInstance
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_common.nacos import messages
 from rollbook_common.program.pacing import paced, run_paced, select_paced
@@ -89,7 +88,7 @@ class NamingRequestHandlers:
         _check_instance_type(request)
         if request.type == REGISTER:
             with self._context.service_persistence.persistent_registration(key):
-                await self._context.record_writer.write_persistent_instance(PersistentInstance(entry=entry))
+                await self._context.record_writer.write_persistent_entry(entry)
         else:
             ref = self._find_persistent_ref(entry.ref)
             if ref is not None:

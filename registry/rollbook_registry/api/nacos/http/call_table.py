@@ -100,7 +100,6 @@ def make_call_table(
         "GET /v2/ns/client/subscribe/list": _admin(clients.list_client_subscriptions),
         "GET /v2/ns/client/service/publisher/list": _admin(clients.list_service_publishers),
         "GET /v2/ns/client/service/subscriber/list": _admin(clients.list_service_subscribers),
-        "GET /v3/admin/ns/client/list": _admin(clients.list_client_ids),
         "GET /v3/admin/ns/client": _admin(clients.describe_client_v3),
         "GET /v3/admin/ns/client/publish/list": _admin(clients.list_client_instances_v3),
         "GET /v3/admin/ns/client/subscribe/list": _admin(clients.list_client_subscriptions_v3),

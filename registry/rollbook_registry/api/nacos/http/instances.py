@@ -19,7 +19,6 @@ from rollbook.model.identifiers import (
     ServiceKey,
     format_instance_key,
 )
-from rollbook.model.records import PersistentInstance
 from rollbook_registry.api.http.route_types import HttpReply
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
@@ -43,6 +42,7 @@ if TYPE_CHECKING:
 
     from rollbook.model import Entry, Instance
     from rollbook.model.identifiers import LeaseId
+    from rollbook.model.records import PersistentInstance
     from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.http.call_types import PreparedCall
     from rollbook_registry.api.nacos.http.health_and_switches import NacosSwitches
@@ -146,10 +146,8 @@ class InstanceHandlers:
 
     async def register_persistent_instance(self, request: RequestContext) -> None:
         entry = read_instance_entry(request.parameters)
-        known = self._record_writer.find_persistent_instance(entry.ref)
-        check = known.check if known is not None else None
         with self._service_persistence.persistent_registration(entry.service_key):
-            await self._record_writer.write_persistent_instance(PersistentInstance(entry=entry, check=check))
+            await self._record_writer.write_persistent_entry(entry)
 
     def deregister_entry(self, entry: Entry, codec: V1Codec) -> Awaitable[HttpReply] | None:
         """Deregister an ephemeral instance that has a single publisher. Return ``None`` in other cases."""

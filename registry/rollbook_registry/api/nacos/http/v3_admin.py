@@ -6,6 +6,7 @@ Only reads need their own handlers, because Nacos 3 has changed their response f
 
 from __future__ import annotations
 
+import inspect
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -14,6 +15,7 @@ from rollbook_common.program.pacing import select_paced
 from rollbook_registry.api.nacos.http.call_types import NacosCall
 from rollbook_registry.api.nacos.http.configs.pagination import make_page, read_page
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8, V1
 from rollbook_registry.api.nacos.http.services import HEALTH_CHECK_TYPES, NO_SELECTOR, ServiceHandlers
 from rollbook_registry.api.nacos.instance_normalization import normalize_ip
 
@@ -46,6 +48,7 @@ _UNCHANGED_CALLS: Final = (
 def make_admin_calls(context: NacosContext, table: dict[str, NacosCall]) -> dict[str, NacosCall]:
     services = ServiceHandlersV3(context)
     patch = cast("Handler", table["PATCH /v2/ns/instance"].handler)
+    list_clients = cast("Handler", table["GET /v2/ns/client/list"].handler)
 
     async def patch_instance(request: RequestContext) -> None:
         await patch(request)  # its response has no envelope
@@ -64,9 +67,33 @@ def make_admin_calls(context: NacosContext, table: dict[str, NacosCall]) -> dict
         "GET /v3/admin/ns/service/subscribers": derive(
             "GET /v1/ns/service/subscribers", services.list_subscribers_v3
         ),
-        "GET /v3/admin/ns/service/selector/types": NacosCall(lambda _: [NO_SELECTOR["type"]]),
-        "GET /v3/admin/ns/health/checkers": NacosCall(lambda _: checkers),
+        "GET /v3/admin/ns/service/selector/types": NacosCall(
+            _unwrap_for_java(lambda _: [NO_SELECTOR["type"]])
+        ),
+        "GET /v3/admin/ns/health/checkers": NacosCall(_unwrap_for_java(lambda _: checkers)),
+        "GET /v3/admin/ns/client/list": derive("GET /v2/ns/client/list", _unwrap_for_java(list_clients)),
     }
+
+
+def _unwrap_for_java(handler: Handler) -> Handler:
+    """Omit the envelope for the Java maintainer client, which cannot decode it in these responses.
+
+    The client does not identify itself. It is recognized by the JDK's default user agent together with two
+    headers that Nacos' HTTP library adds to every request, and that are unusual in a GET request.
+    """
+
+    async def handle(request: RequestContext) -> object:
+        result, headers = handler(request), request.http_request.headers
+        if inspect.isawaitable(result):
+            result = await result
+        is_maintainer = (
+            request.user_agent.startswith("Java/")
+            and headers.get("Accept-Charset") == "UTF-8"
+            and headers.get("Content-Type") == JSON_UTF8
+        )
+        return V1.encode_result(result) if is_maintainer else result
+
+    return handle
 
 
 def make_unsupported_error(method: str, path: str, *, has_configs: bool) -> NacosError:
@@ -129,7 +156,7 @@ class ServiceHandlersV3(ServiceHandlers):
         }
 
     async def list_instances_v3(self, request: RequestContext) -> web.Response:
-        """List the instances of a cluster. Unlike the lists for clients, this includes disabled instances."""
+        """List the instances of one cluster or of all clusters, including disabled instances."""
         key, found = self._find_cluster_instances(request)
         if request.parameters.get_boolean("healthyOnly", default=False):
             found = [instance for instance in found if instance.healthy]
@@ -139,15 +166,19 @@ class ServiceHandlersV3(ServiceHandlers):
         request.codec.require_endpoint(request.parameters)
         ip, port = normalize_ip(request.parameters.get_text("ip")), request.parameters.get_port()
         key, found = self._find_cluster_instances(request)
-        for host in self._build_hosts(key, [i for i in found if i.port == port and i.ip == ip]):
+        found = [i for i in found if i.port == port and i.ip == ip]
+        found.sort(key=lambda i: (i.cluster or DEFAULT_CLUSTER) != DEFAULT_CLUSTER)
+        for host in self._build_hosts(key, found):
             return host
         raise NacosError("no matched ip found!", status=404, code=NacosErrorCode.NOT_FOUND)
 
     def _find_cluster_instances(self, request: RequestContext) -> tuple[ServiceKey, list[Instance]]:
         request.parameters.require_typed("serviceName")
         key = request.parameters.get_target_service()
-        cluster = request.parameters.get_cluster_name() or DEFAULT_CLUSTER
         instances = self._find_in_catalog(key).instances.values()
+        if not request.parameters.get_text("clusterName").strip():
+            return key, list(instances)
+        cluster = request.parameters.get_cluster_name() or DEFAULT_CLUSTER
         found = [i for i in instances if (i.cluster or DEFAULT_CLUSTER) == cluster]
         if not found:
             raise NacosError(f"cluster {cluster} is not found!", status=404, code=NacosErrorCode.NOT_FOUND)

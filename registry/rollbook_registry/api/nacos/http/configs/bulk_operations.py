@@ -162,12 +162,20 @@ class ConfigTransferHandlers:
     async def delete_selected(self, request: RequestContext) -> dict[str, Any]:
         if "ids" not in request.parameters.values:
             request.codec.require(request.parameters, "ids", "List")
-        configs = (await self._find_by_ids(request, _get_ids(request))).values()
-        for config in configs:
-            await self._center.authorize(request.identity, config.key.config, WRITE)
+        ids, access = _get_ids(request), self._center.access
+        accessible = await self._center.list_accessible_keys(request.identity)
+        keys = await asyncio.to_thread(
+            lambda: {id_: key for key in accessible if (id_ := get_config_id(key)) in ids}
+        )
+        if unknown := ids.difference(keys):
+            # A hidden configuration and a missing one get the same error, which does not reveal what exists.
+            what = f"the configuration with ID {min(unknown)[:32]}, or it does not exist"
+            access.check_covers_everything(request.identity, WRITE, what)
+        for key in keys.values():
+            access.check_access(request.identity, key, WRITE)
         author = config_parameters.make_author(request.identity, request.client_ip)
-        for config in configs:
-            await self._center.writer.delete(config.key.config, author=author)
+        for key in keys.values():
+            await self._center.writer.delete(key, author=author)
         return {"code": 200, "message": None, "data": True}
 
     # --- clone and import ------------------------------------------------------------------------------

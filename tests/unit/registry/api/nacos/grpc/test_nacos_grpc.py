@@ -278,6 +278,17 @@ async def test_persistent_instance_outlives_its_client_and_any_client_deletes_it
     assert answer == ("InstanceResponse", OK | {"type": "deregisterInstance"})
 
 
+async def test_registering_a_persistent_instance_again_keeps_its_health_check(registry, connect):
+    instance = {"ip": "127.0.0.1", "port": 1, "ephemeral": False}
+    check = {"type": "http", "path": "/up"}
+    await registry.request("POST", "/services/orders/instances", json=instance | {"check": check})
+    raw = await connect()
+    await raw.about("PersistentInstanceRequest", type="registerInstance", instance=instance | {"weight": 2})
+    (stored,) = registry.catalog.durable_records.persistent_instances.values()
+    assert stored.check is not None
+    assert (stored.entry.weight, stored.check.path) == (2, "/up")
+
+
 async def test_service_is_either_ephemeral_or_persistent(connect):
     raw = await connect()
     await raw.register(1)

@@ -61,3 +61,20 @@ async def test_user_without_roles_cannot_see_clients_nodes_or_configurations(sta
         method, path = line.split()
         target = f"/nacos/v3/admin/{path}?{CONFIG}&accessToken={login['accessToken']}"
         assert (await registry.exchange(method, target))[0] == 403, line
+
+
+async def test_instances_of_all_clusters_are_found_unless_a_cluster_is_named(start):
+    registry = await start()
+    await call(registry, "POST", "ns/instance?serviceName=a&ip=10.0.0.1&port=1&clusterName=zone-a")
+    _, shown = await call(registry, "GET", "ns/instance?serviceName=a&ip=10.0.0.1&port=1")
+    assert shown["clusterName"] == "zone-a"
+    await call(registry, "POST", "ns/instance?serviceName=a&ip=10.0.0.1&port=2")
+    for query, expected in (
+        ("", [1, 2]),
+        ("&clusterName=", [1, 2]),
+        ("&clusterName=DEFAULT", [2]),
+        ("&clusterName=zone-a", [1]),
+    ):
+        _, listed = await call(registry, "GET", f"ns/instance/list?serviceName=a{query}")
+        assert sorted(instance["port"] for instance in listed) == expected
+    assert (await call(registry, "GET", "ns/instance/list?serviceName=a&clusterName=zone-b"))[0] == 404
