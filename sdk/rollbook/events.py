@@ -86,7 +86,7 @@ class LeaseRefused(NamedTuple):
 
 
 class Ended(NamedTuple):
-    """The lease has expired. The client registers all its entries again under a higher term."""
+    """The lease has expired or lost an entry. The client registers all entries again under a higher term."""
 
     term: int
 

@@ -53,9 +53,14 @@ if TYPE_CHECKING:
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.discovery.outage_detection import OutageState
     from rollbook_registry.discovery.settings import DiscoverySettings
+    from rollbook_registry.naming.leases import Registration
 
     class OtherReplicas(Protocol):
         def handle_http_heartbeat(self, lease: LeaseId, ref: EntryRef, term: int) -> None: ...
+
+        async def remove_at_origins(
+            self, registrations: Collection[Registration], reason: EventReason
+        ) -> None: ...
 
         def serving_replicas(self) -> set[int]: ...
 
@@ -237,6 +242,24 @@ class Registry:
         for flush in self.commit_listeners:
             flush()
         return reply
+
+    async def deregister_everywhere(
+        self, ref: EntryRef, *, include_operators: bool, reason: EventReason = EventReason.DEREGISTERED
+    ) -> bool:
+        """Remove an ephemeral instance from the leases of all replicas, and return whether it existed.
+
+        Raises:
+            Problem: 503 ``registry_unreachable`` if another replica does not confirm the removal.
+        """
+        removed = self.apply(
+            lambda c, now: c.registrations.deregister_from_all(
+                ref, include_operators=include_operators, now=now, reason=reason
+            )
+        )
+        remote = self.catalog.registrations.find_registrations(ref, include_operators=include_operators)
+        if remote and self.other_replicas is not None:
+            await self.other_replicas.remove_at_origins(remote, reason)
+        return removed or bool(remote)
 
     def count_drift(self) -> dict[drift.DriftKind, int]:
         return drift.count_drifting_pods(self.catalog, self.now(), stuck_after=self.settings.stuck_after)

@@ -143,6 +143,8 @@ class Lease(msgspec.Struct, gc=False, eq=False):
         down: The entries that the last heartbeat reported as failing. One comparison with this set shows
             whether a new heartbeat changes anything.
         protected: Whether self-preservation is keeping the lease even though it is overdue.
+        has_lost_entries: Whether this replica has removed entries without the publisher's knowledge since it
+            attached. Its heartbeats are rejected until it attaches and registers again.
     """
 
     # gc=False is safe because ``holder`` is cleared when the session ends, which breaks the reference cycle.
@@ -161,6 +163,7 @@ class Lease(msgspec.Struct, gc=False, eq=False):
     down: frozenset[EntryRef] = NO_REFS
     silent_count: int = 0
     protected: bool = False
+    has_lost_entries: bool = False
     # Store a single entry directly. Most leases have only one, and a dictionary would take more memory than
     # the lease itself.
     _entries: LeaseEntry | dict[EntryRef, LeaseEntry] | None = None
@@ -302,6 +305,14 @@ class LeaseWrite(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
     @property
     def version(self) -> tuple[int, int]:
         return (self.term, self.n)
+
+
+class Registration(msgspec.Struct, frozen=True, gc=False):
+    """Identifies an entry of a lease until it is removed. ``since`` is its ``first_order``."""
+
+    lease: LeaseId
+    ref: EntryRef
+    since: int
 
 
 class PodRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):

@@ -17,10 +17,12 @@ import structlog
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
+from rollbook.errors import Problem
 from rollbook.model.config_responses import PodDeliveries
 from rollbook_common.api.cluster_view import ClusterView, MemberView, StreamView
 from rollbook_common.api.rejections import Rejection, RejectionReport
 from rollbook_common.program.log_throttle import LogThrottle
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.configs.core.listener_reports import ListeningReport
 from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded
@@ -56,8 +58,8 @@ if TYPE_CHECKING:
     from rollbook_registry.discovery.outage_detection import OutageState
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.events import Event
-    from rollbook_registry.naming.leases import LeaseWrite, PodRecord
+    from rollbook_registry.naming.events import Event, EventReason
+    from rollbook_registry.naming.leases import LeaseWrite, PodRecord, Registration
     from rollbook_registry.replication.core.bootstrap import Readiness, SavedReplicaState
     from rollbook_registry.replication.core.client_queries import Question, Report
     from rollbook_registry.replication.core.hybrid_clock import HybridClock
@@ -86,6 +88,9 @@ _MISMATCH_EVENTS: Final = {ClusterEvent.DIVERGED: "records", ClusterEvent.LISTS_
 
 LEAVE_TIMEOUT: Final = 1.0
 """Maximum number of seconds that a stopping replica waits for its peers to receive its last writes."""
+
+REMOVAL_TIMEOUT: Final = 5.0
+"""Seconds to wait for another replica to remove an instance, which is long enough to notice if it is lost."""
 
 
 class Replication:
@@ -330,6 +335,28 @@ class Replication:
         remove = self._protocol.barriers.start_barrier(keys, pods, on_acknowledged, now)
         self._schedule_send()
         return remove
+
+    async def remove_at_origins(self, registrations: Collection[Registration], reason: EventReason) -> None:
+        """Ask the replicas that own these registrations to remove them, and wait until they are gone here."""
+        deadline, retry_at = self._registry.now() + REMOVAL_TIMEOUT, 0.0
+        # This also removes the registrations of a replica that is lost in the meantime.
+        while remaining := self._registry.apply(
+            lambda c, now: c.registrations.remove_registrations(registrations, reason, now)
+        ):
+            now = self._registry.now()
+            if now >= deadline:
+                raise Problem(
+                    "registry_unreachable",
+                    f"replica {min(remaining.values())} holds the instance and did not confirm its removal; "
+                    "try again, or send the request to that replica",
+                )
+            if now >= retry_at:
+                retry_at = now + self._config.ping_interval
+                for registration, origin in remaining.items():
+                    self._protocol.request_removal(registration, origin=origin, reason=reason, now=now)
+                self._schedule_send()
+            self._message_received.clear()
+            await wait_for_event(self._message_received, self._config.ping_interval)
 
     async def ask_config_clients(
         self, key: ConfigKey, *, limit: int, timeout: float

@@ -89,6 +89,8 @@ class PodRemovalCommands:
             own = lease.origin == self._leases.ordinal
             if not (own or any_replica or lease.orphan) or not lease.expires:
                 continue  # never remove persistent instances or their check results
-            self._entries.remove_lease_entry(lease, lease_entry, reason, now)
+            # The operator is the one that reports ended pods, so it has already dropped their entries.
+            is_known = lease.kind.is_operator and is_pod_group(key)
+            self._entries.remove_lease_entry(lease, lease_entry, reason, now, quietly=is_known)
             if own and not lease.has_entries and lease.holder is None:
                 self._leases.remove_lease(lease, reason, now)

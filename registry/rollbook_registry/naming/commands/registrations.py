@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 
 from rollbook.errors import Problem
 from rollbook_registry.naming.events import Event, EventReason, LeaseChanged
-from rollbook_registry.naming.leases import NO_REFS, Lease, LeaseEntry, LeaseKind
+from rollbook_registry.naming.leases import NO_REFS, Lease, LeaseEntry, LeaseKind, Registration
 from rollbook_registry.naming.merge import group_key
 
 if TYPE_CHECKING:
@@ -81,7 +81,8 @@ class RegistrationCommands:
         lease = self._leases.acquire_lease(id_, kind=kind, term=term, epoch=epoch, now=now)
         if kind is LeaseKind.OPERATOR:
             self._operators.epoch = epoch
-        resumed = lease.has_entries
+        resumed = lease.has_entries and not lease.has_lost_entries
+        lease.has_lost_entries = False
         lease.holder = holder
         if lease.orphan:
             # Resume expiry on an attach but not on a heartbeat, because a heartbeat may have been sent before
@@ -137,7 +138,12 @@ class RegistrationCommands:
         known_lease = lease or self._ended_leases.find_ended_lease(id_)
         if known_lease is not None and known_lease.owner:
             self._pods.check_pod_not_ended(known_lease.owner, now)
-        if lease is None or term < lease.term or lease.origin != self._leases.ordinal:
+        if (
+            lease is None
+            or term < lease.term
+            or lease.origin != self._leases.ordinal
+            or lease.has_lost_entries
+        ):
             raise Problem(
                 "lease_ended", f"lease {id_} has ended; attach to it again and re-register its instances"
             )
@@ -174,7 +180,9 @@ class RegistrationCommands:
             refs = {entry.ref for entry in entries}
             for ref in (entry.ref for entry in replaced):
                 if ref not in refs and (lease_entry := lease.find_entry(ref)) is not None:
-                    self._entries.remove_lease_entry(lease, lease_entry, EventReason.DEREGISTERED, now)
+                    self._entries.remove_lease_entry(
+                        lease, lease_entry, EventReason.DEREGISTERED, now, quietly=True
+                    )
         return self._finish_registration(lease, registered, now)
 
     def check_bulk_registration(
@@ -228,7 +236,7 @@ class RegistrationCommands:
             self._leases.acquire_lease(id_, kind=lease.kind, term=0, epoch=lease.epoch, now=now)
         with _changing_many_entries(lease) if len(found) > 1 else contextlib.nullcontext():
             for lease_entry in found:
-                self._entries.remove_lease_entry(lease, lease_entry, reason, now)
+                self._entries.remove_lease_entry(lease, lease_entry, reason, now, quietly=True)
         self._remove_lease_if_empty(lease, reason, now)
         self._leases.commit_command(now)
 
@@ -244,24 +252,41 @@ class RegistrationCommands:
 
         Entries of sessions on other live replicas are skipped, because only a lease's owner can change it.
         """
+        found = self.find_registrations(ref, include_operators=include_operators)
+        return len(self.remove_registrations(found, reason, now)) < len(found)
+
+    def find_registrations(self, ref: EntryRef, *, include_operators: bool) -> list[Registration]:
+        """Return the registrations of an ephemeral instance by all publishers, on any replica."""
         group = self._groups.get(group_key(ref))
-        found = [
-            (self._leases.by_id[lease_entry.lease], lease_entry)
+        return [
+            Registration(lease_entry.lease, lease_entry.ref, lease_entry.first_order)
             for lease_entry in (group.entries if group else ())
             if (lease_entry.entry.service_key, lease_entry.entry.ip, lease_entry.entry.port)
             == (ref.service_key, ref.ip, ref.port)
             and lease_entry.entry.ephemeral
-            and (self._may_write_lease(self._leases.by_id[lease_entry.lease]) or lease_entry.orphan)
             and (include_operators or lease_entry.kind is not LeaseKind.OPERATOR)
         ]
-        for lease, lease_entry in found:
+
+    def remove_registrations(
+        self, registrations: Iterable[Registration], reason: EventReason, now: float
+    ) -> dict[Registration, int]:
+        """Remove the registrations that this replica can change, and return the rest with their replicas."""
+        remaining = {}
+        for registration in registrations:
+            lease = self._leases.by_id.get(registration.lease)
+            lease_entry = lease.find_entry(registration.ref) if lease is not None else None
+            if lease is None or lease_entry is None or lease_entry.first_order != registration.since:
+                continue
+            if not self._may_write_lease(lease) and not lease_entry.orphan:
+                remaining[registration] = lease.origin
+                continue
             if lease.origin != self._leases.ordinal:
                 # Take the lease over first, because only the owner's writes are replicated.
                 self._leases.acquire_lease(lease.id, kind=lease.kind, term=0, epoch=lease.epoch, now=now)
             self._entries.remove_lease_entry(lease, lease_entry, reason, now)
             self._remove_lease_if_empty(lease, reason, now)
         self._leases.commit_command(now)
-        return bool(found)
+        return remaining
 
     def _finish_registration(self, lease: Lease, registered: list[LeaseEntry], now: float) -> int:
         self._superseded.remove_superseded_entries(lease, registered, now)

@@ -194,7 +194,7 @@ class ReplicatedWriteCommands:
             or lease_entry.kind.is_checker
             or self._superseded.has_successor(lease_entry)
         ):
-            self._entries.remove_lease_entry(lease, lease_entry, reason, now)
+            self._entries.remove_lease_entry(lease, lease_entry, reason, now, quietly=True)
             return
         lease_entry.orphan = True
         self._entries.awaiting_successor[lease.id, lease_entry.ref] = lease_entry

@@ -130,10 +130,13 @@ class EntryTable:
         self._pending_writes.mark_entry_changed(lease, ref)
 
     def remove_lease_entry(
-        self, lease: Lease, lease_entry: LeaseEntry, reason: EventReason, now: float
+        self, lease: Lease, lease_entry: LeaseEntry, reason: EventReason, now: float, *, quietly: bool = False
     ) -> None:
+        """Remove an entry. Unless ``quietly`` is set, its publisher is asked to register again."""
         ref = lease_entry.ref
         lease.remove_entry(ref)
+        if not quietly:
+            lease.has_lost_entries = True
         if self.awaiting_successor:
             self.awaiting_successor.pop((lease.id, ref), None)
         if lease.kind.is_http and reason not in _NOT_ENDED_REASONS:

@@ -60,6 +60,8 @@ class ReplicaBarriers:
         self._last_number = 0
         self._own_barriers: dict[int, _OwnBarrier] = {}
         self._peer_barriers: dict[int, dict[int, _PeerBarrier]] = {}
+        # Subscribers acknowledge changes between protocol steps, so responses use the latest known time.
+        self._checked_at = 0.0
         self.wait_for_subscribers: WaitForSubscribers = _without_subscribers
 
     # --- barriers started here ---------------------------------------------------------------------------
@@ -83,7 +85,7 @@ class ReplicaBarriers:
         waiting = self._membership.serving_replicas(now) - {self._membership.ordinal}
         barrier = self._own_barriers[n] = _OwnBarrier(message, waiting, on_acknowledged, now)
         for ordinal in waiting:
-            self._outbox.send_to(ordinal, message)
+            self._outbox.route_to(ordinal, message, now)
         self._finish_own_barrier(n, barrier)
 
         def remove() -> int:
@@ -109,21 +111,27 @@ class ReplicaBarriers:
             self._catalog.pod_removal.apply_pod_records(message.pods, now)
         barriers = self._peer_barriers.setdefault(peer.ordinal, {})
         barrier = barriers.get(message.n)
+        if barrier is not None and barrier.message != message:
+            # The peer has restarted and reuses its numbers. Without a direct link, no Hello announces this.
+            self.forget_peer_barriers(peer.ordinal)
+            self.handle_barrier_request(peer, message, now)
+            return
         if barrier is None:
             if len(barriers) >= MAX_BARRIERS_PER_PEER:
                 return
             barrier = barriers[message.n] = _PeerBarrier(message, now)
         elif barrier.reached:
             # The peer is retrying, so our first response must have been lost.
-            self._outbox.send_to(peer.ordinal, BarrierReached(n=message.n))
-        self.check_peer_barriers()
+            self._outbox.route_to(peer.ordinal, BarrierReached(n=message.n), now)
+        self.check_peer_barriers(now)
 
     def forget_peer_barriers(self, ordinal: int) -> None:
         for barrier in self._peer_barriers.pop(ordinal, {}).values():
             if barrier.remove is not None and not barrier.reached:
                 barrier.remove()
 
-    def check_peer_barriers(self) -> None:
+    def check_peer_barriers(self, now: float) -> None:
+        self._checked_at = now
         for ordinal, barriers in self._peer_barriers.items():
             for barrier in barriers.values():
                 if (
@@ -136,7 +144,7 @@ class ReplicaBarriers:
     def _wait_for_own_subscribers(self, ordinal: int, barrier: _PeerBarrier) -> None:
         def answer_peer() -> None:
             barrier.reached = True
-            self._outbox.send_to(ordinal, BarrierReached(n=barrier.message.n))
+            self._outbox.route_to(ordinal, BarrierReached(n=barrier.message.n), self._checked_at)
 
         remove = self.wait_for_subscribers(barrier.message.services, answer_peer)
         if not barrier.reached:
@@ -150,16 +158,19 @@ class ReplicaBarriers:
             if barrier.waiting and now - barrier.requested_at >= BARRIER_RETRY_INTERVAL:
                 barrier.requested_at = now
                 for ordinal in barrier.waiting:
-                    self._outbox.send_to(ordinal, barrier.message)
+                    self._outbox.route_to(ordinal, barrier.message, now)
             self._finish_own_barrier(n, barrier)
         for ordinal, barriers in self._peer_barriers.items():
-            lost = not self._membership.hears_peer(ordinal, now)
+            lost = (
+                not self._membership.hears_peer(ordinal, now)
+                and self._membership.next_hop(ordinal, now) is None
+            )
             for n, peer_barrier in list(barriers.items()):
                 if lost or now - peer_barrier.received_at >= PEER_BARRIER_TTL:
                     del barriers[n]
                     if peer_barrier.remove is not None and not peer_barrier.reached:
                         peer_barrier.remove()
-        self.check_peer_barriers()
+        self.check_peer_barriers(now)
 
 
 def _without_subscribers(_: Iterable[ServiceKey], on_acknowledged: Callable[[], None]) -> Callable[[], int]:

@@ -92,7 +92,7 @@ class ClientQueries:
         query = self._queries[number] = ClientQuery(number, waiting, on_complete)
         request = make_request(number)
         for ordinal in waiting:
-            self._outbox.send_to(ordinal, request)
+            self._outbox.route_to(ordinal, request, now)
         if not waiting:
             on_complete()
         return query
@@ -100,7 +100,7 @@ class ClientQueries:
     def end_query(self, query: ClientQuery) -> None:
         self._queries.pop(query.number, None)
 
-    def handle_request(self, peer: ReplicaPeer, request: Question) -> None:
+    def handle_request(self, peer: ReplicaPeer, request: Question, now: float) -> None:
         answer: Answer
         match request:
             case ConfigClientsRequest(n=n, limit=limit):
@@ -115,7 +115,7 @@ class ClientQueries:
                 answer = DeliveriesAnswer(n=n, report=self.describe_deliveries())
             case RejectionsRequest(n=n):
                 answer = RejectionsAnswer(n=n, report=RejectionReport(rejections=self.list_rejections()))
-        self._outbox.send_to(peer.ordinal, answer)
+        self._outbox.route_to(peer.ordinal, answer, now)
 
     def handle_answer(self, peer: ReplicaPeer, answer: Answer) -> None:
         query = self._queries.get(answer.n)

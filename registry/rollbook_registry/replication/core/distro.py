@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from rollbook_registry.naming.events import EventReason
 from rollbook_registry.replication.core.anti_entropy import AntiEntropy
 from rollbook_registry.replication.core.barriers import ReplicaBarriers
 from rollbook_registry.replication.core.bootstrap import Bootstrap, Readiness, ReadinessReason
@@ -41,9 +42,12 @@ from rollbook_registry.replication.core.messages import (
     RefusalReason,
     RejectionsAnswer,
     RejectionsRequest,
+    RelayedMessage,
+    RemovalRequest,
     ReplicaRank,
     SubscribersAnswer,
     SubscribersRequest,
+    decode_peer_message,
 )
 from rollbook_registry.replication.core.outbox import ClusterEvent, Outbox
 from rollbook_registry.replication.core.quorum_and_lost_replicas import OrphanedLeases
@@ -53,7 +57,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.leases import LeaseWrite, PodRecord
+    from rollbook_registry.naming.leases import LeaseWrite, PodRecord, Registration
     from rollbook_registry.replication.core.bootstrap import SavedReplicaState
     from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
     from rollbook_registry.replication.core.membership import ReplicaPeer
@@ -176,7 +180,7 @@ class DistroProtocol:
                 if message.boot == peer.boot:
                     self.on_peer_time(message.time)
                     self.anti_entropy.handle_change(peer, message, now)
-                    self.barriers.check_peer_barriers()
+                    self.barriers.check_peer_barriers(now)
             case ContentDigest():
                 if message.boot == peer.boot:
                     self.comparison.handle_digest(peer, message, now)
@@ -186,9 +190,30 @@ class DistroProtocol:
                 self.anti_entropy.handle_pull(peer, message, now)
             case PullPart():
                 self.anti_entropy.handle_part(peer, message, now)
-                self.barriers.check_peer_barriers()
+                self.barriers.check_peer_barriers(now)
             case ForwardedHeartbeats():
                 self.heartbeat_forwarder.handle_forwarded_heartbeats(message, now, sender=ordinal)
+            case RelayedMessage():
+                self._handle_relayed_message(peer, message, now)
+            case Leaving(boot=boot):
+                if boot == peer.boot:
+                    peer.left = True
+                    self.anti_entropy.abandon_pull(ordinal)
+                    self.outbox.record_cluster_event(ClusterEvent.PEER_LEFT, ordinal)
+                    self.orphans.update_peer_presence(now)
+            case _:
+                self._handle_routed_message(peer, message, now)
+
+    def _handle_relayed_message(self, peer: ReplicaPeer, relayed: RelayedMessage, now: float) -> None:
+        if relayed.to == self.ordinal:
+            if (message := decode_peer_message(relayed.data)) is not None:
+                self._handle_routed_message(self.membership.get_or_add_peer(relayed.sender), message, now)
+        elif relayed.sender == peer.ordinal:  # at most one hop
+            self.outbox.send_to(relayed.to, relayed)
+
+    def _handle_routed_message(self, peer: ReplicaPeer, message: AnyPeerMessage, now: float) -> None:
+        """Handle the requests and responses, which can arrive either directly or through a third replica."""
+        match message:
             case BarrierRequest():
                 self.barriers.handle_barrier_request(peer, message, now)
             case BarrierReached(n=n):
@@ -200,7 +225,7 @@ class DistroProtocol:
                 | DeliveriesRequest()
                 | RejectionsRequest()
             ):
-                self.client_queries.handle_request(peer, message)
+                self.client_queries.handle_request(peer, message, now)
             case (
                 ConfigClientsAnswer()
                 | SubscribersAnswer()
@@ -209,14 +234,21 @@ class DistroProtocol:
                 | RejectionsAnswer()
             ):
                 self.client_queries.handle_answer(peer, message)
-            case Leaving(boot=boot):
-                if boot == peer.boot:
-                    peer.left = True
-                    self.anti_entropy.abandon_pull(ordinal)
-                    self.outbox.record_cluster_event(ClusterEvent.PEER_LEFT, ordinal)
-                    self.orphans.update_peer_presence(now)
+            case RemovalRequest(registration=registration):
+                lease = self._catalog.get_lease(registration.lease)
+                if lease is not None and lease.origin == self.ordinal:
+                    reason = EventReason.FORCED if message.forced else EventReason.DEREGISTERED
+                    self._catalog.registrations.remove_registrations([registration], reason, now)
+            case _:
+                pass
 
     # --- local events ----------------------------------------------------------------------------------
+
+    def request_removal(
+        self, registration: Registration, *, origin: int, reason: EventReason, now: float
+    ) -> None:
+        request = RemovalRequest(registration=registration, forced=reason is EventReason.FORCED)
+        self.outbox.route_to(origin, request, now)
 
     def replicate_writes(self, writes: list[LeaseWrite], pods: Iterable[PodRecord], now: float) -> None:
         records = list(pods)

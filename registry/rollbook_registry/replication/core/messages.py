@@ -20,7 +20,7 @@ from rollbook_common.api.rejections import RejectionReport
 from rollbook_registry.configs.core.listener_reports import ListeningReport
 from rollbook_registry.discovery.outage_detection import OutageState
 from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
-from rollbook_registry.naming.leases import LeaseWrite, PodRecord
+from rollbook_registry.naming.leases import LeaseWrite, PodRecord, Registration
 from rollbook_registry.replication.client_reports import ClientReport
 
 PROTOCOL_VERSION: Final = 1
@@ -224,6 +224,24 @@ class BarrierReached(PeerMessage, frozen=True, kw_only=True, tag="reached"):
     n: int
 
 
+class RemovalRequest(PeerMessage, frozen=True, kw_only=True, tag="remove"):
+    """Asks a lease's origin to remove a registration. The resulting write serves as the response."""
+
+    registration: Registration
+    forced: bool = False
+
+
+class RelayedMessage(PeerMessage, frozen=True, kw_only=True, tag="relay"):
+    """Carries a request or response through a third replica when ``sender`` and ``to`` are not linked.
+
+    ``data`` is the encoded message, so that the third replica preserves the fields that it does not know.
+    """
+
+    sender: int
+    to: int
+    data: bytes
+
+
 class ConfigClientsRequest(PeerMessage, frozen=True, kw_only=True, tag="configclients"):
     """Asks which clients watch a configuration. The response lists at most ``limit`` clients."""
 
@@ -308,6 +326,8 @@ AnyPeerMessage = (
     | ForwardedHeartbeats
     | BarrierRequest
     | BarrierReached
+    | RemovalRequest
+    | RelayedMessage
     | ConfigClientsRequest
     | ConfigClientsAnswer
     | DeliveriesRequest

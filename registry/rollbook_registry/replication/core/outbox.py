@@ -6,6 +6,8 @@ from collections import Counter, deque
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook_registry.replication.core.messages import RelayedMessage, encode_peer_message
+
 if TYPE_CHECKING:
     from rollbook_registry.replication.core.membership import Membership
     from rollbook_registry.replication.core.messages import AnyPeerMessage
@@ -62,6 +64,15 @@ class Outbox:
     def send_to(self, ordinal: int, message: AnyPeerMessage) -> None:
         if self._membership.get_or_add_peer(ordinal).connected:
             self._messages.append(OutgoingMessage((ordinal,), message))
+
+    def route_to(self, ordinal: int, message: AnyPeerMessage, now: float) -> None:
+        """Queue a request or response, through a third replica if the recipient is not linked."""
+        hop = self._membership.next_hop(ordinal, now)
+        if hop is None or hop == ordinal:
+            self.send_to(ordinal, message)
+        else:
+            data = encode_peer_message(message)
+            self.send_to(hop, RelayedMessage(sender=self._membership.ordinal, to=ordinal, data=data))
 
     def broadcast(self, message: AnyPeerMessage) -> None:
         """Queue a message for every connected peer whose ``Hello`` has been accepted."""

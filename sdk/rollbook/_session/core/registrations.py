@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -22,6 +23,9 @@ REGISTER_BATCH_SIZE: Final = 500
 
 _REGISTER_BATCH_CHARACTERS: Final = 256 * 1024
 """Metadata after which a ``register`` message ends, so that it stays within the registry's frame limits."""
+
+MAX_REMEMBERED_REMOVALS: Final = 4096
+"""Number of recent removals that the client repeats whenever it attaches its lease."""
 
 
 class Registrations:
@@ -44,6 +48,7 @@ class Registrations:
         self.to_deregister: dict[EntryRef, None] = {}
         # Maps each entry that is being removed to the ID of its latest request, or to 0 if none was sent.
         self.deregistering: dict[EntryRef, int] = {}
+        self._recent_removals: OrderedDict[EntryRef, None] = OrderedDict()
         self._accepts_nodes = False
 
     @property
@@ -63,6 +68,7 @@ class Registrations:
                 del self.to_deregister[ref], self.deregistering[ref]
             self._confirmed.discard(ref)
             self._rejections.pop(ref, None)
+            self._recent_removals.pop(ref, None)
             self._to_register[ref] = None
 
     def remove(self, refs: Iterable[EntryRef]) -> None:
@@ -134,6 +140,17 @@ class Registrations:
                 del self.to_deregister[ref]
             self._request_deregister(batch)
 
+    def repeat_removals(self) -> None:
+        """Send the recent removals again, in case the lease was resumed from a copy that lacks them.
+
+        A replica can fail after it has confirmed a removal but before its peers have received it. Heartbeats
+        would then keep the removed entry alive.
+        """
+        if self._recent_removals:
+            # These removals have already been reported, so the response is ignored.
+            id_ = self._outbox.add_request(PendingDeregister(()))
+            self._outbox.frames.append(protocol.Deregister(id=id_, entries=list(self._recent_removals)))
+
     def on_attached(self, *, accepts_nodes: bool) -> None:
         self._accepts_nodes = accepts_nodes
         # Register all entries again. This is cheap, and works no matter which earlier requests arrived.
@@ -161,6 +178,9 @@ class Registrations:
 
     def on_deregister_done(self, refs: tuple[EntryRef, ...], id_: int) -> None:
         _pop_answered_refs(self.deregistering, refs, id_)
+        self._recent_removals.update((ref, None) for ref in refs if ref not in self.entries)
+        while len(self._recent_removals) > MAX_REMEMBERED_REMOVALS:
+            self._recent_removals.popitem(last=False)
         self._report_deregistered(refs)
 
     def on_register_refused(self, refs: tuple[EntryRef, ...], id_: int, problem: Problem) -> None:
@@ -180,7 +200,7 @@ class Registrations:
     def on_deregister_refused(self, refs: tuple[EntryRef, ...], id_: int) -> None:
         _pop_answered_refs(self.deregistering, refs, id_)
         if len(refs) == 1:
-            # Either the reference or the lease was rejected. In both cases, the entry is not registered.
+            # An entry with an invalid reference cannot have been registered.
             self._report_deregistered(refs)
         else:
             # One bad reference fails the whole batch, so resend the references individually. Skip any entry

@@ -234,6 +234,7 @@ class SessionState:
             self._pods.on_registry_restarted()
         self.registrations.on_attached(accepts_nodes=frame.accepts_nodes)
         self._send_pending_changes()
+        self.registrations.repeat_removals()
 
     def _send_heartbeat(self, now: float) -> None:
         self._last_heartbeat = now
@@ -267,7 +268,11 @@ class SessionState:
                 self.registrations.on_register_refused(refs, frame.id, problem)
                 self._send_pending_changes()
             case PendingDeregister(refs) if refs:
-                self.registrations.on_deregister_refused(refs, frame.id)
+                if problem.code == "lease_ended":
+                    # If the lease still exists elsewhere, the removal is repeated when the client attaches.
+                    self.registrations.on_deregister_done(refs, frame.id)
+                else:
+                    self.registrations.on_deregister_refused(refs, frame.id)
                 self._send_pending_changes()
             case None:
                 self._outbox.events.append(events.Answered(frame.id, None, problem))

@@ -6,12 +6,18 @@ import random
 
 import msgspec
 import pytest
-from tests.support.registry.catalog import a_ref, an_entry
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry
 
 from rollbook.errors import Problem
 from rollbook.protocol import GonePod
 from rollbook_registry.naming.catalog import Catalog
-from rollbook_registry.naming.events import LeaseDeadline, LeaseWritten, PodsEnded, ServiceChanged
+from rollbook_registry.naming.events import (
+    EventReason,
+    LeaseDeadline,
+    LeaseWritten,
+    PodsEnded,
+    ServiceChanged,
+)
 from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 from rollbook_registry.replication.core import distro, membership
@@ -22,6 +28,7 @@ from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
 from rollbook_registry.replication.core.messages import (
     MERGE_RULES_VERSION,
     PROTOCOL_VERSION,
+    DeliveriesRequest,
     Hello,
     LeaseChanges,
     PeerPing,
@@ -1384,3 +1391,50 @@ def test_an_idle_cluster_sends_little(three):
     assert not three.of(LeaseChanges)
     assert len(three.of(PeerPing)) == 6 * 20
     assert size / 10.0 / 3 < 2048  # bytes per second and replica, for any size of the catalog
+
+
+# --- requests through a third replica -----------------------------------------------------------------------
+
+
+@pytest.fixture(params=[{(0, 2), (2, 0)}, {(0, 2)}, {(2, 0)}], ids=["both ways", "outbound", "inbound"])
+def indirect(three, request):
+    """Three replicas, of which 0 and 2 are linked only through 1."""
+    three.cut |= request.param
+    three.run(6.0)
+    return three
+
+
+def test_a_barrier_waits_for_the_subscribers_of_an_indirectly_reachable_replica(indirect):
+    near, far, waiting, done = indirect.replicas[0], indirect.replicas[2], [], []
+    far.distro.barriers.wait_for_subscribers = lambda _, answer: waiting.append(answer) or (lambda: 0)
+    near.enter("a", an_entry())
+    near.do(lambda r: r.distro.barriers.start_barrier([ORDERS], [], lambda: done.append(True), indirect.now))
+    indirect.run(3.0)
+    assert (list(far.shown), len(waiting), done) == ([8080], 1, [])
+    far.do(lambda _: waiting[0]())
+    indirect.carry()
+    assert done
+
+
+def test_a_query_reaches_an_indirectly_reachable_replica(indirect):
+    query = indirect.replicas[0].do(
+        lambda r: r.distro.client_queries.start_query(
+            lambda n: DeliveriesRequest(n=n), on_complete=lambda: None, now=indirect.now
+        )
+    )
+    indirect.carry()
+    assert set(query.reports) == {1, 2}
+
+
+def test_a_removal_reaches_an_indirectly_reachable_replica_and_spares_a_later_registration(indirect):
+    near, far = indirect.replicas[0], indirect.replicas[2]
+    far.enter("a", an_entry())
+    indirect.run(2.0)
+    (found,) = near.catalog.registrations.find_registrations(a_ref(), include_operators=True)
+    for expected in ([], [8080]):
+        near.do(
+            lambda r: r.distro.request_removal(found, origin=2, reason=EventReason.FORCED, now=indirect.now)
+        )
+        indirect.run(2.0)
+        assert list(near.shown) == list(far.shown) == expected
+        far.enter("a", an_entry())

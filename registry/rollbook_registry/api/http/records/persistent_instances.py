@@ -119,9 +119,7 @@ class PersistentInstancesApi:
             deleted.append(OverrideChange(ref, None))
         if deleted:
             await self._record_service.write_records(*deleted)
-        deregistered = self._registry.apply(
-            lambda c, now: c.registrations.deregister_from_all(
-                ref, include_operators=True, now=now, reason=EventReason.FORCED
-            )
+        deregistered = await self._registry.deregister_everywhere(
+            ref, include_operators=True, reason=EventReason.FORCED
         )
         return deregistered or bool(deleted)

@@ -269,10 +269,13 @@ class NacosConnection:
             if self.lease_id is not None:
                 self._renew_client_lease(self.lease_id)
         except Problem:
-            # The lease expired while the connection stayed open. The client is unaware of this and will not
-            # register again, so restore its instances on its behalf.
+            # Instances expired or were removed while the connection stayed open. The client is unaware of
+            # this and will not register again, so restore them on its behalf.
             log.info("instances_registered_again", connection=self.id, services=len(self.published_entries))
-            self.lease_id = None
+            if self.lease_id is not None and self._owns_lease(self.lease_id):
+                self._attach_lease(self.lease_id)
+            else:
+                self.lease_id = None
             self._unpublished_services = dict.fromkeys(self.published_entries)
         if self._unpublished_services:
             self._republish_services()
@@ -426,13 +429,16 @@ class NacosConnection:
             if lease_id is not None:
                 # The lease has expired, so the client's other instances must be registered again too.
                 self._unpublished_services = dict.fromkeys(self.published_entries)
-            new_id = lease_id = self.lease_id = LeaseId(f"{CONNECTION_LEASE_PREFIX}{secrets.token_hex(8)}")
-            self._context.registry.apply(
-                lambda c, now: c.registrations.attach_lease(
-                    new_id, kind=LeaseKind.CONNECTION, term=0, holder=self._lease_holder, now=now
-                )
-            )
+            lease_id = self.lease_id = LeaseId(f"{CONNECTION_LEASE_PREFIX}{secrets.token_hex(8)}")
+            self._attach_lease(lease_id)
         return lease_id
+
+    def _attach_lease(self, id_: LeaseId) -> None:
+        self._context.registry.apply(
+            lambda c, now: c.registrations.attach_lease(
+                id_, kind=LeaseKind.CONNECTION, term=0, holder=self._lease_holder, now=now
+            )
+        )
 
     def _owns_lease(self, id_: LeaseId) -> bool:
         lease = self._context.registry.catalog.get_lease(id_)
