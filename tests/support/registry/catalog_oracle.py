@@ -75,6 +75,8 @@ class Oracle:
         """The session of each lease that has one."""
         self.kinds: dict[str, tuple[str, int]] = {}
         """Kind and epoch of each lease that is attached or has instances."""
+        self.misinformed: set[str] = set()
+        """The leases that have lost an instance without their publishers' knowledge since they attached."""
         self.ended_pods: set[str] = set()
         self.overrides: dict[Any, Any] = {}
         self.definitions: dict[Any, Any] = {}
@@ -91,6 +93,7 @@ class Oracle:
 
     def attach(self, lease: str, kind: str, *, holder: object, epoch: int = 0) -> None:
         self.holders[lease] = holder
+        self.misinformed.discard(lease)
         self.kinds[lease] = (kind, epoch)
         self.hear(self.of(lease))
 
@@ -145,7 +148,9 @@ class Oracle:
         if said.down:
             said.down, said.proven = False, True
 
-    def drop(self, which: Any) -> None:
+    def drop(self, which: Any, *, requested: bool = False) -> None:
+        if not requested:
+            self.misinformed |= {s.lease for s in self.said.values() if which(s)}
         self.said = {name: s for name, s in self.said.items() if not which(s)}
         self.tidy()
 
@@ -155,7 +160,7 @@ class Oracle:
         self.kinds = {id_: kind for id_, kind in self.kinds.items() if id_ in speaking or kind[0] == CHECKER}
 
     def deregister(self, lease: str, refs: list[Any]) -> None:
-        self.drop(lambda s: s.lease == lease and s.entry.ref in refs)
+        self.drop(lambda s: s.lease == lease and s.entry.ref in refs, requested=True)
 
     def deregister_everywhere(self, ref: Any, *, operators: bool) -> None:
         self.drop(
@@ -181,6 +186,7 @@ class Oracle:
 
     def close(self, uid: str) -> None:
         self.ended_pods.add(uid)
+        self.drop(lambda s: s.entry.owner == uid and s.kind == OPERATOR, requested=True)
         self.drop(lambda s: s.entry.owner == uid)
 
     def fence(self, uid: str, ips: list[str]) -> None:
@@ -193,6 +199,7 @@ class Oracle:
     def restart(self) -> None:
         """All sessions are detached, and get a full grace period."""
         self.holders.clear()
+        self.misinformed.clear()
         speaking = {s.lease for s in self.said.values()}
         self.kinds = {id_: kind for id_, kind in self.kinds.items() if id_ in speaking}
         for s in self.said.values():

@@ -136,7 +136,7 @@ class CatalogMachine(RuleBasedStateMachine):
         held = self.oracle.of(name)
         attachment = self.state.attach(name, term=term, holder=f"{name}{holder}")
         assert attachment.term > max(self.terms[name], term)
-        assert attachment.resumed is bool(held)
+        assert attachment.resumed is (bool(held) and name not in self.oracle.misinformed)
         self.terms[name] = attachment.term
         self.oracle.attach(name, SESSION, holder=f"{name}{holder}")
 
@@ -221,9 +221,11 @@ class CatalogMachine(RuleBasedStateMachine):
         _, code = tried(lambda: self.state.send_heartbeat(name, term=self.terms[name] - behind, down=down))
         if code:
             assert code in {"lease_ended", "pod_gone", "pod_terminating"}
-            assert behind or name not in self.oracle.kinds or owner in self.oracle.ended_pods
+            is_current = name in self.oracle.kinds and name not in self.oracle.misinformed
+            assert behind or not is_current or owner in self.oracle.ended_pods
             return
         assert name in self.oracle.kinds
+        assert name not in self.oracle.misinformed
         assert not behind
         self.oracle.beat(name, down)
 

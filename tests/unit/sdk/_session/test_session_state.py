@@ -368,8 +368,22 @@ def test_unanswered_requests_are_repeated_after_a_reconnection(harness):
     assert register.entries == [an_entry()]
     assert deregister.entries == [a_ref(81)]
     harness.done(deregister)
+    assert not harness.session.registrations.deregistering
+
+
+def test_recent_removals_are_repeated_after_a_reconnection_but_reported_once(harness, monkeypatch):
+    monkeypatch.setattr("rollbook._session.core.registrations.MAX_REMEMBERED_REMOVALS", 2)
+    harness.session.put_entries([an_entry(port) for port in (1, 2, 3)])
+    harness.done(harness.connect()[0])
+    harness.session.remove_entries([a_ref(port) for port in (1, 2, 3)])
+    harness.done(harness.sent()[0])
+    assert harness.take_events(events.Withdrawn)
+    harness.session.put_entries([an_entry(3)])
     harness.session.on_disconnected()
-    assert kinds(harness.connect()) == ["Register"]
+    register, deregister = harness.connect()
+    assert (register.entries, deregister.entries) == ([an_entry(3)], [a_ref(2)])
+    harness.done(deregister)
+    assert not harness.take_events(events.Withdrawn)
 
 
 def test_removed_entry_is_deregistered_after_a_reconnection(harness):
