@@ -33,6 +33,7 @@ from rollbook.model import Entry, EntryRef, Instance
 from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, InstanceKey, ServiceKey
+from rollbook.model.proxy_settings import DEFAULT_PROXY_SETTINGS, ProxySettings
 
 MSGPACK_SUBPROTOCOL: Final = "rollbook.v1.msgpack"
 JSON_SUBPROTOCOL: Final = "rollbook.v1.json"
@@ -361,6 +362,7 @@ class Snapshot(ServiceFrame, frozen=True, kw_only=True, forbid_unknown_fields=Fa
     instances: list[Instance]
     protect_threshold: float | None = None
     balancing: Balancing = DEFAULT_BALANCING
+    proxy: ProxySettings = DEFAULT_PROXY_SETTINGS
 
 
 class Current(ServiceFrame, frozen=True, kw_only=True, forbid_unknown_fields=False):
@@ -376,6 +378,7 @@ class Current(ServiceFrame, frozen=True, kw_only=True, forbid_unknown_fields=Fal
     digest: str = ""
     protect_threshold: float | None = None
     balancing: Balancing = DEFAULT_BALANCING
+    proxy: ProxySettings = DEFAULT_PROXY_SETTINGS
 
 
 class Followed(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):
@@ -422,6 +425,7 @@ class Delta(ServiceFrame, frozen=True, kw_only=True, forbid_unknown_fields=False
     at: float = 0.0
     protect_threshold: float | None = None
     balancing: Balancing = DEFAULT_BALANCING
+    proxy: ProxySettings = DEFAULT_PROXY_SETTINGS
 
 
 class Config(ConfigFrame, frozen=True, kw_only=True, forbid_unknown_fields=False):

@@ -40,6 +40,7 @@ from rollbook_cli.manifests.schema import (
     GrayRelease,
     InstanceOverride,
     Namespace,
+    ProxySpec,
     Record,
     Role,
     ServiceGrantSpec,
@@ -197,6 +198,9 @@ async def _fetch_policies(api: ApiClient) -> AsyncIterator[StoredRecord]:
                 prefer_zone=balancing.prefer_zone,
                 slow_start=balancing.slow_start,
             ),
+            proxy=None
+            if settings.proxy is None
+            else ProxySpec(timeout=settings.proxy.timeout, attempts=settings.proxy.attempts),
             check=_make_check_spec(settings.check),
             metadata=_drop_mark(settings.metadata),
             clusters={

@@ -70,6 +70,15 @@ class BalancingSpec(_Spec, frozen=True, kw_only=True):
             )
 
 
+class ProxySpec(_Spec, frozen=True, kw_only=True):
+    timeout: str | float | None = None
+    attempts: int | None = None
+
+    def __post_init__(self) -> None:
+        if self.timeout is not None:
+            msgspec.structs.force_setattr(self, "timeout", _normalize_duration("timeout", self.timeout))
+
+
 class _ServiceSpec(_Spec, frozen=True, kw_only=True):
     namespace: str = DEFAULT_NAMESPACE
     group: str = DEFAULT_GROUP
@@ -116,6 +125,7 @@ class ServicePolicy(_ServiceSpec, frozen=True, kw_only=True):
 
     protect_threshold: float | None = None
     balancing: BalancingSpec | None = None
+    proxy: ProxySpec | None = None
     check: CheckSpec | None = None
     metadata: dict[str, str] = {}
     clusters: dict[str, ClusterSpec] = {}

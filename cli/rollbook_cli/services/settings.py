@@ -12,6 +12,7 @@ import click
 import msgspec
 
 from rollbook.model.balancing_settings import Balancing
+from rollbook.model.proxy_settings import ProxySettings
 from rollbook.model.records import AllSettings, ServiceSettings, SettingsListed
 from rollbook.net.http_client import service_url_path
 from rollbook_cli import exit_codes
@@ -49,8 +50,9 @@ async def get_settings(api: ApiClient, service: str | None, output: str) -> None
     if service or is_option_given("group"):
         found = [s for s in found if s.group == api.scope["group"] and service in {None, s.service}]
     rows: list[tuple[str, ...]] = [
-        ("GROUP", "SERVICE", "STRATEGY", "ZONE", "SLOW START", "PROTECT AT", "CHECK", "METADATA")
-    ]
+        ("GROUP", "SERVICE", "STRATEGY", "ZONE", "SLOW START", "PROTECT AT", "TIMEOUT", "ATTEMPTS", "CHECK",
+         "METADATA")
+    ]  # fmt: skip
     rows += [_format_settings(each) for each in found]
     nothing = f"No settings found for service {service}" if service else "No service settings found"
     print_result(
@@ -67,6 +69,7 @@ async def get_settings(api: ApiClient, service: str | None, output: str) -> None
 def _format_settings(listed: SettingsListed) -> tuple[str, ...]:
     settings = listed.settings
     balancing = settings.balancing or Balancing()
+    proxy = settings.proxy or ProxySettings()
     return (
         listed.group,
         listed.service,
@@ -74,6 +77,8 @@ def _format_settings(listed: SettingsListed) -> tuple[str, ...]:
         "" if balancing.prefer_zone is None else f"{balancing.prefer_zone:g}",
         "" if balancing.slow_start is None else f"{balancing.slow_start:g}s",
         "" if settings.protect_threshold is None else f"{settings.protect_threshold:g}",
+        "" if proxy.timeout is None else f"{proxy.timeout:g}s",
+        "" if proxy.attempts is None else str(proxy.attempts),
         format_check(settings.check),
         format_metadata(settings.metadata),
     )
@@ -99,6 +104,17 @@ def _format_settings(listed: SettingsListed) -> tuple[str, ...]:
     help="Send traffic to unhealthy instances as well when the fraction of healthy instances is at or below "
     "this value (0 to 1).",
 )
+@click.option(
+    "--proxy-timeout",
+    type=option_type(float, unit="s"),
+    help="How long a sidecar's proxy waits for an instance to start responding, such as 2m.",
+)
+@click.option(
+    "--proxy-attempts",
+    type=int,
+    help="Maximum number of instances that a sidecar's proxy tries for each request. An idempotent request "
+    "that times out is retried only if this is set.",
+)
 @metadata_option("Service-level metadata.")
 @check_options
 @click.option("--replace", is_flag=True, help="Reset all settings that you omit to their defaults.")
@@ -111,6 +127,8 @@ async def set_settings(
     metadata: tuple[str, ...],
     *,
     protect_threshold: float | None,
+    proxy_timeout: float | None,
+    proxy_attempts: int | None,
     replace: bool,
     **options: Any,
 ) -> None:
@@ -123,9 +141,15 @@ async def set_settings(
     present = ServiceSettings() if replace else await fetch_settings(api, path)
     balancing = Balancing(strategy=strategy, prefer_zone=prefer_zone, slow_start=slow_start)
     balancing = balancing.over(present.balancing or Balancing())
+    present_proxy = present.proxy or ProxySettings()
+    proxy = ProxySettings(
+        timeout=present_proxy.timeout if proxy_timeout is None else proxy_timeout,
+        attempts=present_proxy.attempts if proxy_attempts is None else proxy_attempts,
+    )
     changed = msgspec.structs.replace(
         present,
         balancing=balancing if balancing != Balancing() else None,
+        proxy=proxy if proxy != ProxySettings() else None,
         protect_threshold=present.protect_threshold if protect_threshold is None else protect_threshold,
         metadata=change_metadata(present.metadata, metadata),
         check=change_check(present.check, options),
@@ -161,4 +185,4 @@ async def delete_settings(api: ApiClient, service: str) -> None:
 
 @click.group("settings", cls=GroupWithGlobalOptions, commands=[get_settings, set_settings, delete_settings])
 def settings_commands() -> None:
-    """Manage a service's load balancing and health check settings."""
+    """Manage a service's load balancing, proxy and health check settings."""
