@@ -288,7 +288,12 @@ class InstancesApi:
                 make_fast_path_handler=self.make_deregister_handler,
                 parameters=(parameters.INSTANCE_KEY, *parameters.SERVICE_PARAMETERS, FORCE),
                 responses=(ResponseSpec(204, "The instance was deregistered."),),
-                extra_error_codes=("unknown_instance", "store_unavailable", "not_supported"),
+                extra_error_codes=(
+                    "unknown_instance",
+                    "store_unavailable",
+                    "registry_unreachable",
+                    "not_supported",
+                ),
                 requires_write_access=True,
             ),
         ]
@@ -539,9 +544,7 @@ class InstancesApi:
         else:
             permissions.check_can_act_for_owner(identity, ref.owner)
             operators = permissions.can_remove_operator_entries(identity)
-            gone = self._registry.apply(
-                lambda c, now: c.registrations.deregister_from_all(ref, include_operators=operators, now=now)
-            )
+            gone = await self._registry.deregister_everywhere(ref, include_operators=operators)
             if not gone and ref in self._registry.catalog.durable_records.persistent_instances:
                 await self._persistent_api.delete_persistent_instance(request, ref)
                 gone = True
