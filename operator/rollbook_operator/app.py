@@ -286,6 +286,7 @@ class OperatorApp:
             slice_controller = SliceController(
                 kube, client, event_recorder, metrics, chosen, pods_listed=lambda: reconciler.complete
             )
+            resource_controller.shared_services = slice_controller.sources
             pod_controller.on_changes = slice_controller.handle_pod_changes
             tasks["EndpointSlices"] = slice_controller.reconcile_services
         return _LeaderComponents(

@@ -47,7 +47,7 @@ from rollbook_operator.kube_clients.object_watch import strip_metadata
 from rollbook_operator.pods.controller import resource_version
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
     from rollbook import Client
     from rollbook.model import EntryRef, Instance
@@ -138,6 +138,8 @@ class ResourceController:
         self._written_statuses: dict[str, StatusUpdate] = {}
         """The statuses written since the last full reconciliation, keyed by resource UID."""
         self._subscribed_services: set[ServiceKey] = set()
+        self.shared_services: Collection[ServiceKey] = ()
+        """The services that another controller subscribes to through the same client."""
         self._outage = RegistryOutage(time.monotonic())
         self._registry_reached = asyncio.Event()
 
@@ -387,7 +389,8 @@ class ResourceController:
         for service in services - self._subscribed_services:
             self._client.follow(service)
         for service in self._subscribed_services - services:
-            self._client.unfollow(service)
+            if service not in self.shared_services:
+                self._client.unfollow(service)
         self._subscribed_services = services
 
     def _find_listed_instance(self, ref: EntryRef) -> Instance | None:

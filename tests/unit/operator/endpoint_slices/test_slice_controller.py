@@ -426,6 +426,23 @@ async def test_slices_that_kubernetes_left_behind_are_reported(scene, operator):
     assert "kubectl -n shop delete --ignore-not-found endpoints carts" in note
 
 
+async def test_a_service_outlasts_an_external_instance_of_its_source(scene):
+    scene.api.custom.install("externalinstances")
+    scene.api.custom.put(
+        "externalinstances", "legacy", {"service": "orders", "ip": "127.0.0.1", "port": free_port()}
+    )
+    async with scene.running_registry(), scene.running_operator() as operator:
+        await until(lambda: scene.api.notes("InstancesSkipped"))
+        resources = operator._components.tasks["resource controller"].__self__
+        await until(lambda: resources._subscribed_services and scene.api.custom.watches["externalinstances"])
+        view = operator._components.client.session.views[an_entry().service_key]
+        scene.api.custom.delete("externalinstances", "legacy")
+        await until(lambda: not resources._subscribed_services)
+        assert operator._components.client.session.views[an_entry().service_key] is view
+        await scene.register("10.0.0.1")
+        await scene.expect("10.0.0.1")
+
+
 async def test_only_drains_of_exposed_services_wait_for_proxies(scene, operator, monkeypatch):
     monkeypatch.setattr(subscriptions, "PROXY_DELAY", 600)
     await scene.provider.subscribe("carts")
