@@ -100,7 +100,7 @@ networkPolicy:
 registry:
   # -- Number of registry replicas. Use an odd number up to 9. To run more than one, start from `values-ha.yaml`. To scale an existing installation, follow `docs/guides/high-availability.md`.
   replicas: 1
-  # -- Stop all registry replicas except the first, without restarting it. Set this for one upgrade before you lower `registry.replicas` to 1; see `docs/guides/high-availability.md`.
+  # -- Stop all registry replicas except the first, without restarting it. Set this for one upgrade before you lower `registry.replicas` to 1; see `docs/guides/change-topology.md`.
   scaleDown: false
   image:
     # -- Repository of the registry image.
@@ -149,7 +149,7 @@ registry:
     whenDeleted: Retain
   # -- Size limit of the `emptyDir` volume that holds the registry's data when persistence is disabled. If empty or `512Mi`, it is 1Gi, plus three times `configs.maxSize` if configurations are enabled.
   dataSizeLimit: ""
-  # -- Resource requests and limits for each registry replica. A replica uses at most one CPU core. The memory limit is enough for a registry that has reached all of its default limits at the same time; see `docs/reference/limits.md`.
+  # -- Resource requests and limits for each registry replica. A replica uses at most one CPU core. The memory limit is enough for a registry that has reached all of its default limits at the same time; see `docs/guides/sizing.md`.
   resources:
     requests:
       cpu: 100m
@@ -230,7 +230,7 @@ store:
     endpoints: []
     # -- Prefix for all keys in etcd. Defaults to `/rollbook/<Kubernetes namespace>/<release>/`.
     prefix: ""
-    # -- Confirm that this upgrade intentionally switches to a different etcd cluster or key prefix. Set it for that upgrade only. If the new location is empty, a registry with a persistent volume fills it from its local copy; otherwise, you must import the durable records. See `docs/guides/high-availability.md`.
+    # -- Confirm that this upgrade intentionally switches to a different etcd cluster or key prefix. Set it for that upgrade only. If the new location is empty, a registry with a persistent volume fills it from its local copy; otherwise, you must import the durable records. See `docs/guides/change-topology.md`.
     moved: false
     # -- Move the durable records from etcd back to SQLite on the registry's persistent volume. Keep etcd configured for this upgrade, and remove both settings in the next one.
     moveBack: false

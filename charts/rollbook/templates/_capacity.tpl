@@ -38,7 +38,7 @@ TLS, replication, and the kernel's socket buffers. The disk holds two snapshots 
 {{- end -}}
 
 {{/*
-The bytes that each resource needs, as a JSON object. docs/reference/limits.md explains the formulas.
+The bytes that each resource needs, as a JSON object. docs/guides/sizing.md shows the results.
 Argument: (dict "root" $ "size" <configs.maxSize in bytes>)
 */}}
 {{- define "rollbook.capacityNeeds" -}}

@@ -102,7 +102,7 @@ Argument: (list "1.5Gi" units), where units maps each suffix to its multiplier.
 {{- fail "\n\nstore.etcd.moveBack is true, but no etcd is configured to read the durable records from. Keep your etcd settings for the upgrade that moves the records, and remove them together with store.etcd.moveBack afterward." -}}
 {{- end -}}
 {{- if or (gt (int .Values.registry.replicas) 1) (not .Values.registry.persistence.enabled) -}}
-{{- fail "\n\nstore.etcd.moveBack requires registry.replicas=1 and registry.persistence.enabled=true, because it moves the durable records to a SQLite database on the registry's volume. See docs/guides/high-availability.md." -}}
+{{- fail "\n\nstore.etcd.moveBack requires registry.replicas=1 and registry.persistence.enabled=true, because it moves the durable records to a SQLite database on the registry's volume. See docs/guides/change-topology.md." -}}
 {{- end -}}
 {{- end -}}
 {{- if and $etcd.login.user (not $etcd.login.existingSecret) -}}
@@ -163,7 +163,7 @@ skip them. See docs/guides/high-availability.md for the safe procedures.
 {{- fail (printf "\n\nThe registry has %d replicas, and upgrading directly to one would stop all of them at the same time. Scale it down first by upgrading with your current values (including registry.replicas=%d) plus --set registry.scaleDown=true --wait. Once the other replicas have terminated, upgrade with registry.replicas=1 and without registry.scaleDown." $there $there) -}}
 {{- end -}}
 {{- if and $usesEtcd (not $wantsEtcd) $registry.spec.volumeClaimTemplates .Values.registry.persistence.enabled (not .Values.store.etcd.moved) -}}
-{{- fail "\n\nThe durable records are stored in etcd, but these values configure no etcd. Move the records back to SQLite first: upgrade with your etcd settings plus --set registry.replicas=1,store.etcd.moveBack=true --wait, as described in docs/guides/high-availability.md. If etcd is gone, set store.etcd.moved=true for this upgrade to continue with the registry's local copy." -}}
+{{- fail "\n\nThe durable records are stored in etcd, but these values configure no etcd. Move the records back to SQLite first: upgrade with your etcd settings plus --set registry.replicas=1,store.etcd.moveBack=true --wait, as described in docs/guides/change-topology.md. If etcd is gone, set store.etcd.moved=true for this upgrade to continue with the registry's local copy." -}}
 {{- end -}}
 {{- include "rollbook.preflightEtcd" (dict "root" . "registry" $registry) -}}
 {{- $bound := false -}}
@@ -190,10 +190,10 @@ skip them. See docs/guides/high-availability.md for the safe procedures.
 {{- $etcd := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-etcd" $name) -}}
 {{- if $etcd -}}
 {{- if and (not .Values.etcd.enabled) (not $movedBack) -}}
-{{- fail (printf "\n\netcd.enabled is false, but the bundled etcd is still installed and holds the durable records. To keep them in SQLite, follow docs/guides/high-availability.md. To move them to another etcd, use a backup. Export them first, as described in docs/guides/backup-and-restore.md. Then delete etcd and upgrade again:\n\n  kubectl --namespace %s delete statefulset/%s-etcd\n" .Release.Namespace $name) -}}
+{{- fail (printf "\n\netcd.enabled is false, but the bundled etcd is still installed and holds the durable records. To keep them in SQLite, follow docs/guides/change-topology.md. To move them to another etcd, use a backup. Export them first, as described in docs/guides/backup-and-restore.md. Then delete etcd and upgrade again:\n\n  kubectl --namespace %s delete statefulset/%s-etcd\n" .Release.Namespace $name) -}}
 {{- end -}}
 {{- if and .Values.etcd.enabled (lt (int .Values.etcd.replicas) (int $etcd.spec.replicas)) -}}
-{{- fail (printf "\n\netcd.replicas is %d, but the installed etcd has %d members. Scaling it down in place can cause it to lose quorum. To move to a smaller etcd cluster, follow docs/guides/high-availability.md." (int .Values.etcd.replicas) (int $etcd.spec.replicas)) -}}
+{{- fail (printf "\n\netcd.replicas is %d, but the installed etcd has %d members. Scaling it down in place can cause it to lose quorum. To move to a smaller etcd cluster, follow docs/guides/change-topology.md." (int .Values.etcd.replicas) (int $etcd.spec.replicas)) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}
@@ -219,7 +219,7 @@ Argument: (dict "root" $ "registry" <the installed registry StatefulSet>)
 {{- if or (has . $urls) (hasPrefix (printf "https://%s-etcd-" (include "rollbook.fullname" $.root)) .) -}}{{- $same = true -}}{{- end -}}
 {{- end -}}
 {{- if not (and $same (eq $wanted.ROLLBOOK_ETCD_PREFIX $there.ROLLBOOK_ETCD_PREFIX)) -}}
-{{- fail (printf "\n\nThe durable records are stored in etcd at %s (prefix %s), but these values configure %s (prefix %s). If this is the same etcd cluster at a new address, or if you are moving the records as described in docs/guides/high-availability.md, set store.etcd.moved=true for this upgrade." $there.ROLLBOOK_ETCD_ENDPOINTS $there.ROLLBOOK_ETCD_PREFIX (default "no etcd" $wanted.ROLLBOOK_ETCD_ENDPOINTS) $wanted.ROLLBOOK_ETCD_PREFIX) -}}
+{{- fail (printf "\n\nThe durable records are stored in etcd at %s (prefix %s), but these values configure %s (prefix %s). If this is the same etcd cluster at a new address, or if you are moving the records as described in docs/guides/change-topology.md, set store.etcd.moved=true for this upgrade." $there.ROLLBOOK_ETCD_ENDPOINTS $there.ROLLBOOK_ETCD_PREFIX (default "no etcd" $wanted.ROLLBOOK_ETCD_ENDPOINTS) $wanted.ROLLBOOK_ETCD_PREFIX) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}

@@ -33,6 +33,6 @@ metadata:
 data:
   notice: >-
     the durable records were moved to etcd, so this registry would start without them; roll back to the last
-    Helm revision that used etcd. To return to SQLite, follow docs/guides/high-availability.md. To start without
+    Helm revision that used etcd. To return to SQLite, follow docs/guides/change-topology.md. To start without
     the records, run `kubectl --namespace {{ .Release.Namespace }} delete configmap {{ $name }}`
 {{- end }}

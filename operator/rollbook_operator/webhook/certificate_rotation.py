@@ -78,7 +78,12 @@ class CertificateManager:
             try:
                 await self.update_certificate()
             except retry.API_ERRORS as error:
-                log.warning("certificates_not_kept", attempt=failures, error=str(error) or repr(error))
+                log.warning(
+                    "certificates_not_kept",
+                    attempt=failures,
+                    error=str(error) or repr(error),
+                    remedy=f"check the Secret {self._secret} and the webhook's RBAC permissions",
+                )
                 await retry.wait_before_retry(failures)
                 failures += 1
             else:

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rollbook.registry")
 
-GUIDE: Final = "docs/guides/high-availability.md"
+GUIDE: Final = "docs/guides/change-topology.md"
 
 
 def check_start_without_etcd(settings: StorageSettings) -> None:

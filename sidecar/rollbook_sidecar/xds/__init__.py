@@ -4,5 +4,8 @@
 client. ``watches`` connects the streams to the cache that also serves lookups, ``core.endpoints`` turns
 instances into weighted endpoints, and ``core.messages`` encodes them.
 
+Delta xDS, wildcard subscriptions, xDS for gRPC servers, TLS configuration, retry policies and load reporting
+are not supported.
+
 This package is imported only if ``--xds-port`` is set.
 """

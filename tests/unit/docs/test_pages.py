@@ -129,7 +129,7 @@ async def test_examples_work_as_documented(page, tmp_path):
 
 
 def test_user_pages_are_run_and_developer_pages_are_not():
-    assert {"README.md", "docs/getting-started/local.md", "docs/reference/sdk.md"} <= {*RUNNABLE_PAGES}
+    assert {"README.md", "docs/getting-started/local.md", "docs/guides/python-sdk.md"} <= {*RUNNABLE_PAGES}
     assert {"CONTRIBUTING.md", "SECURITY.md", "docs/development/testing.md"} <= {*PAGES} - {*RUNNABLE_PAGES}
 
 

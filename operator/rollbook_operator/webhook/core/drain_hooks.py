@@ -39,7 +39,11 @@ def compute_termination_times(config: PodConfig, grace: float) -> TerminationTim
 
 
 def create_drain_hook_patch(spec: Mapping[str, Any], drain_secret: str) -> list[dict[str, Any]]:
-    """Return the patch that adds the drain hook to each container that has no ``preStop`` hook of its own."""
+    """Return the patch that adds the drain hook to each container that has no ``preStop`` hook of its own.
+
+    If the sidecar hangs, the hook uses up the entire grace period. The application then receives SIGTERM only
+    2 seconds before it is killed.
+    """
     patch: list[dict[str, Any]] = []
     for index, container in enumerate(spec.get("containers") or []):
         lifecycle = container.get("lifecycle") or {}

@@ -43,6 +43,9 @@ def create_bootstrap_patch(spec: Mapping[str, Any], port: int) -> tuple[list[dic
 
     Init containers are included, because the sidecar starts before them. The patch refers to containers by
     index, so it must be applied before the sidecar is inserted.
+
+    Variables from ``envFrom`` or from the image are not visible here, so the patch overrides a
+    ``GRPC_XDS_BOOTSTRAP_CONFIG`` that is set there.
     """
     variable = {"name": BOOTSTRAP_VARIABLE, "value": make_xds_bootstrap(port)}
     patch: list[dict[str, Any]] = []

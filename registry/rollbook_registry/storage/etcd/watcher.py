@@ -294,7 +294,7 @@ class EtcdWatcher:
                 StoreOutcome.NOT_LOADED,
                 f"etcd has no records under {self._prefix.decode()}, but this registry knows of "
                 f"{len(self.synced_records)} and keeps serving them; restore etcd with `rollbook-records "
-                "import`, as described in docs/guides/high-availability.md",
+                "import`, as described in docs/guides/repair-storage.md",
             )
 
     async def _has_lost_records(self, url: str) -> bool:

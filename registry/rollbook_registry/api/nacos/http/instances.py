@@ -391,6 +391,11 @@ class InstanceHandlers:
     async def _change_metadata(
         self, request: RequestContext, merge: Callable[[dict[str, str], dict[str, str]], dict[str, str]]
     ) -> dict[str, Any]:
+        """Change the metadata of a batch of instances.
+
+        Unlike Nacos, this keeps the weight and ``enabled``, and rejects a malformed ``instances`` parameter
+        instead of updating every instance.
+        """
         parameters = request.parameters
         if request.codec is not V1:
             parameters.require_typed("serviceName")
