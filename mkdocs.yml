@@ -1,15 +1,22 @@
 site_name: Rollbook
 site_description: A Nacos-compatible service discovery and configuration server for Kubernetes
 site_dir: build/site
-exclude_docs: figures/
+exclude_docs: |
+  figures/
+  tools/
 
 theme:
   name: material
   font: false
   features: [navigation.footer, navigation.sections, search.highlight]
 
+extra_css: [assets/tables.css]
+extra:
+  polyfills: [assets/iframe-worker.js]
+
 plugins:
   - search
+  - offline
   - mkdocstrings:
       enable_inventory: false
       handlers:
@@ -119,6 +126,7 @@ nav:
       - reference/cli.md
       - reference/sdk.md
       - reference/http-api.md
+      - reference/http-api-schemas.md
       - reference/sidecar-api.md
       - reference/session-protocol.md
       - reference/record-format.md
