@@ -94,7 +94,12 @@ class LiveUpdates:
             self._configs.access.services.check_access(request.viewer, service, READ)
             interval = MIN_INTERVAL
         response = web.StreamResponse(
-            headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"}
+            # Without the last header, nginx would hold the events back in its buffer.
+            headers={
+                "Content-Type": "text/event-stream",
+                "Cache-Control": "no-store",
+                "X-Accel-Buffering": "no",
+            }
         )
         access = self._configs.access.services
         watcher = _Watcher(service, config, access.make_live_filter(request.viewer))

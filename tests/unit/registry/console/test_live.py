@@ -17,6 +17,7 @@ async def following(registry, path):
     """Yield a function that waits for the next event."""
     async with registry._http.get(registry.url + path) as response:
         assert response.content_type == "text/event-stream"
+        assert response.headers["X-Accel-Buffering"] == "no"
         assert await response.content.readuntil(b"\n\n") == b"retry: 1000\n\n"
 
         async def next_event(timeout=5.0):
