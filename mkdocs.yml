@@ -12,7 +12,7 @@ theme:
 
 extra_css: [assets/tables.css]
 extra:
-  polyfills: [assets/iframe-worker.js]
+  polyfills: [assets/iframe-worker.js, assets/search-questions.js]
 
 plugins:
   - search
