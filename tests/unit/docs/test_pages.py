@@ -240,11 +240,6 @@ def test_python_is_valid(block):
     compile(block.text, block.where, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
-@pytest.mark.parametrize("block", of("mermaid"))
-def test_mermaid_declares_a_diagram_type(block):
-    assert block.text.split()[0] in {"flowchart", "sequenceDiagram", "stateDiagram-v2"}
-
-
 @pytest.mark.parametrize("block", of("text"))
 def test_text_contains_no_commands(block):
     """Commands belong in console or sh blocks, where they are run or validated."""
@@ -254,6 +249,6 @@ def test_text_contains_no_commands(block):
 
 def test_every_block_has_a_language_that_is_checked():
     # test_sidecar_page.py checks the only ini block, a systemd unit.
-    checked = {"console", "sh", "python", "yaml", "toml", "json", "mermaid", "text"}
+    checked = {"console", "sh", "python", "yaml", "toml", "json", "text"}
     others = [(b.where.partition(":")[0], b.language) for b in BLOCKS if b.language not in checked]
     assert others == [("docs/guides/outside-kubernetes.md", "ini")]
