@@ -253,7 +253,8 @@ class SqliteDatabase:
             raise StoreOpenError(
                 StoreOutcome.DAMAGED,
                 f"{self.path} is missing, but its write-ahead log {self.path.name}-wal exists; restore the "
-                "database, or remove the log to start without durable records",
+                "database (see docs/guides/repair-storage.md), or, unless the records were moved to etcd, "
+                "remove the log to start without durable records",
             )
         # Create the database under a temporary name, so that a crash cannot leave an incomplete file.
         new = _sibling_path(self.path, ".new")
