@@ -90,6 +90,7 @@ class ServerWebSocket(asyncio.Protocol):
         "_connection",
         "_listener",
         "_loop",
+        "_max_message",
         "_pending_pong",
         "_previous_protocol",
         "_reader",
@@ -111,6 +112,7 @@ class ServerWebSocket(asyncio.Protocol):
         self._previous_protocol: asyncio.Protocol | None = None
         self._listener: WebSocketListener | None = None
         self._reader: FrameReader | None = None
+        self._max_message = 0
         self._unparsed = b""
         self._reading = True
         self._reading_held = False
@@ -124,6 +126,7 @@ class ServerWebSocket(asyncio.Protocol):
 
     def start(self, listener: WebSocketListener, max_message: int) -> None:
         self._listener = listener
+        self._max_message = max_message
         self._reader = make_frame_reader(self, listener.message_received, max_message)
         self._previous_protocol = cast("asyncio.Protocol", self._transport.get_protocol())
         self._transport.set_protocol(self)
@@ -228,7 +231,9 @@ class ServerWebSocket(asyncio.Protocol):
         # After a framing error, the remaining input cannot be parsed.
         self._reader, self._unparsed = None, b""
         if isinstance(error, WebSocketError):
-            self.close(int(error.code))
+            is_too_big = error.code == WSCloseCode.MESSAGE_TOO_BIG
+            reason = f"a message must be smaller than {self._max_message} bytes" if is_too_big else ""
+            self.close(int(error.code), reason)
         else:
             log.error("session_failed", exc_info=error)
             self.close(WSCloseCode.INTERNAL_ERROR)

@@ -41,6 +41,8 @@ TICK_INTERVAL: Final = 0.25
 
 MAX_REGISTRY_MESSAGE_BYTES: Final = 16 * MAX_FRAME_BYTES
 
+_CLOSE_MESSAGE_TOO_BIG: Final = 1009
+
 FAST_RECONNECT_INTERVAL: Final = 0.25
 """Maximum seconds between connection attempts after :meth:`RegistryConnection.reconnect_fast`."""
 
@@ -249,11 +251,11 @@ class RegistryConnection:
                 if not isinstance(error, OSError):
                     log.warning("the session with %s failed: %r", self.peer, error)
                 return str(error) or repr(error)
-        return (
-            self._session.liveness.death_reason
-            if self._session.liveness.dead
-            else f"closed with code {ws.close_code}"
-        )
+        if self._session.liveness.dead:
+            return self._session.liveness.death_reason
+        if ws.close_code == _CLOSE_MESSAGE_TOO_BIG:
+            return f"closed with code {ws.close_code}: a message must be smaller than {MAX_FRAME_BYTES} bytes"
+        return f"closed with code {ws.close_code}"
 
     async def _read_frames(self, ws: ClientWebSocket) -> None:
         while (message := await ws.receive_websocket_message()) is not None:

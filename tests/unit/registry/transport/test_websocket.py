@@ -141,7 +141,8 @@ async def test_invalid_frames_close_with_their_code(harness, wrong, code):
     )
     assert harness.listener.messages == [b"before"]
     assert harness.listener.events == ["ended"]
-    assert harness.transport.written == encode_websocket_frame(CLOSE, struct.pack("!H", code))
+    reason = b"a message must be smaller than 1000 bytes" if code == 1009 else b""
+    assert harness.transport.written == encode_websocket_frame(CLOSE, struct.pack("!H", code) + reason)
     # It is read on for a while, or the client would be reset before it hears why.
     assert not harness.transport.closed
 

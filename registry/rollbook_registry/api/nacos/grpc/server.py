@@ -161,12 +161,18 @@ class NacosStream:
             self._unchecked_bytes = 0
             unsent = self._call.unsent
             if sum(map(len, unsent)) + len(unsent) * _QUEUED_MESSAGE_OVERHEAD > MAX_UNREAD_PUSH_BYTES:
-                self.terminate_stream("the client is not reading its messages")
+                self.terminate_stream(
+                    "the client is not reading its messages, and its unread fuzzy watch pushes exceed the "
+                    f"limit of {MAX_UNREAD_PUSH_BYTES} bytes"
+                )
 
     def queue_payload(self, data: bytes) -> None:
         if self.is_secondary and self._call.unsent_messages >= MAX_QUEUED_MESSAGES:
             # On the primary stream, pushes either wait for acknowledgments or have their own limit.
-            self.terminate_stream("the client is not reading its messages")
+            self.terminate_stream(
+                f"the client is not reading its messages, and has reached the limit of {MAX_QUEUED_MESSAGES} "
+                "unread messages"
+            )
             return
         self._call.send_message(data)
         if self._call.is_blocked and self.connection is not None and not self.is_secondary:
