@@ -87,8 +87,9 @@ def build_openapi_document(routes: Sequence[Route]) -> dict[str, Any]:
                 "token": {
                     "type": "http",
                     "scheme": "bearer",
-                    "description": "A Kubernetes service account token with the audience `rollbook`. Applies "
-                    "when the registry runs with `--auth kubernetes`.",
+                    "description": "A Kubernetes service account token with the audience `rollbook`, if the "
+                    "registry runs with `--auth kubernetes`. With `--auth users`, send the `accessToken` "
+                    "from a login, or use HTTP Basic authentication.",
                 }
             },
         },

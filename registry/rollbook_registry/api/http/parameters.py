@@ -150,7 +150,9 @@ HEALTHY: Final = make_boolean_parameter(
 )
 SELECTOR: Final = RouteParameter(
     name="selector",
-    description="Filters instances by metadata, using the syntax of Kubernetes label selectors.",
+    description="Filters instances by metadata, using the syntax of Kubernetes label selectors. If a key "
+    "or value contains a space or one of the characters `,()=!<>'`, enclose it in single quotes and double "
+    "any quote inside it.",
     schema={"type": "string", "maxLength": MAX_SELECTOR_LENGTH, "pattern": selector.SELECTOR_REGEX},
     parse_value=selector.parse_selector,
     default=selector.MATCH_ALL,

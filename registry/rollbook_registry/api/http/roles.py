@@ -79,8 +79,14 @@ class GrantBody(_GrantScope, frozen=True, kw_only=True):
     """Permission to read or write a set of configurations.
 
     In names, `*` matches any sequence of characters. The namespace `.` means the Rollbook namespace that has
-    the same name as the pod's Kubernetes namespace. `write` access includes read access, but `write-only`
-    does not. If `services` is true, the grant also covers the services that match the same patterns.
+    the same name as the pod's Kubernetes namespace.
+
+    Attributes:
+        access: The level of access. `write` includes read access, but `write-only` does not.
+        namespace: A pattern for the Rollbook namespace.
+        group: A pattern for the group.
+        data_id: A pattern for the data ID.
+        services: Whether the grant also covers the services that match the same patterns.
     """
 
     data_id: _DataId = WILDCARD
@@ -88,7 +94,18 @@ class GrantBody(_GrantScope, frozen=True, kw_only=True):
 
 
 class ServiceGrantBody(_GrantScope, frozen=True, kw_only=True):
-    """Permission to read or write a set of services. It is enforced only with `--service-roles true`."""
+    """Permission to read or write a set of services. It is enforced only with `--service-roles true`.
+
+    Read access covers lookups and subscriptions. Write access covers registering instances, managing the
+    service's settings, persistent instances and overrides, and dismissing its outage. It never extends to the
+    instances of pods, to records that an administrator or the operator created, or to forced removal.
+
+    Attributes:
+        access: The level of access. `write` includes read access, but `write-only` does not.
+        namespace: A pattern for the Rollbook namespace, with the same syntax as in a configuration grant.
+        group: A pattern for the group.
+        service: A pattern for the service name.
+    """
 
     service: _Service = WILDCARD
 
@@ -96,7 +113,19 @@ class ServiceGrantBody(_GrantScope, frozen=True, kw_only=True):
 class RoleBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """A set of grants and the clients that they apply to.
 
-    If `anonymous` is true, the role applies to all clients, including unauthenticated clients.
+    A role can have up to 1,000 members of each kind and 200 grants of each kind. A role named `pods` replaces
+    the default access of pods to configurations, and also to services if one of its grants covers services.
+
+    Attributes:
+        description: A human-readable note about the role's purpose.
+        users: The names of the users who have the role.
+        service_accounts: The service accounts that have the role, as `NAMESPACE/NAME`, whether or not their
+            tokens are bound to a pod.
+        kubernetes_namespaces: The Kubernetes namespaces whose pods have the role, such as `shop`, `shop-*`,
+            or `*`.
+        anonymous: Whether all clients have the role, including unauthenticated clients.
+        grants: The permissions on configurations.
+        service_grants: The permissions on services. They are enforced only with `--service-roles true`.
     """
 
     description: Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": MAX_DESCRIPTION_LENGTH})] = ""
@@ -109,7 +138,12 @@ class RoleBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class RoleShown(RoleBody, kw_only=True, forbid_unknown_fields=False):
-    """A role, including its name."""
+    """A role. The fields that are not described here have the same meaning as in `RoleBody`.
+
+    Attributes:
+        role: The name of the role.
+        built_in: Whether the role is `viewer` or `editor` and has the built-in grants.
+    """
 
     role: str
     built_in: bool | msgspec.UnsetType = msgspec.UNSET

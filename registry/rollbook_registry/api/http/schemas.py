@@ -11,6 +11,7 @@ from typing import Any, Final
 from rollbook import model
 from rollbook.model import identifiers, limits
 from rollbook.model.identifiers import DATA_ID_REGEX, MAX_GROUP_LENGTH
+from rollbook_registry.naming.heartbeat_timeouts import MIN_HTTP_TIMEOUT
 
 CLUSTER_PATTERN: Final = (
     f"{identifiers.CLUSTER_REGEX.removesuffix('+')}{{1,{identifiers.MAX_CLUSTER_LENGTH}}}"
@@ -84,5 +85,7 @@ METADATA: Final = {
         }.items()
     },
     "description": f"Arbitrary key-value pairs, up to {limits.MAX_METADATA_BYTES} bytes in total. The "
-    "`preserved.*` keys set the heartbeat interval and timeouts of an individual instance.",
+    "`preserved.*` keys set the heartbeat interval and timeouts of an individual instance, in milliseconds. "
+    "For an instance that sends its heartbeats over HTTP, a timeout below "
+    f"{MIN_HTTP_TIMEOUT:g} seconds is raised to that minimum.",
 }

@@ -33,7 +33,9 @@ _RoleNames = Annotated[
 class UserBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """The fields to set on a user. Omitted fields keep their values, but a new user requires a password.
 
-    `add_roles` and `remove_roles` change the user's membership in the named roles, one role at a time.
+    `add_roles` and `remove_roles` change the user's membership in the named roles, and require an
+    administrator. If one of the roles does not exist, the response is 404 and nothing changes. The roles are
+    updated one at a time, so a request that fails for another reason can be partially applied.
     """
 
     password: Annotated[str, msgspec.Meta(extra_json_schema={"minLength": 8})] | None = None
@@ -155,7 +157,8 @@ class UsersApi:
     async def delete_user(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete a user.
 
-        This revokes the user's logins and removes the user from all roles. Requires an administrator.
+        This revokes the user's logins and removes the user from all roles. Sessions that the user has
+        already opened can remain open for up to an hour. Requires an administrator.
         """
         username, identity = values[USERNAME], await self._authenticate(request)
         if not await self._logins.delete_user(username, by=identity):
