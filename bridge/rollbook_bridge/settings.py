@@ -66,7 +66,8 @@ class BridgeSettings:
     token_file: Path | None = setting(
         None,
         "File containing a token or NAME:PASSWORD for the Rollbook registry. It is reread for each "
-        "connection. If unset, no credentials are sent.",
+        "connection. If unset, no credentials are sent. A user must be an administrator if the bridge "
+        "imports or detaches configurations. A service account must be the registry's --bridge-account.",
     )
     remote: tuple[str, ...] = setting(
         ...,
@@ -82,7 +83,9 @@ class BridgeSettings:
     remote_credentials_file: Path | None = setting(
         None,
         "File containing NAME:PASSWORD for the remote side. It is reread for each login. If unset, the "
-        "bridge does not log in.",
+        "bridge does not log in. If set, the login must succeed, even if the server does not require one. "
+        "The user must be able to list and read the selected namespaces. It needs write access to the "
+        "services and configurations that you export, and to the group `mapping` if you use Dubbo.",
     )
     remote_ca_file: Path | None = setting(
         None,
@@ -100,6 +103,8 @@ class BridgeSettings:
         "Name of the remote side. Imported copies carry it as their origin. Defaults to the host of the "
         "first --remote address, followed by its port unless that is 8848.",
         formula="Set it explicitly if the address may change.",
+        danger="If the name changes, the configurations that were imported under the old name stay read-only "
+        "and stop receiving updates. Detach them, and the bridge adopts those that are identical.",
     )
     namespaces: tuple[str, ...] = setting(
         (DEFAULT_NAMESPACE,),
@@ -121,6 +126,8 @@ class BridgeSettings:
         (),
         "Comma-separated Rollbook namespaces whose configurations are copied, as NAMESPACE=import or "
         "NAMESPACE=export. Each must also be listed in --namespaces. By default, none are copied.",
+        danger="An import adopts an existing configuration that has identical content, unless it comes from "
+        "a ConfigMap. It becomes a read-only copy, and is deleted when the original is deleted.",
     )
     keep_for: float = setting(
         300.0,

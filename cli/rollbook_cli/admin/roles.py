@@ -250,7 +250,9 @@ async def set_role(api: ApiClient, role: str, *, yes: bool, **options: Any) -> N
     in 'shop/*/orders-*'. If you give only a DATAID, the namespace and group come from --namespace and
     --group. SERVICES has the same form, with a service name in place of the DATAID.
 
-    To assign the built-in role `viewer` or `editor`, list all of its members and omit the permissions.
+    To assign the built-in role `viewer` or `editor`, list all of its members and omit the permissions. If you
+    give it permissions, they replace the built-in ones until you delete the role. A role named `pods`
+    replaces the default access of pods instead of adding to it.
     """
     wanted = _parse_entries(api, options)
     try:

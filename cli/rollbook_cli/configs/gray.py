@@ -119,6 +119,9 @@ async def start_gray_release(
 
     A release by IP address is named `beta`, and a release by tag is named `tag_TAG`. If the release already
     exists, its content and addresses are replaced.
+
+    A gray release is not a form of access control. Anyone who can read the configuration can read the
+    release.
     """
     if bool(ips) == bool(tag):
         raise click.UsageError("specify either --ip or --tag")

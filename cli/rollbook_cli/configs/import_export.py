@@ -82,7 +82,10 @@ async def export_configs(api: ApiClient, target: Path, groups: str, search: str)
     Writes each configuration in the namespace to TARGET as GROUP/DATAID. If TARGET ends in .zip, creates a
     zip file in the Nacos export format. The files are readable only by you.
 
-    Gray releases and history are not exported. Exits with 1 if the file system cannot store a name.
+    Gray releases and history are not exported. To include them, use `rollbook-records export`.
+
+    Exits with 1 if a configuration is corrupted or the file system cannot store a name, for example because
+    it differs from another name only in case. A zip file can store such names.
     """
     listed = await fetch_config_pages(api, group=groups, search=search)
     count = 0
@@ -159,6 +162,9 @@ async def import_configs(
 
     Lists the new and changed configurations, warns about syntax errors, and asks for confirmation. Exits with
     1 if any file or metadata cannot be imported, unless an option asks to skip it.
+
+    An existing configuration is overwritten unless you pass --skip-existing. A type in the metadata replaces
+    the stored type, but a type inferred from the file's extension does not.
 
     A file that is corrupt or larger than 1 MiB aborts the import, unless you pass --skip-unreadable. Files
     such as .DS_Store and .git are ignored.

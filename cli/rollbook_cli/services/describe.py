@@ -121,6 +121,9 @@ async def dismiss_outage(api: ApiClient, service: str) -> None:
     Use this command for a service that is not coming back. The service is reported again if a new outage
     begins. Exits with code 1 if the service is not down.
 
+    A sidecar counts as a subscriber of every service in its cache, so even a single lookup through it can
+    cause a service that you have scaled to zero to be reported as down.
+
     Requires an administrator, or write access to the service if service permissions are enforced.
     """
     namespace = api.scope["namespace"]

@@ -125,6 +125,11 @@ async def list_instances(
     SERVICE, the command lists the matching instances of all services. A service that is down is listed even
     if it has no instances left.
 
+    An instance is `healthy` if it can receive traffic. It is `unhealthy` if it has missed heartbeats, is
+    failing its health check, or belongs to a pod that is not ready. It is `offline` if it is healthy but was
+    taken offline or registered as disabled. The suffix `(unconfirmed)` means that the client that registered
+    the instance has stopped reporting, so the state is the last one known.
+
     As in kubectl, the first argument can be a TYPE: services, instances, configs, namespaces, users, roles,
     overrides, settings, events or contexts. A service with that name takes precedence. To always select the
     service, write service/NAME.

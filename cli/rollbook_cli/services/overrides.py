@@ -55,7 +55,7 @@ async def disable_instance(api: ApiClient, service: str, which: str, reason: str
     the pod's ports.
 
     The instance stays offline until you run `rollbook online`, even if the instance or the registry restarts.
-    This command requires a registry (--at).
+    A replacement pod is a different instance, so it starts online. This command requires a registry (--at).
     """
     for key in await _find_keys_to_override(api, service, which, absent=absent):
         path = f"{instance_url_path(service, key)}/offline"

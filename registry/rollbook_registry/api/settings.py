@@ -22,7 +22,8 @@ class ApiSettings(CheckSettings, ConfigSettings, ReplicationSettings, NacosSetti
         minimum=0.1,
         maximum=3600.0,
         formula="Keep this at or below the sidecars' --drain-timeout, because an unresponsive subscriber "
-        "delays draining by this long.",
+        "delays draining by this long. If you run the bridge, keep it above 4s, which is how long the bridge "
+        "can wait for the remote side before it acknowledges a change.",
         danger="If this is shorter than the pauses of CPU-starved clients, those clients reconnect "
         "repeatedly.",
     )

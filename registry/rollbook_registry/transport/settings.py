@@ -17,7 +17,8 @@ from rollbook_registry.runtime.settings_group import SettingsGroup
 class TransportSettings(SettingsGroup):
     host: str = setting(
         "127.0.0.1",
-        "Address to listen on.",
+        "Address to listen on. By default, the registry uses TCP port 8848 for HTTP and the console, 7848 "
+        "for sessions and replication, and 9848 for Nacos gRPC. Nacos 1.x pushes use --udp-port.",
         danger="On a non-loopback address, any client that can reach the registry can read its catalog, "
         "unless you use --auth users.",
     )

@@ -1,6 +1,7 @@
 """Writes the application's files atomically, without overwriting files that the sidecar has never managed.
 
-Readers see either all the old files or all the new ones.
+Readers see either all the old files or all the new ones. As with a ConfigMap volume, an ``open()`` call that
+coincides with an update can fail with ``ENOENT`` and should be retried.
 
 Each update is written to a new subdirectory, called a generation, and then activated by renaming a symlink.
 The names and the order of operations are those of a ConfigMap volume, because file watchers depend on them.

@@ -92,7 +92,8 @@ def _find_awaited_signals(entry: Path) -> frozenset[int]:
 
     Blocking alone proves nothing, because programs also block signals briefly, for example while they fork.
     While a thread is in ``sigwait``, the kernel shows the awaited signals as unblocked, so a process whose
-    main thread waits cannot be distinguished from one that the signal would kill.
+    main thread waits cannot be distinguished from one that the signal would kill. Such an application must
+    install an empty handler as well.
     """
     blocked = _read_signals(entry / "status", "SigBlk")
     if not blocked:

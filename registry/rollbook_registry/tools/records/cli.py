@@ -237,7 +237,8 @@ def import_(
     """Import records from standard input into PLACE.
 
     The whole input is validated before anything is written. By default, the import fails without making
-    changes if any record already exists with a different value. It is safe to repeat an import.
+    changes if any record already exists with a different value. An import is not atomic, but it is safe
+    to repeat, so run it again if it is interrupted.
 
     If the input is a pipe, new and changed records are buffered in the data directory until they are written.
     """
