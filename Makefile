@@ -55,7 +55,7 @@ cluster: $(VENV)/.dev ## Start a Kubernetes cluster with Rollbook and a sample a
 cluster-down: $(VENV)/.dev ## Stop that cluster
 	@$(BIN)/python -m playground down
 
-lint: $(VENV)/.dev ## Check formatting, lint rules, types and import boundaries
+lint: $(VENV)/.docs ## Check formatting, lint rules, types and import boundaries
 	@$(BIN)/ruff format --check .
 	@$(BIN)/ruff check .
 	@$(BIN)/mypy

@@ -11,7 +11,7 @@ import inspect
 import re
 import sys
 import textwrap
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -40,7 +40,7 @@ def _format_paragraph(paragraph: str) -> str:
 def _copy_command(command: click.Command, omitted: Collection[str | None] = ()) -> click.Command:
     """Copy a command and its subcommands as plain click objects, without the ``omitted`` parameters."""
     text = f"{inspect.cleandoc(command.help or '')}\n\n{command.epilog or ''}".strip()
-    arguments = {
+    arguments: dict[str, Any] = {
         "help": "\n\n".join(map(_format_paragraph, text.split("\n\n"))),
         "params": [parameter for parameter in command.params if parameter.name not in omitted],
         "hidden": command.hidden,

@@ -138,7 +138,8 @@ def _describe_parameter(parameter: Json) -> tuple[str, str]:
 def _describe_content(message: Json) -> str:
     """Describe a request body or a response, with the type of its JSON content."""
     schema = message.get("content", {}).get("application/json", {}).get("schema")
-    return message["description"] + (f" Type: {_describe_type(schema)}." if schema else "")
+    type_sentence = f" Type: {_describe_type(schema)}." if schema else ""
+    return f"{message['description']}{type_sentence}"
 
 
 def _render_schemas(document: Json) -> Iterator[str]:
@@ -177,9 +178,9 @@ def _describe_type(schema: Json) -> str:
         return " or ".join(values or map(_describe_type, schema.get("anyOf", ()))) or "any"
     if schema.get("items"):
         return f"array of {_describe_type(schema['items'])}"
-    if isinstance(values := schema.get("additionalProperties"), dict):
-        return f"map of {_describe_type(values)}"
-    return schema["type"]
+    if isinstance(value_schema := schema.get("additionalProperties"), dict):
+        return f"map of {_describe_type(value_schema)}"
+    return str(schema["type"])
 
 
 def _describe_values(schema: Json) -> str:

@@ -29,7 +29,7 @@ def _adapt(obj: griffe.Object) -> None:
     if isinstance(obj, griffe.Class):
         _add_constructor(obj)
     for member in obj.members.values():
-        if not member.is_alias:
+        if isinstance(member, griffe.Object):
             _adapt(member)
 
 
