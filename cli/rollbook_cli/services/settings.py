@@ -112,8 +112,8 @@ def _format_settings(listed: SettingsListed) -> tuple[str, ...]:
 @click.option(
     "--proxy-attempts",
     type=int,
-    help="Maximum number of instances that a sidecar's proxy tries for each request. An idempotent request "
-    "that times out is retried only if this is set.",
+    help="Maximum number of instances that a sidecar's proxy tries for each request. Set to 1 to disable "
+    "retries.",
 )
 @metadata_option("Service-level metadata.")
 @check_options

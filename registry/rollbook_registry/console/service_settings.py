@@ -78,10 +78,7 @@ def _make_proxy_fields(proxy: ProxySettings) -> tuple[FormField, ...]:
             kind="number",
             value=format_number_field(proxy.attempts),
             placeholder="3",
-            help=(
-                "The maximum number of instances to try for each request. An idempotent request that times "
-                "out is retried only if you set this field."
-            ),
+            help="The maximum number of instances to try for each request. Set it to 1 to disable retries.",
         ),
     )
 

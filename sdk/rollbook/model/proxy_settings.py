@@ -23,8 +23,8 @@ class ProxySettings(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_de
 
     Attributes:
         timeout: the number of seconds that each attempt waits for the response to start.
-        attempts: the maximum number of instances to try for each request. An idempotent request that times
-            out is retried only if this field is set.
+        attempts: the maximum number of instances to try for each request. Set it to 1 to keep a slow
+            request from running on several instances.
     """
 
     timeout: _Timeout | None = None

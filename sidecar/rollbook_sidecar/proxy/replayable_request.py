@@ -77,14 +77,13 @@ class UpstreamRequest:
         deadline_at: the event loop time at which the deadline expires.
         is_last_hop: whether ``Max-Forwards`` has reached 0, in which case the proxy responds itself.
         response_timeout: the number of seconds that each attempt waits for the response headers.
-        repeats_if_slow: whether the request is retried after an attempt has timed out.
         winner_started_at: the start time of the attempt that produced the first good response. Attempts that
             started earlier and are still running are recorded as failures.
     """
 
     __slots__ = (
         "_body_task", "_header_lines", "_idempotent", "body", "deadline", "deadline_at",
-        "instance_filter", "is_last_hop", "key", "max_attempts", "repeats_if_slow", "request",
+        "instance_filter", "is_last_hop", "key", "max_attempts", "request",
         "response_timeout", "service", "target", "websocket", "winner_started_at",
     )  # fmt: skip
 
@@ -124,7 +123,6 @@ class UpstreamRequest:
         self.deadline_at = math.inf
         self.response_timeout = 0.0
         self.max_attempts = 1
-        self.repeats_if_slow = False
         self.winner_started_at = -math.inf
         self.body = ReplayableBody(request.content, chunked=chunked)
         self._body_task: asyncio.Task[None] | None = None

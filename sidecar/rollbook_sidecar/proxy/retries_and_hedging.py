@@ -6,13 +6,12 @@ A failed request is retried on another instance only if all of the following con
 - The part of the body that was already sent is still buffered.
 - The request is idempotent, or it never reached the instance.
 - The service's retry budget is not exhausted.
-- The instance did not time out after receiving the request, unless the service sets its number of attempts.
-  A request that is slow on one instance is usually slow on all of them.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 from urllib.parse import urlsplit
@@ -141,21 +140,18 @@ class ProxyHandler:
         timeout = service_settings.timeout or self._settings.proxy_answer_timeout
         proxied.response_timeout = max(timeout, proxied.deadline)
         proxied.max_attempts = service_settings.attempts or self._settings.proxy_tries
-        proxied.repeats_if_slow = service_settings.attempts is not None
         limit = proxied.deadline or self._settings.proxy_deadline
         if not limit:
-            return await self._forward_with_retries(proxied, upstream, hedge=False)
-        # A header that extends the timeout announces a slow request, which hedging would run everywhere.
-        hedge = proxied.repeats_if_slow or proxied.deadline <= timeout
+            return await self._forward_with_retries(proxied, upstream)
         proxied.deadline_at = asyncio.get_running_loop().time() + limit
         try:
             async with asyncio.timeout_at(proxied.deadline_at):
-                return await self._forward_with_retries(proxied, upstream, hedge=hedge)
+                return await self._forward_with_retries(proxied, upstream)
         except TimeoutError:
             raise Problem("instance_late", f"no response within the deadline of {limit:g} s") from None
 
     async def _forward_with_retries(
-        self, proxied: UpstreamRequest, upstream: UpstreamService, *, hedge: bool
+        self, proxied: UpstreamRequest, upstream: UpstreamService
     ) -> UpstreamResponse:
         upstream.retry_budget.count_request(self._clock())
         tried: set[InstanceKey] = set()
@@ -164,14 +160,15 @@ class ProxyHandler:
             raise Problem("no_instance", f"{proxied.service} has no eligible instance")
         while True:
             tried.add(instance.key)
-            if hedge and proxied.retryable and proxied.body.complete:
+            if proxied.deadline_at < math.inf and proxied.retryable and proxied.body.complete:
                 result = await self._send_hedged_request(proxied, instance, upstream, tried)
             else:
                 result = await self._attempt_request(proxied, instance, upstream)
             if isinstance(result, UpstreamResponse) and result.acceptable:
                 return result
+            was_received = isinstance(result, UpstreamResponse) or result.failure.request_sent
             next_instance = None
-            if _may_retry(proxied, result):
+            if proxied.retryable or (not was_received and proxied.body.replayable):
                 next_instance = self._choose_next_instance(proxied, upstream, tried)
             if next_instance is None:
                 if isinstance(result, FailedAttempt):
@@ -370,15 +367,6 @@ def create_address_filter(settings: SidecarSettings) -> AddressFilter:
     """Create a filter that allows loopback instances only if a registry is local, as in development."""
     hosts = (urlsplit(parse_session_url(address)).hostname or "" for address in settings.registry)
     return AddressFilter(allow=LOOPBACK_NETWORKS if any(is_loopback_host(host) for host in hosts) else ())
-
-
-def _may_retry(proxied: UpstreamRequest, result: AttemptResult) -> bool:
-    if isinstance(result, FailedAttempt):
-        if not result.failure.request_sent:
-            return proxied.body.replayable
-        if result.failure.timed_out and not proxied.repeats_if_slow:
-            return False
-    return proxied.retryable
 
 
 def _discard_result(result: AttemptResult, upstream: UpstreamService) -> None:

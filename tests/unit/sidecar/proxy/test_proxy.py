@@ -16,7 +16,6 @@ from tests.support.sidecar import proxy_peers
 from tests.support.sidecar.proxy_peers import GET, OK, Backend, answer, at, connected, port_of
 
 from rollbook.errors import Problem
-from rollbook.model.proxy_settings import ProxySettings
 from rollbook_common.net.address_filter import AddressFilter
 from rollbook_sidecar.proxy import retries_and_hedging
 from rollbook_sidecar.proxy.core.request_target import parse_request_target
@@ -752,8 +751,7 @@ async def hang(head, reader, writer):
     await reader.read()
 
 
-async def test_silent_instance_is_replaced_by_another_if_the_service_sets_attempts(proxy, registry):
-    registry.proxy = ProxySettings(attempts=2)
+async def test_silent_instance_is_replaced_by_another(proxy):
     async with Backend(hang) as bad, Backend() as good, proxy(bad, good, proxy_answer_timeout=0.1) as caller:
         async with connected(port_of(caller)) as client:
             for _ in range(2):

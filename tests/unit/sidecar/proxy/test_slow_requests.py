@@ -22,8 +22,8 @@ async def hang(head, reader, writer):
 @pytest.mark.parametrize(
     ("behavior", "settings", "header", "status", "attempts"),
     [
-        (hang, ProxySettings(), b"", 504, 1),
-        (hang, ProxySettings(), b"X-Rollbook-Deadline: 600ms\r\n", 504, 1),
+        (hang, ProxySettings(), b"", 504, 3),
+        (hang, ProxySettings(attempts=1), b"", 504, 1),
         (hang, ProxySettings(attempts=2), b"", 504, 2),
         (hang, ProxySettings(timeout=60, attempts=1), b"X-Rollbook-Deadline: 300ms\r\n", 504, 1),
         (slow, ProxySettings(), b"X-Rollbook-Deadline: 200s\r\n", 200, 1),
@@ -45,6 +45,18 @@ async def test_timeout_and_attempts(proxy, registry, behavior, settings, header,
     ):
         head, _ = await client.ask(GET.replace(b"Host", header + b"Host"))
     assert (int(head.split()[1]), sum(len(each.heads) for each in backends)) == (status, attempts)
+
+
+async def test_deadline_that_extends_the_timeout_survives_a_hung_instance(proxy):
+    async with (
+        Backend(hang) as bad,
+        Backend() as good,
+        proxy(bad, good, proxy_answer_timeout=0.1) as caller,
+        connected(port_of(caller)) as client,
+    ):
+        while not bad.heads:
+            _, body = await client.ask(GET.replace(b"Host", b"X-Rollbook-Deadline: 2s\r\nHost"))
+            assert body == b"ok"
 
 
 async def test_changed_settings_take_effect_without_a_change_of_instances(

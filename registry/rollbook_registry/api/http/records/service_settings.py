@@ -46,7 +46,7 @@ class ProxyBody(ProxySettings, frozen=True, kw_only=True, forbid_unknown_fields=
     """Settings for requests through a sidecar's proxy. For omitted fields, sidecars use their own settings.
 
     `timeout` is the number of seconds that each attempt waits for the response to start. `attempts` is the
-    maximum number of instances to try. An idempotent request that times out is retried only if it is set.
+    maximum number of instances to try. Set it to 1 to disable retries.
     """
 
 
