@@ -2,12 +2,17 @@
 
 An instance does not know that its root is ``/proxy/orders/`` for the client. Without translation, a redirect
 would lead to the sidecar's own endpoints, and a cookie would be sent to every service or to none.
+
+An application that knows about the proxy can add the prefix itself, or redirect to another service, so paths
+under ``/proxy/`` are left alone.
 """
 
 from __future__ import annotations
 
 import re
 from typing import TYPE_CHECKING, Final
+
+from rollbook_sidecar.proxy import PROXY_PATH_PREFIX
 
 if TYPE_CHECKING:
     from rollbook_sidecar.proxy.core.request_target import RequestTarget
@@ -43,8 +48,17 @@ def _translate_url(url: str, target: RequestTarget, authority: str) -> str:
         return url
     elif not path.startswith("/"):
         directory = target.target.partition("?")[0].rpartition("/")[0]
-        path = f"{directory}/{path}"
-    return f"{target.prefix or f'http://{target.host}'}{_remove_dot_segments(path)}{rest}"
+        return f"{target.prefix}{_remove_dot_segments(f'{directory}/{path}')}{rest}"
+    path = _remove_dot_segments(path)
+    if not target.prefix:
+        return f"http://{target.host}{path}{rest}"
+    return f"{_add_prefix(path, target)}{rest}"
+
+
+def _add_prefix(path: str, target: RequestTarget) -> str:
+    # An instance that was asked for a path under /proxy/ has such routes of its own.
+    known = f"{target.prefix}/" if target.target.startswith(PROXY_PATH_PREFIX) else PROXY_PATH_PREFIX
+    return path if f"{path}/".startswith(known) else f"{target.prefix}{path}"
 
 
 def _remove_dot_segments(path: str) -> str:
@@ -77,7 +91,7 @@ def _translate_cookie(cookie: str, target: RequestTarget, authority: str) -> str
         elif name and (name.lower(), value.lower()) != ("domain", authority.rpartition(":")[0].lower()):
             kept.append(attribute)
     if path.startswith("/") and path != "/":
-        kept.append(f" Path={target.prefix}{path}")
+        kept.append(f" Path={_add_prefix(path, target)}")
     # After a request for /proxy/orders, the default path would be /proxy (RFC 6265, section 5.1.4).
     elif path == "/" or not target.has_path:
         kept.append(f" Path={target.prefix}")
