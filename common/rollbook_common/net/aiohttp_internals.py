@@ -8,6 +8,7 @@ and ``transport``.
 
 from __future__ import annotations
 
+import contextlib
 import operator
 import os
 import re
@@ -89,7 +90,7 @@ class AiohttpConnection(web.RequestHandler):
         expects_request_line: Whether the data that follows the latest request body starts a request line.
     """
 
-    __slots__ = ("expects_request_line", "latest_request_body")
+    __slots__ = ("expects_request_line", "latest_request_body", "latest_request_target")
 
     unlogged_errors: ClassVar[tuple[type[Exception], ...]] = ()
 
@@ -97,6 +98,7 @@ class AiohttpConnection(web.RequestHandler):
         super().__init__(manager, keepalive_timeout=_NEVER, **options)
         self._request_factory = _close_after_chunked_request(manager.request_factory)
         self.latest_request_body: StreamReader = EMPTY_PAYLOAD
+        self.latest_request_target = ""
         self.expects_request_line = True
 
     def handle_parser_error(self, error: ParserError) -> None:
@@ -117,14 +119,9 @@ class AiohttpConnection(web.RequestHandler):
     def has_queued_requests(self) -> bool:
         return bool(self._messages)
 
-    def owes_response(self) -> bool:
-        """Return whether all requests are complete, and the response to the last one has not started."""
-        if self._upgraded or not self.latest_request_body.is_eof():
-            return False
-        request = self._current_request
-        if self._messages or request is None:
-            return not self.is_idle()
-        return not request.writer.output_size
+    def has_queued_input(self) -> bool:
+        """Return whether further requests, or data for an upgraded connection, follow the current request."""
+        return bool(self._messages or self._message_tail)
 
     def close_after_last_response(self) -> None:
         if not self._messages:
@@ -171,6 +168,7 @@ class AiohttpConnection(web.RequestHandler):
             message, body = self._messages[-1]
             if isinstance(message, RawRequestMessage):
                 self.latest_request_body = body
+                self.latest_request_target = message.path
                 self.expects_request_line = True
             else:
                 self.handle_parser_error(_describe_parser_error(message.message))
@@ -390,6 +388,7 @@ class AiohttpClientConnection(BaseProtocol):
     Attributes:
         busy: Whether a request is in progress. Data that arrives at any other time closes the connection.
         must_close: Whether the connection is unusable for further requests.
+        half_closed: Whether this side has finished sending.
         last_activity: The event loop time at which data was last sent or received.
         response_body: The body of the latest response, or the server's data after an upgrade.
     """
@@ -404,6 +403,7 @@ class AiohttpClientConnection(BaseProtocol):
         self._disconnected = False
         self.busy = False
         self.must_close = False
+        self.half_closed = False
         self.awaiting_first_byte = True
         self.last_activity = 0.0
         self.response_body: StreamReader | None = None
@@ -454,6 +454,18 @@ class AiohttpClientConnection(BaseProtocol):
             self.transport.write(data)
         return not self._paused
 
+    def half_close(self) -> None:
+        """Tell the server that no more data follows, and keep reading."""
+        transport = self.transport
+        if transport is None or transport.is_closing():
+            return
+        self.must_close = self.half_closed = True
+        if self._upgraded and self.get_tunnel_data().is_eof():
+            transport.close()
+        else:
+            with contextlib.suppress(OSError):  # reading reports the failure
+                transport.write_eof()
+
     def get_tunnel_data(self) -> StreamReader:
         return self.response_body or EMPTY_PAYLOAD
 
@@ -486,10 +498,15 @@ class AiohttpClientConnection(BaseProtocol):
         if not self._disconnected:
             super().pause_reading()
 
-    def eof_received(self) -> None:
+    def eof_received(self) -> bool:
+        if self._upgraded:
+            # Each direction of a tunnel ends separately.
+            self.get_tunnel_data().feed_eof()
+            return not self.half_closed
         # A normal close would wait for the server to read the rest of the request, which it may never do.
         if self.transport is not None:
             self.transport.abort()
+        return False
 
     def data_received(self, data: bytes) -> None:
         # aiohttp's stream reader also calls this with empty data, to resume parsing buffered input.

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import math
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 from rollbook.errors import bad_value
 from rollbook.filters import NO_FILTER, InstanceFilter
 from rollbook.model.identifiers import format_url_host, strip_zone
 from rollbook.selector import parse_selector
+from rollbook_common.net.aiohttp_internals import get_request_protocol
 from rollbook_common.net.browser_origin import check_browser_origin
 from rollbook_common.settings.parsing import parse_boolean, parse_duration
 from rollbook_sidecar.proxy.core import headers, request_target
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from rollbook.model import Instance
     from rollbook_sidecar.proxy.core.request_target import RequestTarget
     from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection
+    from rollbook_sidecar.transport.aiohttp_server import SidecarAiohttpConnection
 
 T = TypeVar("T")
 
@@ -73,6 +75,7 @@ class UpstreamRequest:
     """A client request in the form in which it is sent to instances.
 
     Attributes:
+        connections: the connection and the instance of each attempt so far.
         deadline: the number of seconds that the client will wait for the response headers, or 0 for no limit.
         deadline_at: the event loop time at which the deadline expires.
         is_last_hop: whether ``Max-Forwards`` has reached 0, in which case the proxy responds itself.
@@ -82,14 +85,16 @@ class UpstreamRequest:
     """
 
     __slots__ = (
-        "_body_task", "_header_lines", "_idempotent", "body", "deadline", "deadline_at",
-        "instance_filter", "is_last_hop", "key", "max_attempts", "request",
+        "_body_task", "_header_lines", "_idempotent", "body", "client", "connections", "deadline",
+        "deadline_at", "instance_filter", "is_last_hop", "key", "max_attempts", "request",
         "response_timeout", "service", "target", "websocket", "winner_started_at",
     )  # fmt: skip
 
     def __init__(self, request: web.BaseRequest, allowed_hosts: Collection[str], home_namespace: str) -> None:
         method = request.method
         self.request = request
+        self.client = cast("SidecarAiohttpConnection", get_request_protocol(request))
+        self.connections: dict[UpstreamConnection, Instance] = {}
         self.target: RequestTarget = request_target.parse_request_target(
             method, request.raw_path, home_namespace
         )
@@ -133,7 +138,8 @@ class UpstreamRequest:
 
     @property
     def retryable(self) -> bool:
-        return self._idempotent and self.body.replayable
+        # A client that has half-closed its connection may have given up.
+        return self._idempotent and self.body.replayable and not self.client.half_closed
 
     def send_to_instance(
         self, connection: UpstreamConnection, instance: Instance, *, idle_timeout: float
@@ -146,10 +152,22 @@ class UpstreamRequest:
             bodiless=method == "HEAD",
             idle_timeout=self.response_timeout if body.complete else idle_timeout,
         )
+        self.connections[connection] = instance
         if not body.complete:
             self._body_task = asyncio.create_task(
                 self._send_remaining_body(connection), name="rollbook-proxy"
             )
+        elif self.client.half_closed:
+            self.forward_half_close()
+
+    def forward_half_close(self) -> None:
+        """Pass on the client's half-close, if any, once everything that precedes it has been sent.
+
+        The instance then decides whether to respond or to cancel the request, as it does in a direct call.
+        """
+        if self.client.half_closed and self._body_task is None and not self.client.has_queued_input():
+            for connection in self.connections:
+                connection.half_close()
 
     async def finish_sending(self, connection: UpstreamConnection) -> None:
         """Wait until the rest of the body has been sent or the connection has closed."""
@@ -172,10 +190,13 @@ class UpstreamRequest:
         except OSError:
             return
         except MalformedBodyError as problem:
-            connection.abort_request(UpstreamError(problem.detail))
-            return
+            if not self.client.half_closed:
+                connection.abort_request(UpstreamError(problem.detail))
+                return
         if not connection.response_started:
             connection.set_idle_timeout(self.response_timeout)
+        self._body_task = None
+        self.forward_half_close()
 
 
 def format_authority(instance: Instance) -> str:

@@ -156,6 +156,12 @@ async def relay_websocket(
         b"HTTP/1.1 101 Switching Protocols\r\n%bConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n" % lines
     )
     client_data.start()
+    proxied.forward_half_close()
     while data := await payload.readany():
         await write(data)
+    if request.transport is not None and not request.transport.is_closing():
+        # The instance may still be reading.
+        with contextlib.suppress(OSError):
+            request.transport.write_eof()
+        await connection.wait_until_closed()
     return SENT_AND_CLOSE

@@ -6,11 +6,13 @@ A failed request is retried on another instance only if all of the following con
 - The part of the body that was already sent is still buffered.
 - The request is idempotent, or it never reached the instance.
 - The service's retry budget is not exhausted.
+- The client has not half-closed its connection, or the request never reached the instance.
 """
 
 from __future__ import annotations
 
 import asyncio
+import functools
 import math
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
@@ -114,9 +116,13 @@ class ProxyHandler:
             if upstream is None or upstream.cached is not cached:
                 upstream = self._add_upstream(cached)
             started_at = self._clock()
-            response = await self._forward_before_deadline(proxied, upstream)
-            upstream.metrics.seconds.observe(self._clock() - started_at)
-            return await self._relay_to_client(proxied, response, upstream)
+            proxied.client.on_half_close = functools.partial(_handle_half_close, proxied, upstream)
+            try:
+                response = await self._forward_before_deadline(proxied, upstream)
+                upstream.metrics.seconds.observe(self._clock() - started_at)
+                return await self._relay_to_client(proxied, response, upstream)
+            finally:
+                proxied.client.on_half_close = None
         except Problem as problem:
             if upstream is not None:
                 upstream.metrics.count_failure()
@@ -127,7 +133,7 @@ class ProxyHandler:
                 close_connection=problem.code == "too_slow" or isinstance(problem, MalformedBodyError),
             )
         except ConnectionError:
-            # The client has disconnected.
+            # The client has disconnected, or the instance has treated its half-close as a disconnect.
             return response_relay.SENT_AND_CLOSE
 
     def close(self) -> None:
@@ -192,7 +198,9 @@ class ProxyHandler:
         self, proxied: UpstreamRequest, instance: Instance, upstream: UpstreamService, tried: set[InstanceKey]
     ) -> AttemptResult:
         def start_next() -> Coroutine[Any, Any, AttemptResult] | None:
-            next_instance = self._choose_next_instance(proxied, upstream, tried)
+            next_instance = (
+                self._choose_next_instance(proxied, upstream, tried) if proxied.retryable else None
+            )
             if next_instance is None:
                 return None
             tried.add(next_instance.key)
@@ -252,6 +260,8 @@ class ProxyHandler:
                 await proxied.stop_sending()
                 if not isinstance(error, UpstreamError):
                     raise
+                if connection.half_closed and not error.timed_out:
+                    raise ConnectionResetError from None
                 if proxied.body.read_error is not None:
                     raise proxied.body.read_error from None
                 if error.timed_out and not proxied.body.complete and not instance_reads_slowly:
@@ -304,7 +314,8 @@ class ProxyHandler:
         else:
             return sent
         finally:
-            failed = connection.response_truncated or not response.acceptable
+            # Some servers respond to a canceled request with 502 or 503.
+            failed = connection.response_truncated or not (response.acceptable or connection.half_closed)
             upstream.record_end(instance, seconds, failed=failed, answered=True)
             if complete and proxied.fully_sent:
                 connection.finish_request()
@@ -367,6 +378,16 @@ def create_address_filter(settings: SidecarSettings) -> AddressFilter:
     """Create a filter that allows loopback instances only if a registry is local, as in development."""
     hosts = (urlsplit(parse_session_url(address)).hostname or "" for address in settings.registry)
     return AddressFilter(allow=LOOPBACK_NETWORKS if any(is_loopback_host(host) for host in hosts) else ())
+
+
+def _handle_half_close(proxied: UpstreamRequest, upstream: UpstreamService) -> None:
+    for connection, instance in proxied.connections.items():
+        if connection.transport is not None and not connection.response_started:
+            # The client may have given up on a hung instance, which will not react to the half-close. Report
+            # that without waiting for the timeout, and track the rest of the attempt as a new request.
+            upstream.record_abandonment(instance, waited=proxied.fully_sent)
+            upstream.record_start(instance)
+    proxied.forward_half_close()
 
 
 def _discard_result(result: AttemptResult, upstream: UpstreamService) -> None:

@@ -6,6 +6,7 @@ compare the two, run ``python -m benchmarks proxy``.
 
 from __future__ import annotations
 
+import asyncio
 import collections
 from typing import TYPE_CHECKING, Final
 
@@ -13,7 +14,6 @@ from rollbook_common.net.aiohttp_internals import AiohttpClientConnection
 from rollbook_sidecar.transport.aiohttp_server import MAX_PROXY_HEADER_BYTES
 
 if TYPE_CHECKING:
-    import asyncio
     from collections.abc import Callable, Iterable
 
     from aiohttp import StreamReader
@@ -60,7 +60,7 @@ class UpstreamConnection(AiohttpClientConnection):
         on_truncated: called when a response is cut off. The relay needs this callback because it may be
             blocked on writing to the client.
         response_truncated: whether a response was cut off. Timeouts are excluded, because a slow client can
-            cause them too.
+            cause them too. So is a cut after a half-close, which many servers treat as a cancellation.
         idle_since: the event loop time at which the last request finished.
     """
 
@@ -135,6 +135,12 @@ class UpstreamConnection(AiohttpClientConnection):
         self._on_writable = on_writable
         return self.get_tunnel_data()
 
+    async def wait_until_closed(self) -> None:
+        if self.transport is not None:
+            closed = asyncio.Event()
+            self.on_disconnect = closed.set
+            await closed.wait()
+
     def handle_invalid_response(self, reason: str) -> None:
         self.abort_request(UpstreamError(f"invalid HTTP response: {reason}"))
 
@@ -175,7 +181,7 @@ class UpstreamConnection(AiohttpClientConnection):
         if self._failure is None:
             self._failure = failure
         if self.fail_response_body(failure):
-            self.response_truncated = not failure.timed_out
+            self.response_truncated = not (failure.timed_out or self.half_closed)
             if self.on_truncated is not None:
                 # Let the relay pass on the data that has arrived first.
                 self.loop.call_soon(self.on_truncated)

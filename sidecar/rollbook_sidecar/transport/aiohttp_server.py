@@ -6,8 +6,6 @@ This module imports aiohttp, so ``http_server`` loads it only when the first suc
 from __future__ import annotations
 
 import asyncio
-import os
-import socket
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aiohttp import web
@@ -44,22 +42,30 @@ class MalformedBodyError(Problem):
 
 
 class SidecarAiohttpConnection(AiohttpConnection):
-    """An aiohttp handler that responds to malformed requests with problem details instead of logging them."""
+    """An aiohttp handler that responds to malformed requests with problem details instead of logging them.
 
-    __slots__ = ("_half_closed",)
+    Attributes:
+        half_closed: whether the client has finished sending. It may be waiting for a response, or it may have
+            given up, because TCP does not distinguish the two.
+        on_half_close: called when that happens.
+    """
+
+    __slots__ = ("half_closed", "on_half_close")
 
     unlogged_errors = (MalformedBodyError,)
 
     def __init__(self, manager: web.Server, **options: Any) -> None:
         super().__init__(manager, **options)
-        self._half_closed = False
+        self.half_closed = False
+        self.on_half_close: Callable[[], None] | None = None
 
-    def accept_half_close(self) -> bool:
-        """Handle the end of the client's data, and return whether the client is waiting for a response."""
-        if not self._half_closed and self.owes_response() and _is_peer_reading(self.transport):
-            self._half_closed = True
-            self.close_after_last_response()
-        return self._half_closed
+    def handle_half_close(self) -> None:
+        """Finish the requests that have arrived, and then close the connection."""
+        self.half_closed = True
+        self.fail_request_body(MalformedBodyError("the body is incomplete"))
+        self.close_after_last_response()
+        if self.on_half_close is not None:
+            self.on_half_close()
 
     def handle_parser_error(self, error: ParserError) -> None:
         # aiohttp queues the error response behind the current request. Fail that request's body, or a handler
@@ -81,22 +87,6 @@ class SidecarAiohttpConnection(AiohttpConnection):
         else:
             problem = Problem("bad_value", f"malformed HTTP request: {reason}", field="request")
         return to_aiohttp_problem(problem, close_connection=True)
-
-
-def _is_peer_reading(transport: asyncio.Transport | None) -> bool:
-    """Distinguish a client that has only finished sending from one that has given up.
-
-    Both send a FIN, but only a closed socket responds to further data with a reset, which is immediate on
-    loopback. The probe is TCP urgent data, because that does not appear in the stream that the client reads.
-    """
-    if transport is None:
-        return False
-    try:
-        with socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno())) as probe:
-            probe.send(b"\0", socket.MSG_OOB | socket.MSG_DONTWAIT)
-            return not probe.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-    except OSError:
-        return False
 
 
 class AiohttpServer:

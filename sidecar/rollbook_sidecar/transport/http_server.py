@@ -34,6 +34,12 @@ if TYPE_CHECKING:
 MAX_BODY_BYTES: Final = 4096
 """Maximum size of the body of a request that is not proxied."""
 
+MAX_HALF_CLOSED_CONNECTIONS: Final = 128
+"""Beyond this number, a half-close counts as a disconnect.
+
+Otherwise, clients that keep giving up on a hung service would use up the sidecar's file descriptors.
+"""
+
 SERVER_SHUTDOWN_TIMEOUT: Final = 2.0
 
 
@@ -68,12 +74,25 @@ class SidecarConnection(FastPathConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._server.connections.pop(self, None)
+        self._server.half_closed.discard(self)
         super().connection_lost(exc)
 
     def eof_received(self) -> bool:  # type: ignore[override]  # asyncio keeps the connection open if true
         super().eof_received()
         protocol = cast("SidecarAiohttpConnection | None", self.aiohttp_protocol)
-        return protocol is not None and protocol.accept_half_close()
+        proxy, half_closed = self._server.handler.proxy, self._server.half_closed
+        if (
+            self not in half_closed
+            and len(half_closed) < MAX_HALF_CLOSED_CONNECTIONS
+            and protocol is not None
+            and proxy is not None
+            and self.is_aiohttp_busy()
+            and protocol.latest_request_target
+            and proxy.is_proxy_request(protocol.latest_request_target)
+        ):
+            half_closed.add(self)
+            protocol.handle_half_close()
+        return self in half_closed
 
     def handle_request(self, request: FastPathRequest) -> bytes | Awaitable[bytes] | None:
         method, _, target = request.method_and_target.partition(" ")
@@ -127,6 +146,7 @@ class SidecarHttpServer:
         self.encoder = ResponseEncoder()
         self.connections: dict[SidecarConnection, None] = {}
         """Open connections, ordered from oldest to newest."""
+        self.half_closed: set[SidecarConnection] = set()
         self.parser = FastPathParser(
             max_body=MAX_BODY_BYTES,
             allow_close=True,

@@ -8,17 +8,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import http.client
+import queue
 import socket
 import struct
 import threading
 
 import pytest
-from tests.support.sidecar.proxy_peers import OK, answer, at, port_of
+from tests.support.sidecar.proxy_peers import GET, OK, Backend, answer, at, connected, port_of
+
+from rollbook_sidecar.transport import http_server
 
 LOOPS = ("asyncio", "uvloop")
 
 UPLOAD = bytes(8_000_000)
 NO_LENGTH = b"HTTP/1.1 200 OK\r\n\r\n"
+UPGRADE = b"Connection: Upgrade\r\nUpgrade: websocket\r\n\r\n"
+SWITCHING = b"HTTP/1.1 101 Switching Protocols\r\n" + UPGRADE
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\npart\r\n"
 
 
@@ -27,6 +32,11 @@ def read_head(peer):
     while not head.endswith(b"\r\n\r\n") and (byte := peer.recv(1)):
         head += byte
     return head
+
+
+def read_to_end(peer):
+    with peer.makefile("rb") as stream:
+        return stream.read()
 
 
 def read_response(client):
@@ -136,20 +146,132 @@ async def test_instance_ends_the_connection(compare, version, response, ending, 
     await compare(serve, call, (200, body), repeat=3)
 
 
-async def test_client_half_closes_after_its_request(compare):
-    half_closed = threading.Semaphore(0)
-
+@pytest.mark.parametrize(("length", "sent"), [(0, 0), (len(UPLOAD), len(UPLOAD)), (5, 0)])
+async def test_client_half_closes_after_its_request(compare, length, sent):
     def serve(peer):
-        assert half_closed.acquire(timeout=10)
-        peer.sendall(answer(b"ok", "Connection: close"))
+        peer.sendall(answer(b"%d" % len(read_to_end(peer)), "Connection: close"))
+
+    def call(client, path):
+        # Node.js on macOS sets this option, which makes any urgent data part of the response.
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE, 1)
+        head = b"PUT %b HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % (path, length)
+        client.sendall(head + UPLOAD[:sent])
+        client.shutdown(socket.SHUT_WR)
+        return read_response(client), client.recv(1)
+
+    await compare(serve, call, ((200, b"%d" % sent), b""), repeat=3)
+
+
+async def test_client_half_closes_during_the_response(compare):
+    def serve(peer):
+        peer.sendall(OK[:-2])
+        read_to_end(peer)
+        peer.sendall(b"ok")
 
     def call(client, path):
         client.sendall(b"GET %b HTTP/1.1\r\nHost: localhost\r\n\r\n" % path)
+        read_head(client)
         client.shutdown(socket.SHUT_WR)
-        half_closed.release()
-        return read_response(client), client.recv(1)
+        return read_to_end(client)
 
-    await compare(serve, call, ((200, b"ok"), b""), repeat=3)
+    await compare(serve, call, b"ok", repeat=2)
+
+
+@pytest.mark.parametrize("waits_for_handshake", [True, False])
+async def test_client_half_closes_a_websocket(compare, waits_for_handshake):
+    def serve(peer):
+        peer.sendall(SWITCHING)
+        peer.sendall(read_to_end(peer).upper())
+
+    def call(client, path):
+        request = b"GET %b HTTP/1.1\r\nHost: localhost\r\n%b" % (path, UPGRADE)
+        if waits_for_handshake:
+            client.sendall(request)
+            read_head(client)
+        client.sendall(b"bye" if waits_for_handshake else request + b"bye")
+        client.shutdown(socket.SHUT_WR)
+        return read_to_end(client).rpartition(b"\n")[2]
+
+    await compare(serve, call, b"BYE", repeat=2)
+
+
+async def test_instance_half_closes_a_websocket(compare):
+    received = queue.Queue()
+
+    def serve(peer):
+        peer.sendall(SWITCHING + b"bye")
+        peer.shutdown(socket.SHUT_WR)
+        received.put(len(read_to_end(peer)))
+
+    def call(client, path):
+        client.sendall(b"GET %b HTTP/1.1\r\nHost: localhost\r\n%b" % (path, UPGRADE))
+        read_head(client)
+        data = read_to_end(client)
+        client.sendall(UPLOAD)
+        client.shutdown(socket.SHUT_WR)
+        return data, received.get(timeout=10)
+
+    await compare(serve, call, (b"bye", len(UPLOAD)), repeat=2)
+
+
+async def test_half_close_follows_the_last_pipelined_request(proxy):
+    async with Backend() as backend, proxy(backend) as caller, connected(port_of(caller)) as client:
+        client.writer.write(GET * 3)
+        client.writer.write_eof()
+        assert (await client.rest()).count(b"200 OK") == 3
+        assert backend.connections == 1
+
+
+@pytest.mark.parametrize("reaction", [None, answer(b"", status="503 Service Unavailable")])
+async def test_request_that_the_instance_cancels_is_not_retried(proxy, reaction):
+    async def cancel(head, reader, writer):
+        await reader.read()
+        return reaction
+
+    async with Backend(cancel) as a, Backend(cancel) as b, proxy(a, b) as caller:
+        async with connected(port_of(caller)) as client:
+            client.writer.write(GET)
+            client.writer.write_eof()
+            assert (await client.rest())[:12] == (reaction or b"")[:12]
+        assert len(a.heads + b.heads) == 1
+
+
+async def test_frozen_instance_is_ejected_when_a_client_gives_up(proxy, service, eventually):
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        instance = at(frozen.getsockname()[1])
+        async with proxy(instance) as caller:
+            async with connected(port_of(caller)) as client:
+                client.writer.write(GET)
+                cached = await eventually(lambda: caller.sidecar.cache.get_cached_service(service("orders")))
+                await eventually(lambda: cached.picker.feedback.silent(instance.key))
+            await eventually(lambda: cached.picker.feedback.outliers)
+            frozen.close()
+            await eventually(lambda: not cached.picker.feedback.in_flight(instance.key))
+
+
+async def test_half_closed_connections_are_limited(proxy, monkeypatch):
+    monkeypatch.setattr(http_server, "MAX_HALF_CLOSED_CONNECTIONS", 1)
+    half_closed, release = asyncio.Event(), asyncio.Event()
+
+    async def wait(head, reader, writer):
+        await reader.read()
+        half_closed.set()
+        await release.wait()
+        return OK
+
+    async with (
+        Backend(wait) as backend,
+        proxy(backend) as caller,
+        connected(port_of(caller)) as first,
+        connected(port_of(caller)) as second,
+    ):
+        for client in (first, second):
+            client.writer.write(GET)
+            client.writer.write_eof()
+            await asyncio.wait_for(half_closed.wait(), 10)
+        assert await second.rest() == b""
+        release.set()
+        assert (await first.rest()).endswith(b"ok")
 
 
 async def test_client_closes_during_an_upload(compare):
@@ -157,8 +279,7 @@ async def test_client_closes_during_an_upload(compare):
 
     def serve(peer):
         started.release()
-        with peer.makefile("rb") as stream:
-            bodies.append(stream.read())
+        bodies.append(read_to_end(peer))
 
     def call(client, path):
         client.sendall(
