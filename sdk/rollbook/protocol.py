@@ -346,7 +346,7 @@ class Refused(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):
 class LeaseEnded(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False, tag="leaseended"):
     """The response to a heartbeat with an outdated term, or for a lease that has ended or lost an entry.
 
-    The registry has ignored the heartbeat, and the client must attach and register again.
+    The client must attach and register again.
     """
 
     lease: str

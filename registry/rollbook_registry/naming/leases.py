@@ -144,7 +144,7 @@ class Lease(msgspec.Struct, gc=False, eq=False):
             whether a new heartbeat changes anything.
         protected: Whether self-preservation is keeping the lease even though it is overdue.
         has_lost_entries: Whether this replica has removed entries without the publisher's knowledge since it
-            attached. Its heartbeats are rejected until it attaches and registers again.
+            attached. The response to each heartbeat then tells it to attach and register again.
     """
 
     # gc=False is safe because ``holder`` is cleared when the session ends, which breaks the reference cycle.

@@ -45,6 +45,10 @@ def _changing_many_entries(lease: Lease) -> Iterator[None]:
         lease.down = frozenset(lease.down) or NO_REFS
 
 
+def _lease_ended_problem(id_: LeaseId) -> Problem:
+    return Problem("lease_ended", f"lease {id_} has ended; attach to it again and re-register its instances")
+
+
 class RegistrationCommands:
     def __init__(
         self,
@@ -132,21 +136,15 @@ class RegistrationCommands:
         """Record a heartbeat for all entries of a lease, marking those in ``down`` as failing.
 
         Raises:
-            Problem: 409 ``lease_ended`` if the heartbeat was ignored, or 410 for a terminating or fenced pod.
+            Problem: 409 ``lease_ended`` if the publisher must register again, or 410 for a terminating or
+                fenced pod.
         """
         lease = self._leases.by_id.get(id_)
         known_lease = lease or self._ended_leases.find_ended_lease(id_)
         if known_lease is not None and known_lease.owner:
             self._pods.check_pod_not_ended(known_lease.owner, now)
-        if (
-            lease is None
-            or term < lease.term
-            or lease.origin != self._leases.ordinal
-            or lease.has_lost_entries
-        ):
-            raise Problem(
-                "lease_ended", f"lease {id_} has ended; attach to it again and re-register its instances"
-            )
+        if lease is None or term < lease.term or lease.origin != self._leases.ordinal:
+            raise _lease_ended_problem(id_)
         self._leases.record_lease_heartbeat(lease, now)
         if down != lease.down:
             for ref in down ^ lease.down:
@@ -155,6 +153,9 @@ class RegistrationCommands:
                     self._entries.set_entry_down(lease, lease_entry, down=ref in down)
             lease.down = down or NO_REFS
         self._leases.commit_command(now)
+        # The heartbeat still counts for the remaining entries, because a drain's barrier may be next.
+        if lease.has_lost_entries:
+            raise _lease_ended_problem(id_)
 
     def register_entries(
         self,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
@@ -9,13 +10,14 @@ import msgspec
 
 from rollbook import events, protocol
 from rollbook._session.core.outbox import PendingDeregister, PendingRegister
+from rollbook.errors import Problem
+from rollbook.model.instances import check_entry_ref
 from rollbook.model.limits import MAX_ENTRIES_PER_FRAME
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from rollbook._session.core.outbox import Outbox, PendingRequest
-    from rollbook.errors import Problem
     from rollbook.model import Entry, EntryRef
 
 REGISTER_BATCH_SIZE: Final = 500
@@ -146,10 +148,14 @@ class Registrations:
         A replica can fail after it has confirmed a removal but before its peers have received it. Heartbeats
         would then keep the removed entry alive.
         """
-        if self._recent_removals:
+        if not self._recent_removals:
+            return
+        # An address that was removed may have been registered again with a different spelling.
+        registered = set(_iter_canonical_refs(self.entries))
+        if refs := [ref for ref in _iter_canonical_refs(self._recent_removals) if ref not in registered]:
             # These removals have already been reported, so the response is ignored.
             id_ = self._outbox.add_request(PendingDeregister(()))
-            self._outbox.frames.append(protocol.Deregister(id=id_, entries=list(self._recent_removals)))
+            self._outbox.frames.append(protocol.Deregister(id=id_, entries=refs))
 
     def on_attached(self, *, accepts_nodes: bool) -> None:
         self._accepts_nodes = accepts_nodes
@@ -242,6 +248,13 @@ def _pop_answered_refs(latest_ids: dict[EntryRef, int], refs: Iterable[EntryRef]
     for ref in answered:
         del latest_ids[ref]
     return answered
+
+
+def _iter_canonical_refs(refs: Iterable[EntryRef]) -> Iterator[EntryRef]:
+    """Yield the references as the registry stores them, skipping those that it would reject."""
+    for ref in refs:
+        with contextlib.suppress(Problem):
+            yield check_entry_ref(ref)
 
 
 def _without_node(entry: Entry) -> Entry:

@@ -223,6 +223,8 @@ class CatalogMachine(RuleBasedStateMachine):
             assert code in {"lease_ended", "pod_gone", "pod_terminating"}
             is_current = name in self.oracle.kinds and name not in self.oracle.misinformed
             assert behind or not is_current or owner in self.oracle.ended_pods
+            if code == "lease_ended" and not behind and name in self.oracle.kinds:
+                self.oracle.beat(name, down)  # it still counts for the instances that remain
             return
         assert name in self.oracle.kinds
         assert name not in self.oracle.misinformed
