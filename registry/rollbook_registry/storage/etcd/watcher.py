@@ -115,6 +115,8 @@ class EtcdWatcher:
         self._has_watched = False
         self._watched_member: tuple[str, asyncio.Timeout] | None = None
         self._reported_revision = 0
+        self._outdated_revision = -1
+        self._last_event_at = -math.inf
 
     # --- for writers -----------------------------------------------------------------------------------
 
@@ -125,8 +127,14 @@ class EtcdWatcher:
 
     @property
     def is_behind(self) -> bool:
-        """Whether etcd is available and has reported a revision that the sink has not reached."""
-        return self.last_error is None and self.synced_revision < self._reported_revision
+        """Whether etcd is available and has changes that the sink has not received.
+
+        A higher revision alone is not enough, because another application may have created it.
+        """
+        if self.last_error is not None or self.synced_revision >= self._reported_revision:
+            return False
+        has_backlog = asyncio.get_running_loop().time() - self._last_event_at < CATCH_UP_TIMEOUT
+        return has_backlog or self.synced_records.revision == self._outdated_revision
 
     async def wait_for_revision(self, revision: int) -> None:
         if self.synced_revision >= revision:
@@ -384,6 +392,7 @@ class EtcdWatcher:
         async for changes in paced(commits):
             self._on_changes(changes)
         if response.events:
+            self._last_event_at = asyncio.get_running_loop().time()
             self._notify_progress()
 
     # --- checking the watch ----------------------------------------------------------------------------
@@ -428,11 +437,13 @@ class EtcdWatcher:
         # Counting is cheap, because it only uses etcd's index.
         found = await scan(self._prefix, self._range_end)
         if found.count != len(synced):
+            self._outdated_revision = at
             return False
         # To filter by revision, etcd loads every value in the range into memory, so keep the ranges small.
         bounds = [self._prefix, *sorted(self._prefix + key for key in synced.section_keys), self._range_end]
         for key, end in itertools.pairwise(bounds):
             if has_moved() or (await scan(key, end, since=at + 1)).kvs:
+                self._outdated_revision = at
                 return False
         if has_moved():
             return False

@@ -17,7 +17,7 @@ from rollbook_registry.auth.core.identity import make_user_identity
 from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey
 from rollbook_registry.configs.core.write_preconditions import require_md5
-from rollbook_registry.storage.etcd import store
+from rollbook_registry.storage.etcd import store, watcher
 
 TXN = "/v3/kv/txn"
 
@@ -205,3 +205,19 @@ async def test_a_replica_that_knows_it_is_behind_does_not_serve_old_content(etcd
     monkeypatch.setattr(store, "MAX_CONFIRMATION_TIME", 0.5)
     with pytest.raises(Problem, match="cannot confirm the current version"):
         await other.read_config(KEY)
+
+
+async def test_changes_of_other_applications_do_not_fail_reads_when_etcd_stops_responding(
+    etcd, tmp_path, monkeypatch
+):
+    emulated, url = etcd
+    async with open_replica(tmp_path, url) as center:
+        published = await center.writer.publish(KEY, b"text", author=ALICE)
+        await until_current(center)
+        monkeypatch.setattr(store, "MAX_CONFIRMATION_TIME", 0.3)
+        monkeypatch.setattr(watcher, "CATCH_UP_TIMEOUT", 0.1)
+        emulated.commit({b"/another-application": b""})
+        # etcd reports its revision once, and then fails to say whose change that was.
+        emulated.faults["/v3/kv/range"] = [None, *["hang"] * 1000]
+        for _ in range(2):
+            assert await center.read_config(KEY) == published
