@@ -13,7 +13,6 @@ import asyncio
 import contextlib
 import json
 import shlex
-import shutil
 import subprocess
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -24,7 +23,7 @@ from benchmarks.harness.comparison import Options
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import RegistryProcess
 
-from clusters import UnsupportedError
+from clusters import UnsupportedError, testbed
 from rollbook import Client, Entry
 from scenes.callers import answered, failed
 from scenes.config_center import InstalledRegistry
@@ -449,8 +448,7 @@ def test_rollouts_during_an_outage_and_initial_sync_fail_no_more_calls_than_with
 
 @pytest.mark.thorough
 def test_a_rollout_behind_traefik_fails_no_request(cluster, comparison, namespace, node_address):
-    if not (traefik := shutil.which("traefik")):
-        raise UnsupportedError("this test needs traefik on the PATH; conda-forge has a package")
+    traefik = testbed.Testbed().traefik()
     paths = [
         {
             "path": f"/{name}",

@@ -34,6 +34,7 @@ SOURCES = Path(__file__).resolve().parent.parent / "testbed"
 
 KUBERNETES = "1.34.3"
 KWOK = "0.7.0"
+TRAEFIK = "3.7.1"
 PAUSE_IMAGE = "registry.k8s.io/pause:3.10"
 BASE_IMAGE = "docker.io/library/python:3.11-slim"
 
@@ -113,6 +114,11 @@ class Recipe:
         return self.bin / "chart-etcd"
 
     @property
+    def traefik(self) -> Path:
+        """Traefik. Its version is in its name rather than in `key`, because no cluster depends on it."""
+        return self.bin / f"traefik-{TRAEFIK}"
+
+    @property
     def log(self) -> Path:
         """The log of the build steps."""
         return self.home / "build.log"
@@ -149,6 +155,14 @@ class Recipe:
             ClusterError: the build failed; the message contains the end of its output.
         """
         self._make([self._go_step(self.chart_etcd, ".", module=self.sources / "etcd")], lock)
+
+    def install_traefik(self, *, lock: int) -> None:
+        """Install `traefik` unless it exists. This needs neither root nor a cluster.
+
+        Raises:
+            ClusterError: the installation failed; the message contains the end of its output.
+        """
+        self._make([self._conda_step([f"traefik={TRAEFIK}"], {"traefik": self.traefik.name})], lock)
 
     def _make(self, steps: Sequence[Step], lock: int) -> None:
         self._lock = lock

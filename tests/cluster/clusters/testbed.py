@@ -122,6 +122,13 @@ class Testbed:
                 self.recipe.build_chart_etcd(lock=lock)
         return self.recipe.chart_etcd
 
+    def traefik(self) -> Path:
+        """Return Traefik, and install it on first use."""
+        if not self.recipe.traefik.exists():
+            with self._exclusive("installing Traefik") as lock:
+                self.recipe.install_traefik(lock=lock)
+        return self.recipe.traefik
+
     # Up
 
     def up(self, level: Level, *, kwok: bool = False) -> None:
