@@ -100,7 +100,7 @@ def test_scaling_from_one_registry_to_three_keeps_durable_records(
     stage.rolled_out("orders")
     stage.until_listed("caller", lambda seen: sum(seen.values()) == 3, "three healthy orders", 60)
     ips = stage.ips("orders")
-    register_persistent_instance(address, "printers", "10.9.8.7")
+    register_persistent_instance(address, "printers", "127.9.8.7")
 
     with pytest.raises(CommandError, match=r"the same values plus --set registry\.replicas=1"):
         upgrade(helm, *HA)
@@ -116,8 +116,8 @@ def test_scaling_from_one_registry_to_three_keeps_durable_records(
         assert lookups.failed == []
         assert lookups.done > 100
     assert plain.lists == [whole], plain.states
-    assert {tuple(dict(found)) for found in persistent.lists} == {("10.9.8.7:80",)}, persistent.states
-    assert [listed_at(kubectl, n, "printers") for n in range(3)] == [["10.9.8.7"]] * 3
+    assert {tuple(dict(found)) for found in persistent.lists} == {("127.9.8.7:80",)}, persistent.states
+    assert [listed_at(kubectl, n, "printers") for n in range(3)] == [["127.9.8.7"]] * 3
     assert_none_missing(stage, "caller", ips)
 
     shown = within(kubectl, "rollbook", "cluster")
@@ -223,7 +223,7 @@ def test_a_node_drain_evicts_one_registry_at_a_time(three_registries, kubectl, a
 
 
 def test_an_etcd_member_with_a_lost_volume_is_replaced_by_two_commands(three_registries, kubectl, address):
-    register_persistent_instance(address, "scanners", "10.9.8.6")
+    register_persistent_instance(address, "scanners", "127.9.8.6")
     kubectl("delete", "pvc/data-rollbook-etcd-1", "--wait=false", namespace=RELEASE_NAMESPACE)
     kubectl("delete", "pod/rollbook-etcd-1", namespace=RELEASE_NAMESPACE)
     kubectl("rollout", "status", "statefulset/rollbook-etcd", "--timeout=120s", namespace=RELEASE_NAMESPACE)
