@@ -44,7 +44,10 @@ REGISTRATION_TIMEOUT: Final = 5.0
 """Seconds to wait for the registry before starting the command anyway. Registration keeps being retried."""
 
 REMOVAL_TIMEOUT: Final = 2.0
-"""Timeout in seconds that applies first to deregistration and then to the subscribers' acknowledgments."""
+"""Seconds to wait for the registry to confirm the deregistration."""
+
+DRAIN_TIMEOUT: Final = 5.0
+"""Seconds to wait for subscribers. This covers the time that the registry allows for Ingress controllers."""
 
 
 class RunningInstance:
@@ -96,7 +99,7 @@ class RunningInstance:
         with contextlib.suppress(Problem, TimeoutError):
             async with asyncio.timeout(REMOVAL_TIMEOUT):
                 await self._client.deregister(self._entry.ref)
-            await self._client.barrier(self._entry.service_key, timeout=REMOVAL_TIMEOUT)
+            await self._client.barrier(self._entry.service_key, timeout=DRAIN_TIMEOUT)
         if self._application is not None:
             await self._application.stop(number, timeout=None)
 

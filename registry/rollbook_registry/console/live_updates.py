@@ -177,7 +177,7 @@ class LiveUpdates:
                     # acknowledged this change.
                     watcher.remove_barrier()
                     watcher.remove_barrier = self._registry.subscriptions.add_subscriber_barrier(
-                        [event.service], watcher.changed.set, wait_for_proxies=False
+                        [event.service], watcher.changed.set, max_proxy_delay=0
                     )
                     if self._has_replicas:
                         asyncio.get_running_loop().call_later(CONFIRMATION_SECONDS, watcher.changed.set)

@@ -67,7 +67,11 @@ if TYPE_CHECKING:
         def share_outages(self, state: OutageState) -> None: ...
 
         def add_replica_barrier(
-            self, keys: Collection[ServiceKey], pod: str, on_acknowledged: Callable[[], None]
+            self,
+            keys: Collection[ServiceKey],
+            pod: str,
+            on_acknowledged: Callable[[], None],
+            max_proxy_delay: float,
         ) -> Callable[[], int]: ...
 
 
@@ -271,7 +275,12 @@ class Registry:
             self.other_replicas.handle_http_heartbeat(lease, ref, term)
 
     def add_barrier(
-        self, keys: Collection[ServiceKey], on_acknowledged: Callable[[], None], *, pod: str = ""
+        self,
+        keys: Collection[ServiceKey],
+        on_acknowledged: Callable[[], None],
+        *,
+        max_proxy_delay: float,
+        pod: str = "",
     ) -> Callable[[], int]:
         """Call ``on_acknowledged`` once the current subscribers on all replicas have the current lists.
 
@@ -279,7 +288,7 @@ class Registry:
         returns the number of outstanding acknowledgments.
         """
         if self.other_replicas is None:
-            return self.subscriptions.add_subscriber_barrier(keys, on_acknowledged)
+            return self.subscriptions.add_subscriber_barrier(keys, on_acknowledged, max_proxy_delay)
         left = 2
 
         def count_down() -> None:
@@ -288,8 +297,8 @@ class Registry:
             if not left:
                 on_acknowledged()
 
-        remove_remote = self.other_replicas.add_replica_barrier(keys, pod, count_down)
-        remove_local = self.subscriptions.add_subscriber_barrier(keys, count_down)
+        remove_remote = self.other_replicas.add_replica_barrier(keys, pod, count_down, max_proxy_delay)
+        remove_local = self.subscriptions.add_subscriber_barrier(keys, count_down, max_proxy_delay)
         return lambda: remove_local() + remove_remote()
 
     def defer_command(self, command: Callable[[Catalog, float], object], *, entries: int = 1) -> None:

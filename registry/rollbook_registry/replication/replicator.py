@@ -318,7 +318,11 @@ class Replication:
         self._schedule_send()
 
     def add_replica_barrier(
-        self, keys: Collection[ServiceKey], pod: str, on_acknowledged: Callable[[], None]
+        self,
+        keys: Collection[ServiceKey],
+        pod: str,
+        on_acknowledged: Callable[[], None],
+        max_proxy_delay: float,
     ) -> Callable[[], int]:
         """Call ``on_acknowledged`` once the other replicas' subscribers have caught up with this replica.
 
@@ -332,7 +336,7 @@ class Replication:
             if pod
             else []
         )
-        remove = self._protocol.barriers.start_barrier(keys, pods, on_acknowledged, now)
+        remove = self._protocol.barriers.start_barrier(keys, pods, on_acknowledged, now, max_proxy_delay)
         self._schedule_send()
         return remove
 

@@ -12,6 +12,9 @@ from tests.support.registry.servers import until
 
 from rollbook import protocol
 from rollbook.model.instances import REMOVE_AFTER_KEY
+from rollbook_cli.services import register_and_run_app
+from rollbook_registry.api.sessions.core.message_handlers import BARRIER_RESPONSE_TIME
+from rollbook_registry.discovery.subscriptions.subscriptions import PROXY_DELAY
 from rollbook_registry.replication import replicator
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
@@ -165,3 +168,42 @@ async def test_a_deregistration_is_repeated_if_the_lease_had_moved(registry):
         )
         await client.deregister(a_ref())
         await until(lambda: ports(registry) == [81])
+
+
+async def test_repeated_removals_spare_instances_that_were_registered_since(registry):
+    client, other = await registry.client(), await registry.client()
+    # The registry treats both spellings of the host name as one address.
+    old = [an_entry(81, ip="Orders.Example"), an_entry(82), an_entry(83)]
+    async with client.register(an_entry()):
+        async with client.register(*old):
+            pass
+        async with client.register(an_entry(81, ip="orders.example"), old[1]), other.register(old[2]):
+            seen = reasons(registry)
+            assert (await registry.request("DELETE", INSTANCE))[0] == 204
+            await until(lambda: "registered" in seen)
+            await client.barrier(ORDERS, timeout=10)
+            assert ports(registry) == [81, 82, 83, 8080]
+
+
+async def test_a_drain_takes_effect_before_the_publisher_has_registered_again(registry):
+    speaker = await registry.speaker()
+    term = (await speaker.attach()).term
+    await speaker.register(an_entry(), an_entry(81))
+    await registry.request("DELETE", INSTANCE)
+    await speaker.ask(protocol.Beat(term=term, down=[a_ref(), a_ref(81)]), protocol.LeaseEnded)
+    assert registry.catalog.get_service(ORDERS).healthy == 0
+
+
+@pytest.mark.parametrize("replica", [0, 1])
+async def test_the_wait_for_proxies_fits_into_a_short_barrier(three, replica):
+    operator, client = await three[replica].client(kind="operator"), await three[0].client()
+    await until(lambda: operator.session.attached)
+    await operator.subscribe("orders")
+    async with client.register(an_entry()):
+        started = asyncio.get_running_loop().time()
+        assert await client.barrier(ORDERS, timeout=1.5)
+        assert asyncio.get_running_loop().time() - started > 0.3
+
+
+def test_the_register_command_allows_the_whole_wait_for_proxies():
+    assert register_and_run_app.DRAIN_TIMEOUT >= PROXY_DELAY + BARRIER_RESPONSE_TIME

@@ -6,6 +6,7 @@ of them: subscribing by name, removing a subscriber, and reacting to the catalog
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -268,10 +269,11 @@ class Subscriptions:
         self,
         keys: Iterable[ServiceKey],
         on_acknowledged: Callable[[], None],
-        *,
-        wait_for_proxies: bool = True,
+        max_proxy_delay: float = math.inf,
     ) -> Callable[[], int]:
         """Call ``on_acknowledged`` once all current subscribers have acknowledged the current versions.
+
+        Proxies behind EndpointSlices get :data:`PROXY_DELAY` seconds, but at most ``max_proxy_delay``.
 
         Returns:
             A function that removes the barrier and returns the number of outstanding acknowledgments.
@@ -282,7 +284,7 @@ class Subscriptions:
             version = service.version if service else 0
             if (topic := self._topics.get(key)) is None:
                 continue
-            delay = min(PROXY_DELAY, topic.changed_at + PROXY_DELAY - self._wall()) if wait_for_proxies else 0
+            delay = min(PROXY_DELAY, topic.changed_at + PROXY_DELAY - self._wall(), max_proxy_delay)
             for subscription in topic.subscriptions:
                 if subscription.acked_version < version:
                     waiting[subscription] = version

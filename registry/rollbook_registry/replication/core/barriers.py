@@ -8,6 +8,7 @@ reconnect to another replica and receive current instance lists there.
 from __future__ import annotations
 
 import dataclasses
+import math
 from typing import TYPE_CHECKING, Final
 
 from rollbook_registry.replication.core.messages import BarrierReached, BarrierRequest
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from rollbook_registry.replication.core.membership import Membership, ReplicaPeer
     from rollbook_registry.replication.core.outbox import Outbox
 
-    WaitForSubscribers = Callable[[Iterable[ServiceKey], Callable[[], None]], Callable[[], int]]
+    WaitForSubscribers = Callable[[Iterable[ServiceKey], Callable[[], None], float], Callable[[], int]]
 
 PEER_BARRIER_TTL: Final = 60.0
 """Seconds to keep a peer's barrier. This equals the longest timeout that a client can request."""
@@ -72,6 +73,7 @@ class ReplicaBarriers:
         pods: list[PodRecord],
         on_acknowledged: Callable[[], None],
         now: float,
+        max_proxy_delay: float = math.inf,
     ) -> Callable[[], int]:
         """Call ``on_acknowledged`` once the other replicas' subscribers have caught up with this replica.
 
@@ -81,7 +83,9 @@ class ReplicaBarriers:
         """
         self._last_number = n = self._last_number + 1
         streams = {s.origin: s.position for s in self._anti_entropy.available_streams() if s.complete}
-        message = BarrierRequest(n=n, streams=streams, services=list(services), pods=pods)
+        message = BarrierRequest(
+            n=n, streams=streams, services=list(services), pods=pods, max_proxy_delay=max_proxy_delay
+        )
         waiting = self._membership.serving_replicas(now) - {self._membership.ordinal}
         barrier = self._own_barriers[n] = _OwnBarrier(message, waiting, on_acknowledged, now)
         for ordinal in waiting:
@@ -146,7 +150,9 @@ class ReplicaBarriers:
             barrier.reached = True
             self._outbox.route_to(ordinal, BarrierReached(n=barrier.message.n), self._checked_at)
 
-        remove = self.wait_for_subscribers(barrier.message.services, answer_peer)
+        remove = self.wait_for_subscribers(
+            barrier.message.services, answer_peer, barrier.message.max_proxy_delay
+        )
         if not barrier.reached:
             barrier.remove = remove
 
@@ -173,6 +179,8 @@ class ReplicaBarriers:
         self.check_peer_barriers(now)
 
 
-def _without_subscribers(_: Iterable[ServiceKey], on_acknowledged: Callable[[], None]) -> Callable[[], int]:
+def _without_subscribers(
+    _: Iterable[ServiceKey], on_acknowledged: Callable[[], None], _delay: float
+) -> Callable[[], int]:
     on_acknowledged()
     return lambda: 0

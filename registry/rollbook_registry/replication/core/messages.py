@@ -6,6 +6,7 @@ and fields, so a new version can add both without breaking a rolling upgrade.
 
 from __future__ import annotations
 
+import math
 from enum import IntEnum, StrEnum
 from typing import Final, NamedTuple
 
@@ -218,6 +219,7 @@ class BarrierRequest(PeerMessage, frozen=True, kw_only=True, tag="await"):
     streams: dict[int, StreamPosition]
     services: list[ServiceKey]
     pods: list[PodRecord] = []
+    max_proxy_delay: float = math.inf
 
 
 class BarrierReached(PeerMessage, frozen=True, kw_only=True, tag="reached"):

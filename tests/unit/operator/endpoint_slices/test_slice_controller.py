@@ -447,10 +447,12 @@ async def test_only_drains_of_exposed_services_wait_for_proxies(scene, operator,
     monkeypatch.setattr(subscriptions, "PROXY_DELAY", 600)
     await scene.provider.subscribe("carts")
     await scene.register("10.0.0.9", service="carts")
-    assert await scene.provider.barrier(an_entry(service="carts").service_key, timeout=30)
+    async with asyncio.timeout(10):
+        assert await scene.provider.barrier(an_entry(service="carts").service_key, timeout=60)
     await scene.register("10.0.0.2")
     await scene.expect("10.0.0.1", "10.0.0.2")  # the wait delays no update
-    assert not await scene.provider.barrier(an_entry().service_key, timeout=0.2)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(scene.provider.barrier(an_entry().service_key, timeout=60), 0.2)
     monkeypatch.setattr(subscriptions, "PROXY_DELAY", 0.2)
     await scene.register("10.0.0.3")
     assert await scene.provider.barrier(an_entry().service_key, timeout=30)

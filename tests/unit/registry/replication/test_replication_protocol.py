@@ -1406,7 +1406,7 @@ def indirect(three, request):
 
 def test_a_barrier_waits_for_the_subscribers_of_an_indirectly_reachable_replica(indirect):
     near, far, waiting, done = indirect.replicas[0], indirect.replicas[2], [], []
-    far.distro.barriers.wait_for_subscribers = lambda _, answer: waiting.append(answer) or (lambda: 0)
+    far.distro.barriers.wait_for_subscribers = lambda _, answer, _delay: waiting.append(answer) or (lambda: 0)
     near.enter("a", an_entry())
     near.do(lambda r: r.distro.barriers.start_barrier([ORDERS], [], lambda: done.append(True), indirect.now))
     indirect.run(3.0)

@@ -65,6 +65,9 @@ log = structlog.get_logger("rollbook.session")
 
 MAX_BARRIER_TIMEOUT: Final = 60.0
 """The longest barrier timeout that a client can request, in seconds."""
+
+BARRIER_RESPONSE_TIME: Final = 0.5
+"""Seconds before its timeout at which a barrier stops waiting for proxies, so that it can still succeed."""
 MAX_LEASE_TERM: Final = 2**53
 """Larger integers lose precision in JSON parsers that use double-precision floats."""
 _NOTHING_DOWN: Final[frozenset[EntryRef]] = frozenset()
@@ -692,7 +695,10 @@ class RegistrySession:
             frame.timeout, lambda: self._complete_barrier(barrier, frame.id, keys)
         )
         remove = self._registry.add_barrier(
-            keys, lambda: self._complete_barrier(barrier, frame.id, keys), pod=self._identity.pod_uid
+            keys,
+            lambda: self._complete_barrier(barrier, frame.id, keys),
+            max_proxy_delay=frame.timeout - BARRIER_RESPONSE_TIME,
+            pod=self._identity.pod_uid,
         )
         if barrier in barriers:
             barrier.remove = remove
