@@ -18,7 +18,7 @@
 #   - The operator can read all ConfigMaps in the Kubernetes cluster.
 #   - Passwords and tokens travel in plaintext unless you configure `tls`.
 #
-# See docs/guides/spring-boot-and-dubbo.md and docs/guides/access-control.md.
+# See docs/guides/spring-boot.md, docs/guides/dubbo.md, and docs/guides/access-control.md.
 configs:
   enabled: true
   anonymousAccess: none

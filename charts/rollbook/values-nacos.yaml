@@ -16,7 +16,7 @@
 #
 # As with the defaults, anyone can also look up services, and register or remove instances that do not belong
 # to a pod. Use this file only on a network that you trust, and consider `networkPolicy.clients`. To require
-# logins, use values-nacos-auth.yaml instead. See docs/guides/spring-boot-and-dubbo.md.
+# logins, use values-nacos-auth.yaml instead. See docs/guides/spring-boot.md.
 configs:
   enabled: true
   # Dubbo providers store their service name mappings and metadata as configurations. If you do not use Dubbo,

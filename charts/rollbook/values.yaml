@@ -143,8 +143,8 @@ registry:
     storageClass: ""
     # -- Access modes of the registry's PersistentVolumeClaim.
     accessModes: ["ReadWriteOnce"]
-    # -- Size of the registry's volume. Use 2Gi if both configurations and instance metadata could come close to their limits. To enlarge an existing volume, expand its PersistentVolumeClaim instead.
-    size: 1Gi
+    # -- Size of the registry's volume. If empty, a new installation gets 2Gi and an existing one keeps its size. `helm template` and Argo CD cannot tell them apart and use 1Gi, so set 2Gi when you first install with those tools. To enlarge an existing volume, expand its PersistentVolumeClaim instead.
+    size: ""
     # -- Retention policy for the PersistentVolumeClaims when the StatefulSet is deleted: `Retain` or `Delete`.
     whenDeleted: Retain
   # -- Size limit of the `emptyDir` volume that holds the registry's data when persistence is disabled. If empty or `512Mi`, it is 1Gi, plus three times `configs.maxSize` if configurations are enabled.
@@ -335,7 +335,7 @@ operator:
   # -- Number of operator replicas. Only the leader is active. A standby takes over if the leader shuts down or fails.
   replicas: 1
   podDisruptionBudget:
-    # -- Create a PodDisruptionBudget if the operator has more than one replica.
+    # -- Create a PodDisruptionBudget if the operator has more than one replica, unless Helm finds only one node to run them on.
     enabled: true
     # -- Maximum number of operator pods that can be evicted at the same time.
     maxUnavailable: 1
@@ -425,7 +425,7 @@ webhook:
     limits:
       memory: 256Mi
   podDisruptionBudget:
-    # -- Create a PodDisruptionBudget if the webhook has more than one replica.
+    # -- Create a PodDisruptionBudget if the webhook has more than one replica, unless Helm finds only one node to run them on.
     enabled: true
     # -- Maximum number of webhook pods that can be evicted at the same time.
     maxUnavailable: 1
@@ -538,7 +538,7 @@ bridge:
     limits:
       memory: 1Gi
   podDisruptionBudget:
-    # -- Create a PodDisruptionBudget if the bridge has more than one replica.
+    # -- Create a PodDisruptionBudget if the bridge has more than one replica, unless Helm finds only one node to run them on.
     enabled: true
     # -- Maximum number of bridge pods that can be evicted at the same time.
     maxUnavailable: 1

@@ -243,3 +243,23 @@ def test_the_notes_suggest_a_value_that_fits_all_limits(render_notes, store, sma
 
 def test_the_notes_mention_a_persistent_volume_that_could_fill_up(render_notes):
     assert "expand its PersistentVolumeClaims to 1499Mi" in render_notes(*SQLITE)
+
+
+@pytest.mark.parametrize("more", [[], ["values-nacos.yaml"]], ids=["alone", "nacos"])
+def test_the_values_for_small_clusters_fit_a_2_gib_node_without_notes(objects, more):
+    notes = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "notes"}}
+    notes["data"] = {"text": "{{ include `rollbook.capacityNote` $ | replace (printf `%c` 10) ` ` }}"}
+    files = [f"--values={rendering.CHART / name}" for name in ("values-small.yaml", *more)]
+    found = objects({"extraObjects": [notes]}, more=files)
+    assert found["ConfigMap/notes"]["data"]["text"] == ""
+    assert found["Deployment/rollbook-webhook"]["spec"]["replicas"] == 1
+    assert not [key for key in found if key.startswith("PodDisruptionBudget")]
+    del found["Pod/rollbook-test"]
+    limits = [container["resources"]["limits"]["memory"] for *_, container in rendering.containers(found)]
+    assert sum(int(limit.removesuffix("Mi")) for limit in limits) <= 1280
+
+
+def test_without_cluster_access_the_volume_keeps_the_size_of_existing_installations(objects):
+    registry = objects(more=set_values(*SQLITE))["StatefulSet/rollbook-registry"]
+    (claim,) = registry["spec"]["volumeClaimTemplates"]
+    assert claim["spec"]["resources"]["requests"]["storage"] == "1Gi"

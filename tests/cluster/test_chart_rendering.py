@@ -1537,3 +1537,51 @@ def test_the_notes_state_the_bridges_precondition(notes):
     text = notes("--set=bridge.enabled=true,bridge.name=east,bridge.remote.addresses={a:8848}")
     assert "must be routable" in text
     assert "port-forward deployment/rollbook-bridge" in text
+
+
+@pytest.mark.parametrize(
+    ("field", "pinned"),
+    [("version", {}), ("appVersion", {"image": {"tag": "1.2.3"}})],
+)
+def test_a_new_chart_version_with_the_same_images_replaces_no_pods(helm, tmp_path, field, pinned):
+    chart = shutil.copytree(CHART, tmp_path / "rollbook")
+    (tmp_path / "values.yaml").write_text(yaml.safe_dump(EVERYTHING | pinned))
+
+    def templates(version):
+        about = yaml.safe_load((CHART / "Chart.yaml").read_text()) | {field: version}
+        (chart / "Chart.yaml").write_text(yaml.safe_dump(about))
+        done = helm("template", str(chart), "--kube-version=1.30.0", f"--values={tmp_path / 'values.yaml'}")
+        assert done.returncode == 0, done.stderr
+        found = filter(None, yaml.safe_load_all(done.stdout))
+        return [item["spec"] for item in found if item["kind"] in {"Deployment", "StatefulSet"}]
+
+    before = templates("0.1.0+aaa")
+    assert len(before) == 5
+    assert templates("0.1.0+bbb") == before
+
+
+@pytest.mark.parametrize(
+    ("taints", "has_budget"),
+    [([""], False), (["", ""], True), (["node-role.kubernetes.io/control-plane", ""], False)],
+    ids=["one node", "two nodes", "one worker"],
+)
+def test_the_webhook_has_no_disruption_budget_on_a_single_node(objects, render, taints, has_budget):
+    nodes = [{"spec": {"taints": [{"key": key, "effect": "NoSchedule"}]} if key else {}} for key in taints]
+    kinds = [{"name": "nodes", "namespaced": False, "kind": "Node"}]
+    answers = {
+        "/api/v1": {"kind": "APIResourceList", "groupVersion": "v1", "resources": kinds},
+        "/api/v1/nodes": {"apiVersion": "v1", "kind": "NodeList", "items": nodes},
+    }
+    # This object stops Helm before it validates the objects, which the fake API server does not support.
+    budget = "include `rollbook/templates/webhook-poddisruptionbudget.yaml` $"
+    stop = {"extraObjects": [{"stop": f"{{{{ fail (print `rendered:` ({budget})) }}}}"}]}
+    with api_server(objects, {}, answers) as url:
+        error = render(stop, more=["--dry-run=server", "--kube-apiserver", url]).stderr
+    assert "rendered:" in error
+    assert ("kind: PodDisruptionBudget" in error) == has_budget
+
+
+def test_the_chart_mentions_only_manual_pages_that_exist():
+    texts = [path.read_text() for path in CHART.rglob("*") if path.is_file()]
+    pages = {page for text in texts for page in re.findall(r"docs/[\w/-]+\.md", text)}
+    assert {page for page in pages if not (CHART.parents[1] / page).is_file()} == set()

@@ -539,3 +539,30 @@ def test_an_upgrade_keeps_the_names_of_cluster_wide_objects(helm, kubectl, names
         assert all(item.endswith(f".{namespace}") for item in names)
     finally:
         helm("uninstall", name, "--ignore-not-found", namespace=namespace)
+
+
+def test_a_new_installation_gets_a_larger_volume_and_an_upgrade_keeps_its_size(release, helm, kubectl):
+    values = ("--values", str(CHART / "values-nacos.yaml"), *only("none"))
+
+    def size():
+        path = "jsonpath={.spec.volumeClaimTemplates[0].spec.resources.requests.storage}"
+        return kubectl("get", "statefulset", f"{release.name}-registry", "-o", path, namespace=release.name)
+
+    for _ in range(2):
+        release.upgrade(CHART, *values)
+        assert size() == "2Gi"
+        assert "expand" not in helm("get", "notes", release.name, namespace=release.name)
+    release.uninstall()
+    kubectl("delete", "persistentvolumeclaims", "--all", namespace=release.name)
+
+    release.upgrade(WITH_LEGACY_NAMES, "--set", "registry.persistence.enabled=true", *only("none"))
+    release.upgrade(CHART, *values)
+    assert size() == "1Gi"
+
+
+def test_a_single_node_gets_no_disruption_budget(cluster, helm, kubectl, release):
+    if len(kubectl.json("get", "nodes")["items"]) > 1:
+        pytest.skip("the cluster has several nodes")
+    release.upgrade(CHART, *only("none"), "--set", "operator.replicas=2")
+    assert kubectl("get", "poddisruptionbudgets", "-o", "name", namespace=release.name) == ""
+    assert "no PodDisruptionBudget" in helm("get", "notes", release.name, namespace=release.name)

@@ -65,13 +65,33 @@ configurations. "rollbook.capacityNote" covers the worst case, which does not af
 {{- end -}}
 
 {{/*
+The size in a component's volume claim template, which is immutable. If the value is empty, the size of the
+installed StatefulSet or of a retained claim applies. Without access to the cluster, a new installation cannot
+be told from one that has 1Gi volumes, and a larger size would make the upgrade of the latter fail.
+Argument: (dict "root" $ "component" "registry")
+*/}}
+{{- define "rollbook.claimSize" -}}
+{{- $size := (index .root.Values .component).persistence.size -}}
+{{- if not $size -}}
+{{- $namespace := .root.Release.Namespace -}}
+{{- $name := printf "%s-%s" (include "rollbook.fullname" .root) .component -}}
+{{- $claim := lookup "apps/v1" "StatefulSet" $namespace $name | dig "spec" "volumeClaimTemplates" list | first -}}
+{{- $claim = $claim | default (lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-0" $name)) -}}
+{{- /* With access to the cluster, even an empty list is a non-empty object. */ -}}
+{{- $new := ternary "1Gi" "2Gi" (empty (lookup "apps/v1" "StatefulSet" $namespace "")) -}}
+{{- $size = dig "spec" "resources" "requests" "storage" $new $claim -}}
+{{- end -}}
+{{- $size -}}
+{{- end -}}
+
+{{/*
 The capacity of a component's volumes in bytes. The size in a StatefulSet is immutable, so existing claims are
 expanded directly, and their size then takes precedence. They are looked up only if the value is too small.
 Argument: (dict "root" $ "component" "registry" "needed" <bytes>)
 */}}
 {{- define "rollbook.volumeSize" -}}
 {{- $values := index .root.Values .component -}}
-{{- $size := include "rollbook.bytes" $values.persistence.size | int64 -}}
+{{- $size := include "rollbook.claimSize" . | include "rollbook.bytes" | int64 -}}
 {{- if lt $size (int64 .needed) -}}
 {{- $claimed := 0 -}}
 {{- range $ordinal := until (int $values.replicas) -}}
@@ -245,14 +265,21 @@ above that size. To see which values to raise, set configs.maxSize to the size t
 {{- $registry := .Values.registry -}}
 {{- $needs := include "rollbook.capacityNeeds" (dict "root" . "size" (int64 $capacity.size)) | fromJson -}}
 {{- $limit := include "rollbook.memoryLimit" $registry | int64 -}}
-{{- if and (gt $limit 0) (lt $limit (int64 $needs.fullMemory)) }}
+{{- $hasDefaultLimits := false -}}
+{{- range list "--max-instances" "--max-metadata-bytes" "--max-connections" -}}
+{{- if not (regexMatch (printf "%s[= ]" .) (join " " $registry.extraArgs)) -}}{{- $hasDefaultLimits = true -}}{{- end -}}
+{{- end -}}
+{{- if and $hasDefaultLimits (gt $limit 0) (lt $limit (int64 $needs.fullMemory)) }}
 
 The default limits for instances, metadata, and connections allow more than fits in the registry memory limit
 of {{ $registry.resources.limits.memory }}. If your installation could come close to those limits, lower them or set
 registry.resources.limits.memory={{ include "rollbook.mebibytes" $needs.fullMemory }}.
 {{- end -}}
-{{- $volume := ternary $registry.persistence.size $capacity.dataSizeLimit (eq (toString $registry.persistence.enabled) "true") -}}
-{{- if lt (include "rollbook.bytes" $volume | int64) (int64 $needs.fullDisk) }}
+{{- $volume := $capacity.dataSizeLimit -}}
+{{- if $registry.persistence.enabled -}}
+{{- $volume = include "rollbook.volumeSize" (dict "root" . "component" "registry" "needed" $needs.fullDisk) | include "rollbook.mebibytes" -}}
+{{- end -}}
+{{- if and $hasDefaultLimits (lt (include "rollbook.bytes" $volume | int64) (int64 $needs.fullDisk)) }}
 
 If {{ if $capacity.size }}both configurations and instance metadata come close to their limits{{ else }}instance metadata comes close to its limit{{ end }}, the registry needs a larger volume
 than {{ $volume }}. To rule that out, {{ if $registry.persistence.enabled }}expand its PersistentVolumeClaims to {{ else }}set registry.dataSizeLimit={{ end }}{{ include "rollbook.mebibytes" $needs.fullDisk }}.

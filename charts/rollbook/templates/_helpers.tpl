@@ -55,16 +55,26 @@ app.kubernetes.io/instance: {{ .root.Release.Name }}
 app.kubernetes.io/component: {{ .component }}
 {{- end -}}
 
-{{/* The labels common to all objects. */}}
-{{- define "rollbook.labels" -}}
+{{/* The labels that do not depend on a version. */}}
+{{- define "rollbook.stableLabels" -}}
 {{ include "rollbook.selectorLabels" . }}
 app.kubernetes.io/part-of: rollbook
-app.kubernetes.io/version: {{ .root.Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .root.Release.Service }}
-helm.sh/chart: {{ printf "%s-%s" .root.Chart.Name .root.Chart.Version | replace "+" "_" | trunc 63 }}
 {{- with .root.Values.commonLabels }}
 {{ toYaml . }}
 {{- end }}
+{{- end -}}
+
+{{/* Converts a version to a valid label value. */}}
+{{- define "rollbook.versionLabel" -}}
+{{- regexReplaceAll "[^A-Za-z0-9._-]" . "_" | trunc 63 | trimAll "._-" | quote -}}
+{{- end -}}
+
+{{/* The labels common to all objects except pod templates. */}}
+{{- define "rollbook.labels" -}}
+app.kubernetes.io/version: {{ include "rollbook.versionLabel" .root.Chart.AppVersion }}
+helm.sh/chart: {{ printf "%s-%s" .root.Chart.Name .root.Chart.Version | include "rollbook.versionLabel" }}
+{{ include "rollbook.stableLabels" . }}
 {{- end -}}
 
 {{/* A full image reference. Argument: (dict "root" $ "image" .Values.registry.image) */}}
@@ -141,11 +151,18 @@ topologySpreadConstraints:
 {{- end }}
 {{- end -}}
 
-{{/* The metadata of a component's pod template. */}}
+{{/*
+The metadata of a component's pod template. Any change to it replaces the pods, so it must not depend on the
+chart's version, which tools such as Flux change on every commit. The version label follows the image instead.
+*/}}
 {{- define "rollbook.podMetadata" -}}
 {{- $values := index .root.Values .component -}}
+{{- $image := ternary .root.Values.operator.image .root.Values.registry.image (has .component (list "operator" "webhook")) -}}
 labels:
-  {{- include "rollbook.labels" . | nindent 2 }}
+  {{- if not $image.digest }}
+  app.kubernetes.io/version: {{ include "rollbook.image" (dict "root" .root "image" $image) | splitList ":" | last | include "rollbook.versionLabel" }}
+  {{- end }}
+  {{- include "rollbook.stableLabels" . | nindent 2 }}
   {{- with $values.podLabels }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
@@ -153,6 +170,26 @@ labels:
 annotations:
   {{- toYaml . | nindent 2 }}
 {{- end }}
+{{- end -}}
+
+{{/*
+Whether a stateless component gets a PodDisruptionBudget. If its pods can run on only one node, an evicted
+pod's replacement stays Pending, so the budget would block a drain forever. `helm template` and Argo CD cannot
+see the nodes, and assume that there are several.
+*/}}
+{{- define "rollbook.hasDisruptionBudget" -}}
+{{- $values := index .root.Values .component -}}
+{{- if and $values.podDisruptionBudget.enabled (gt (int $values.replicas) 1) -}}
+{{- $usable := 0 -}}
+{{- range (lookup "v1" "Node" "" "").items -}}
+{{- $reserved := false -}}
+{{- range dig "spec" "taints" list . -}}
+{{- if eq .key "node-role.kubernetes.io/control-plane" -}}{{- $reserved = not $values.tolerations -}}{{- end -}}
+{{- end -}}
+{{- if not $reserved -}}{{- $usable = add1 $usable -}}{{- end -}}
+{{- end -}}
+{{- if ne (int $usable) 1 -}}true{{- end -}}
+{{- end -}}
 {{- end -}}
 
 {{/* A component's ServiceAccount. */}}

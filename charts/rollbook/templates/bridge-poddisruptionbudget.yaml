@@ -1,5 +1,5 @@
 {{- $about := dict "root" $ "component" "bridge" -}}
-{{- if and (include "rollbook.bridge" .) .Values.bridge.podDisruptionBudget.enabled (gt (int .Values.bridge.replicas) 1) -}}
+{{- if and (include "rollbook.bridge" .) (include "rollbook.hasDisruptionBudget" $about) -}}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -1,5 +1,5 @@
 {{- $about := dict "root" $ "component" "operator" -}}
-{{- if and .Values.operator.podDisruptionBudget.enabled (gt (int .Values.operator.replicas) 1) -}}
+{{- if include "rollbook.hasDisruptionBudget" $about -}}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

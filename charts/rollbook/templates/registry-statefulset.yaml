@@ -307,5 +307,5 @@ spec:
         {{- end }}
         resources:
           requests:
-            storage: {{ .Values.registry.persistence.size }}
+            storage: {{ include "rollbook.claimSize" $about }}
   {{- end }}

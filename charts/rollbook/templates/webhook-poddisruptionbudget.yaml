@@ -1,5 +1,5 @@
 {{- $about := dict "root" $ "component" "webhook" -}}
-{{- if and .Values.webhook.enabled .Values.webhook.podDisruptionBudget.enabled (gt (int .Values.webhook.replicas) 1) -}}
+{{- if and .Values.webhook.enabled (include "rollbook.hasDisruptionBudget" $about) -}}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
