@@ -486,6 +486,8 @@ sidecar:
       memory: 64Mi
     limits:
       memory: 256Mi
+  # -- Settings for injected sidecars, such as `proxy-answer-timeout: 2m`. Each key is a `rollbook-sidecar` flag without the leading dashes: `proxy`, `proxy-*`, `outlier-*`, `check-*`, `max-*`, `log-*`, `strategy`, `prefer-zone`, `slow-start`, or `first-lookup-timeout`. A pod can override them with the `rollbook.io/sidecar-settings` annotation. Changes apply to new pods.
+  settings: {}
   # -- Names of the image pull Secrets to add to pods that receive a sidecar. The Secrets must exist in each pod's namespace.
   imagePullSecrets: []
   podMonitor:

@@ -197,6 +197,7 @@ class OperatorApp:
             metrics,
             registrations,
             namespace_rules=rules,
+            expect_sidecars=chosen.expect_sidecars,
             on_selection_change=lambda: resource_controller.request_round(),  # noqa: PLW0108  # the name is bound later
         )
         reconciler = Reconciler(

@@ -17,7 +17,7 @@ OPTION_GROUPS: Final = (
     OptionGroup(
         "Kubernetes",
         common="--kubeconfig --kubernetes-namespaces --configs",
-        advanced="--reconcile-interval --max-removal-share",
+        advanced="--reconcile-interval --max-removal-share --expect-sidecars",
     ),
     OptionGroup(
         "EndpointSlices", common="--endpoint-slices --endpoint-slices-namespaces --endpoint-slices-networks"

@@ -59,6 +59,11 @@ class OperatorSettings:
         help="Publish ConfigMaps labeled rollbook.io/publish as configurations. Requires RBAC permission to "
         "list and watch ConfigMaps.",
     )
+    expect_sidecars: bool = setting(
+        default=True,
+        help="Record a NoSidecar Event on pods that are annotated for registration but have no sidecar. "
+        "Disable this if the webhook is not installed.",
+    )
     endpoint_slices: bool = setting(
         default=False,
         help="Maintain the EndpointSlices of Services that have the annotation rollbook.io/endpoints-from. "

@@ -22,6 +22,7 @@ from tests.support.network.certificates import Authority
 
 from rollbook_bridge.cli import main as bridge_command
 from rollbook_bridge.settings import BridgeSettings
+from rollbook_operator.core.sidecar_settings import TUNABLE_SETTINGS, parse_sidecar_settings
 from rollbook_registry.tools.etcd.cli import main as etcd
 from scenes import third_party_kinds
 
@@ -1585,3 +1586,28 @@ def test_the_chart_mentions_only_manual_pages_that_exist():
     texts = [path.read_text() for path in CHART.rglob("*") if path.is_file()]
     pages = {page for text in texts for page in re.findall(r"docs/[\w/-]+\.md", text)}
     assert {page for page in pages if not (CHART.parents[1] / page).is_file()} == set()
+
+
+def test_sidecar_settings_reach_the_webhook(objects):
+    given = {"proxy": False, "max-config-bytes": 67108864, "proxy-hosts": ["a", "b"], "slow-start": "1m"}
+    found = objects({"sidecar": {"settings": given}}, more=["--set=sidecar.settings.proxy-tries=1"])
+    text = flags_of(found, "Deployment/rollbook-webhook")["--sidecar-settings"]
+    assert parse_sidecar_settings(text, "flag") == {
+        "proxy": "false",
+        "max_config_bytes": "67108864",
+        "proxy_hosts": "a,b",
+        "proxy_tries": "1",
+        "slow_start": "1m",
+    }
+
+
+def test_the_schema_accepts_exactly_the_tunable_sidecar_settings(render):
+    schema = json.loads((CHART / "values.schema.json").read_text())
+    names = schema["properties"]["sidecar"]["properties"]["settings"]["properties"]
+    assert set(names) == {item.key for item in TUNABLE_SETTINGS.values()}
+    assert "proxy-trys" in render({"sidecar": {"settings": {"proxy-trys": 1}}}).stderr
+
+
+def test_the_operator_expects_no_sidecars_without_the_webhook(objects):
+    pod = objects({"webhook": {"enabled": False}})["Deployment/rollbook-operator"]["spec"]["template"]["spec"]
+    assert variables(pod["containers"][0])["ROLLBOOK_EXPECT_SIDECARS"] == "false"

@@ -211,6 +211,18 @@ automountServiceAccountToken: false
 {{- end -}}
 {{- end -}}
 
+{{/* The value of the webhook's --sidecar-settings flag. toJson keeps large numbers out of scientific notation. */}}
+{{- define "rollbook.sidecarSettings" -}}
+{{- $pairs := list -}}
+{{- range $name, $value := .Values.sidecar.settings -}}
+{{- if not (kindIs "invalid" $value) -}}
+{{- $text := ternary (toJson $value) (join "," $value) (kindIs "float64" $value) -}}
+{{- $pairs = append $pairs (printf "%s=%s" $name $text) -}}
+{{- end -}}
+{{- end -}}
+{{- join "," $pairs -}}
+{{- end -}}
+
 {{/* A phrase for NOTES.txt that describes which clients can connect to the registry. */}}
 {{- define "rollbook.whoReaches" -}}
 {{- if and .Values.networkPolicy.enabled .Values.networkPolicy.clients -}}

@@ -65,6 +65,11 @@ spec:
             - name: ROLLBOOK_REGISTRY_CA
               value: /etc/rollbook/tls/ca.crt
             {{- end }}
+            {{- if not .Values.webhook.enabled }}
+            # This is a variable because an older operator image would reject an unknown flag.
+            - name: ROLLBOOK_EXPECT_SIDECARS
+              value: "false"
+            {{- end }}
             {{- with .Values.operator.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

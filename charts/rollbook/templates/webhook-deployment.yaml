@@ -36,6 +36,9 @@ spec:
             - --sidecar-registry-ca=/etc/rollbook/tls/ca.crt
             {{- end }}
             - {{ printf "--sidecar-resources=%s" (toJson .Values.sidecar.resources) | quote }}
+            {{- with include "rollbook.sidecarSettings" . }}
+            - {{ printf "--sidecar-settings=%s" . | quote }}
+            {{- end }}
             {{- with .Values.sidecar.imagePullSecrets }}
             - --sidecar-image-pull-secrets={{ join "," . }}
             {{- end }}

@@ -23,7 +23,7 @@ class InjectionObstacle(NamedTuple):
     """A reason that the sidecar cannot be injected into a pod.
 
     Attributes:
-        reason: ``host_network``, ``windows``, ``static``, ``name_taken``, or ``no_room``.
+        reason: ``host_network``, ``windows``, ``static``, ``name_taken``, ``no_room``, or ``bad_annotation``.
         expected: Whether this kind of pod never supports a sidecar. If so, an Event is recorded only if the
             pod explicitly requests one with the ``inject``, ``xds`` or ``configs`` annotation.
     """

@@ -31,6 +31,7 @@ from rollbook_common.kubernetes import pod_service_and_ports
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.parsing import parse_duration
 from rollbook_operator.core.quantities import requests_within_limits
+from rollbook_operator.core.sidecar_settings import parse_sidecar_settings
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -66,6 +67,7 @@ DRAIN_TIMEOUT: Final = f"{PREFIX}drain-timeout"
 LINGER: Final = f"{PREFIX}linger"
 READINESS_GATE: Final = f"{PREFIX}readiness-gate"
 SIDECAR_RESOURCES: Final = f"{PREFIX}sidecar-resources"
+SIDECAR_SETTINGS: Final = f"{PREFIX}sidecar-settings"
 XDS: Final = f"{PREFIX}xds"
 GRPC_PORT: Final = f"{PREFIX}grpc-port"
 CONFIGS: Final = f"{PREFIX}configs"
@@ -154,6 +156,7 @@ class PodConfig:
         drain_timeout: How long to wait for subscribers. If ``None``, it is derived from the grace period.
         linger: How long to wait for late requests. If ``None``, it is derived from the grace period.
         sidecar_resources: Quantities keyed by section and resource, such as ``("requests", "cpu")``.
+        sidecar_settings: Values of sidecar settings, keyed by field name, that override the chart's.
         xds: Whether the sidecar serves xDS to the pod's gRPC clients.
         configs: Configurations to mount as files, in the syntax that the sidecar expects.
         configs_path: Mount path of the configuration files in the application's containers.
@@ -183,6 +186,7 @@ class PodConfig:
     linger: float | None = None
     readiness_gate: bool = False
     sidecar_resources: Mapping[tuple[str, str], str] = dataclasses.field(default_factory=dict)
+    sidecar_settings: Mapping[str, str] = dataclasses.field(default_factory=dict)
     xds: bool = False
     configs: tuple[str, ...] = ()
     configs_path: str = DEFAULT_CONFIGS_PATH
@@ -326,6 +330,9 @@ _FORMATS: Final = {
         "sidecar_resources",
         _parse_resources,
         "a list of quantities such as requests.cpu=20m,limits.memory=256Mi",
+    ),
+    SIDECAR_SETTINGS: _Format(
+        "sidecar_settings", lambda text: parse_sidecar_settings(text, SIDECAR_SETTINGS)
     ),
     XDS: _Format("xds", _parse_bool, '"true" or "false"'),
     CONFIGS: _Format("configs", _parse_configs, mount_options.ACCEPTED_CONFIG_FILES),

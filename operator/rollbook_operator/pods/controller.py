@@ -34,6 +34,7 @@ from rollbook_operator.kube_clients.event_recorder import (
     REGISTRATION_REFUSED,
 )
 from rollbook_operator.pods.missing_configs import explain_missing_configs
+from rollbook_operator.pods.missing_sidecar import explain_missing_sidecar
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
@@ -183,6 +184,7 @@ class PodController:
         registrations: ServiceRegistrations,
         *,
         namespace_rules: NamespaceRules = NO_NAMESPACE_RULES,
+        expect_sidecars: bool = True,
         on_selection_change: Callable[[], None] = lambda: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -193,6 +195,7 @@ class PodController:
         self._metrics = metrics
         self._registrations = registrations
         self._namespace_rules = namespace_rules
+        self._expect_sidecars = expect_sidecars
         self._on_selection_change = on_selection_change
         self._clock = clock
         self.pods: dict[str, TrackedPod] = {}
@@ -383,7 +386,7 @@ class PodController:
         self._update_selected(known, selection and selection.describe_result(desired))
         self._update_entries(changes, known, desired, reconciling=observed.reconciling, queued_at=queued_at)
         self._open_gate_if_confirmed(uid)
-        if note := (metadata.get("annotations") or {}).get(pod_annotations.NO_SIDECAR):
+        if note := explain_missing_sidecar(observed.pod, expect_sidecars=self._expect_sidecars):
             self._warn(uid, known, "NoSidecar", note)
         if note := explain_missing_configs(observed.pod, desired.problems):
             self._warn(uid, known, "NoConfigurations", note)

@@ -5,23 +5,17 @@ The pod's annotations are compared with its spec, because the webhook may never 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from rollbook_common.kubernetes.config_mounts import NOT_INJECTED, find_missing_configs
 from rollbook_operator.core.injection_obstacles import find_obstacle
 from rollbook_operator.core.pod_annotations import CONFIGS, INJECT, MANAGED_LABEL, NO_CONFIGS, NO_SIDECAR
+from rollbook_operator.pods.missing_sidecar import WEBHOOK_BYPASSED
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from rollbook_operator.core.pod_annotations import AnnotationProblem
-
-WEBHOOK_BYPASSED: Final = (
-    "the webhook did not inject a sidecar. It was unavailable, disabled, or failed (check its logs), it does "
-    f"not select this pod (check the namespace's {INJECT} label and the chart values "
-    f"webhook.excludedNamespaces, namespaceSelector, and objectSelector), or {CONFIGS} was added after the "
-    "pod was created"
-)
 
 
 def explain_missing_configs(pod: Mapping[str, Any], problems: Iterable[AnnotationProblem]) -> str:
@@ -48,4 +42,4 @@ def _explain_skipped_injection(pod: Mapping[str, Any], problems: Iterable[Annota
         return f"sidecar not injected: {obstacle.text}"
     if MANAGED_LABEL in (metadata.get("labels") or {}):
         return f"{CONFIGS} was added after the webhook had processed the pod"
-    return WEBHOOK_BYPASSED
+    return WEBHOOK_BYPASSED.format(annotation=CONFIGS)

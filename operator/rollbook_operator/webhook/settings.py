@@ -16,6 +16,7 @@ from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG
 from rollbook_common.settings.declarations import setting
 from rollbook_common.settings.toml_values import TomlForm, format_list, format_nested_table
 from rollbook_operator.core.quantities import parse_quantity, requests_within_limits
+from rollbook_operator.core.sidecar_settings import parse_sidecar_settings
 from rollbook_operator.settings import check_object_name
 from rollbook_operator.webhook.core.injection import InjectedSidecarSettings
 from rollbook_operator.webhook.core.sidecar_resources import (
@@ -55,6 +56,12 @@ class WebhookSettings:
         "for each instance of the services that it subscribes to.",
         danger="If the memory limit is too low, every injected sidecar will be OOM-killed repeatedly.",
         toml=TomlForm(format_nested_table, 'a table such as {requests = {memory = "48Mi"}}'),
+    )
+    sidecar_settings: str = setting(
+        "",
+        "Settings for every injected sidecar, such as proxy-answer-timeout=2m,log-level=debug. Each name is "
+        "a rollbook-sidecar flag without the leading dashes. The rollbook.io/sidecar-settings annotation "
+        "takes precedence.",
     )
     sidecar_metrics: bool = setting(
         default=False,
@@ -147,6 +154,7 @@ class WebhookSettings:
         if self.pod_namespace:
             check_object_name("--pod-namespace", self.pod_namespace)
         self.parse_sidecar_resources()
+        parse_sidecar_settings(self.sidecar_settings, "--sidecar-settings")
         self.create_ca_reader()
         NamespaceRules.parse_rules(self.kubernetes_namespaces, "--kubernetes-namespaces")
 
@@ -204,6 +212,7 @@ class WebhookSettings:
             audience=self.audience,
             resources=self.parse_sidecar_resources(),
             pull_secrets=self.sidecar_image_pull_secrets,
+            tuning=parse_sidecar_settings(self.sidecar_settings, "--sidecar-settings"),
             metrics=self.sidecar_metrics,
             configs=self.configs,
             namespace_rules=NamespaceRules.parse_rules(self.kubernetes_namespaces, "--kubernetes-namespaces"),

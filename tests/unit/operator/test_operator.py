@@ -232,6 +232,23 @@ async def test_missing_sidecar_creates_an_event(kube, kube_server, registry, tmp
         assert event["regarding"]["uid"] == "uid-a-1"
 
 
+@pytest.mark.parametrize("annotation", ["register", "inject", "xds"])
+async def test_pod_that_bypassed_the_webhook_gets_an_event(
+    kube, kube_server, registry, tmp_path, pod, eventually, annotation
+):
+    bypassed = pod("a-1", labels={"app": "orders"})
+    bypassed["metadata"]["annotations"] |= {
+        "rollbook.io/register": "false",
+        f"rollbook.io/{annotation}": "true",
+    }
+    async with running(kube, kube_server, registry, tmp_path):
+        kube_server.put(bypassed)
+        await eventually(lambda: kube_server.events)
+        (event,) = kube_server.events
+        assert (event["reason"], event["type"]) == ("NoSidecar", "Warning")
+        assert "recreate the pod" in event["note"]
+
+
 async def test_refused_entry_creates_an_event_and_is_sent_again(
     kube, kube_server, registry, tmp_path, pod, eventually
 ):

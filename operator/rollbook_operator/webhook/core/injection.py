@@ -27,6 +27,7 @@ from rollbook_operator.core.injection_obstacles import (
     read_drain_secret,
 )
 from rollbook_operator.core.pod_entries import InvalidAnnotationsError, create_entries
+from rollbook_operator.core.sidecar_settings import find_exceeded_limit
 from rollbook_operator.webhook.core import config_volume, xds_bootstrap
 from rollbook_operator.webhook.core.drain_hooks import (
     DEFAULT_GRACE_PERIOD,
@@ -78,6 +79,7 @@ class InjectedSidecarSettings:
     Attributes:
         registry: Comma-separated registry addresses, each as ``HOST[:PORT]``.
         registry_ca: CA certificates in PEM format. If empty, the sidecar trusts the CAs in its image.
+        tuning: Values of sidecar settings, keyed by field name. A pod's annotation takes precedence.
         metrics: Whether the sidecar serves metrics on the pod IP.
         configs: Whether configurations are enabled in the registry.
     """
@@ -89,6 +91,7 @@ class InjectedSidecarSettings:
     audience: str
     resources: Mapping[str, Any]
     pull_secrets: tuple[str, ...] = ()
+    tuning: Mapping[str, str] = dataclasses.field(default_factory=dict)
     metrics: bool = False
     configs: bool = True
     namespace_rules: NamespaceRules = NO_NAMESPACE_RULES
@@ -148,6 +151,7 @@ def inject_sidecar(
             f"{annotation} has no effect without a sidecar; see {pod_annotations.INJECT}"
             for annotation, value in (
                 (pod_annotations.SUBSCRIBE, config.subscribe),
+                (pod_annotations.SIDECAR_SETTINGS, config.sidecar_settings),
                 (pod_annotations.XDS, config.xds),
                 (pod_annotations.CONFIGS, config.configs),
             )
@@ -158,7 +162,8 @@ def inject_sidecar(
             warnings=ignored,
             reason="labelled" if config.register else "not_asked_for",
         )
-    obstacle = find_obstacle(metadata, spec)
+    config = dataclasses.replace(config, sidecar_settings={**settings.tuning, **config.sidecar_settings})
+    obstacle = find_obstacle(metadata, spec) or _find_limit_obstacle(config)
     if obstacle is None:
         try:
             patch, warnings = _create_sidecar_patch(
@@ -175,6 +180,13 @@ def inject_sidecar(
     if config.inject or config.xds or config.configs or not obstacle.expected:
         patch += _create_annotation_patch(metadata, pod_annotations.NO_SIDECAR, text)
     return Injection(patch=patch, warnings=[f"rollbook: {text}"], reason=obstacle.reason)
+
+
+def _find_limit_obstacle(config: PodConfig) -> InjectionObstacle | None:
+    text = find_exceeded_limit(
+        config.sidecar_settings, services=len(set(config.subscribe)), configs=len(config.configs)
+    )
+    return InjectionObstacle("bad_annotation", text, expected=False) if text else None
 
 
 def _inject_without_configs(
@@ -253,6 +265,7 @@ def make_sidecar_environment(
     # Omit the heartbeat timings from the metadata, because they are passed in separate variables.
     metadata = {key: value for key, value in config.metadata.items() if timings.get(key) is None}
     texts = {
+        **{name.upper(): value for name, value in config.sidecar_settings.items()},
         "REGISTRY": settings.registry,
         "REGISTRY_CA": settings.registry_ca,
         "TOKEN_FILE": f"{TOKEN_DIR}/token",
