@@ -555,7 +555,7 @@ def test_a_new_installation_gets_a_larger_volume_and_an_upgrade_keeps_its_size(r
     release.uninstall()
     kubectl("delete", "persistentvolumeclaims", "--all", namespace=release.name)
 
-    release.upgrade(WITHOUT_RESOURCES, "--set", "registry.persistence.enabled=true", *only("none"))
+    release.upgrade(WITHOUT_RESOURCES, "--set", "registry.persistence.enabled=true")
     release.upgrade(CHART, *values)
     assert size() == "1Gi"
 
