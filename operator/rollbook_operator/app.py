@@ -59,6 +59,7 @@ log = structlog.get_logger("rollbook.operator")
 
 class _LeaderComponents(NamedTuple):
     client: Client
+    status_client: Client
     pod_controller: PodController
     reconciler: Reconciler
     kopf_runner: KopfRunner
@@ -147,6 +148,7 @@ class OperatorApp:
                 async with components.registry_client:
                     await self._run_tasks(components)
             finally:
+                await components.status_client.aclose(release=False)
                 await components.client.aclose(release=False)
                 await elector.release_leadership(
                     components.pod_controller.entry_count, registry_epoch=self._registry_epoch
@@ -178,6 +180,9 @@ class OperatorApp:
         interval, rules = chosen.reconcile_interval, chosen.namespace_rules
         token = create_token_reader(chosen.token_file)
         client = Client(*chosen.registry, token=token, ssl=tls, kind="operator", epoch=elector.epoch)
+        # Drains of the services that the operator's own session subscribes to wait for Ingress controllers,
+        # so the lists that only serve to report statuses need another session.
+        status_client = Client(*chosen.registry, token=token, ssl=tls)
         registry_client = RegistryClient(
             lambda: client.peer,
             port=chosen.registry_http_port,
@@ -213,7 +218,7 @@ class OperatorApp:
         )
         resource_controller = ResourceController(
             kube,
-            client,
+            status_client,
             registry_client,
             event_recorder,
             metrics,
@@ -237,6 +242,7 @@ class OperatorApp:
         )
         unmanaged = UnmanagedPodWatch(kube, pod_controller, metrics, on_gap=on_gap)
         client.listen(resource_controller.handle_session_event)
+        status_client.listen(resource_controller.handle_list_event)
         client.listen(pod_controller.handle_entry_event)
         client.listen(self._on_session_event)
 
@@ -287,11 +293,17 @@ class OperatorApp:
             slice_controller = SliceController(
                 kube, client, event_recorder, metrics, chosen, pods_listed=lambda: reconciler.complete
             )
-            resource_controller.shared_services = slice_controller.sources
             pod_controller.on_changes = slice_controller.handle_pod_changes
             tasks["EndpointSlices"] = slice_controller.reconcile_services
         return _LeaderComponents(
-            client, pod_controller, reconciler, kopf_runner, registry_client, elector.epoch, tasks
+            client,
+            status_client,
+            pod_controller,
+            reconciler,
+            kopf_runner,
+            registry_client,
+            elector.epoch,
+            tasks,
         )
 
     async def _run_tasks(self, components: _LeaderComponents) -> None:

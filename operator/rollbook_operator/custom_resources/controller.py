@@ -47,7 +47,7 @@ from rollbook_operator.kube_clients.object_watch import strip_metadata
 from rollbook_operator.pods.controller import resource_version
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from rollbook import Client
     from rollbook.model import EntryRef, Instance
@@ -138,8 +138,6 @@ class ResourceController:
         self._written_statuses: dict[str, StatusUpdate] = {}
         """The statuses written since the last full reconciliation, keyed by resource UID."""
         self._subscribed_services: set[ServiceKey] = set()
-        self.shared_services: Collection[ServiceKey] = ()
-        """The services that another controller subscribes to through the same client."""
         self._outage = RegistryOutage(time.monotonic())
         self._registry_reached = asyncio.Event()
 
@@ -239,12 +237,14 @@ class ResourceController:
                 if self._outage.since is None:
                     self._outage.since = time.monotonic()
                     self._changed.set()
-            case events.ListChanged(service, change) if service in self._subscribed_services:
-                if change.drop:
-                    self._record_reconciler.mark_stale()  # A record may have been deleted.
-                self._changed.set()
             case _:
                 pass
+
+    def handle_list_event(self, event: events.Event) -> None:
+        if isinstance(event, events.ListChanged) and event.service in self._subscribed_services:
+            if event.change.drop:
+                self._record_reconciler.mark_stale()  # A record may have been deleted.
+            self._changed.set()
 
     # --- reconciliation --------------------------------------------------------------------------------
 
@@ -387,10 +387,10 @@ class ResourceController:
 
     def _update_subscriptions(self, services: set[ServiceKey]) -> None:
         for service in services - self._subscribed_services:
+            self._client.start()  # Installations without ExternalInstances need no connection.
             self._client.follow(service)
         for service in self._subscribed_services - services:
-            if service not in self.shared_services:
-                self._client.unfollow(service)
+            self._client.unfollow(service)
         self._subscribed_services = services
 
     def _find_listed_instance(self, ref: EntryRef) -> Instance | None:

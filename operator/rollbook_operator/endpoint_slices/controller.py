@@ -117,7 +117,7 @@ class SliceController:
         self._rules = settings.namespace_rules
         self._builder = EndpointBuilder(settings.endpoint_slices_networks)
         self._services: dict[ResourceName, _TrackedService] = {}
-        self.sources: dict[ServiceKey, set[ResourceName]] = {}  # the Services that expose each source
+        self._sources: dict[ServiceKey, set[ResourceName]] = {}  # the Services that expose each source
         self._pods = PodIndex(self._rules)
         self._is_unreachable = False
         self._slices: dict[ResourceName, dict[ResourceName, Json]] = {}  # by Service, then by slice
@@ -128,7 +128,7 @@ class SliceController:
         self._due: asyncio.Queue[ResourceName] = asyncio.Queue()
         self._write_slots = asyncio.Semaphore(MAX_CONCURRENT_WRITES)
         client.listen(self._handle_session_event)
-        metrics.slice_services.set_function(lambda: sum(map(len, self.sources.values())))
+        metrics.slice_services.set_function(lambda: sum(map(len, self._sources.values())))
         metrics.skipped_instances.set_function(lambda: sum(s.skipped for s in self._services.values()))
 
     async def reconcile_services(self) -> None:
@@ -175,11 +175,11 @@ class SliceController:
             self._due.put_nowait(name)
 
     def _handle_session_event(self, event: events.Event) -> None:
-        if isinstance(event, events.ListChanged | events.NotListed) and event.service in self.sources:
+        if isinstance(event, events.ListChanged | events.NotListed) and event.service in self._sources:
             changes = (
                 len(event.change.put) + len(event.change.drop) if isinstance(event, events.ListChanged) else 0
             )
-            for name in self.sources[event.service]:
+            for name in self._sources[event.service]:
                 self._request_sync(name, changes)
         elif isinstance(event, events.Connected):
             self._is_unreachable = False
@@ -192,7 +192,7 @@ class SliceController:
         for source in self._pods.apply_changes(
             put=changes.put, drop=changes.drop, terminating=changes.close, gone=[p.uid for p in changes.fence]
         ):
-            for name in self.sources.get(source, ()):
+            for name in self._sources.get(source, ()):
                 self._request_sync(name)
 
     def _observe_service(self, name: ResourceName, item: Json | None) -> None:
@@ -211,12 +211,12 @@ class SliceController:
         else:
             self._services[name] = _TrackedService(new)
         if isinstance(old, ExposedService):
-            self.sources[old.source].remove(name)
+            self._sources[old.source].remove(name)
         if isinstance(new, ExposedService):
             self._client.follow(new.source)
-            self.sources.setdefault(new.source, set()).add(name)
-        if isinstance(old, ExposedService) and not self.sources[old.source]:
-            del self.sources[old.source]
+            self._sources.setdefault(new.source, set()).add(name)
+        if isinstance(old, ExposedService) and not self._sources[old.source]:
+            del self._sources[old.source]
             self._client.unfollow(old.source)
         self._request_sync(name)
 

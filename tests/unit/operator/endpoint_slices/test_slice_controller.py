@@ -443,6 +443,20 @@ async def test_a_service_outlasts_an_external_instance_of_its_source(scene):
         await scene.expect("10.0.0.1")
 
 
+async def test_an_external_instance_does_not_make_drains_wait_for_proxies(scene, monkeypatch):
+    monkeypatch.setattr(subscriptions, "PROXY_DELAY", 600)
+    carts = an_entry(service="carts").service_key
+    scene.api.custom.install("externalinstances")
+    scene.api.custom.put(
+        "externalinstances", "legacy", {"service": "carts", "ip": "127.0.0.1", "port": free_port()}
+    )
+    async with scene.running_registry(), scene.running_operator():
+        await until(lambda: carts in scene.registry.core.subscriptions._topics)
+        await scene.register("10.0.0.9", service="carts")
+        async with asyncio.timeout(10):
+            assert await scene.provider.barrier(carts, timeout=60)
+
+
 async def test_only_drains_of_exposed_services_wait_for_proxies(scene, operator, monkeypatch):
     monkeypatch.setattr(subscriptions, "PROXY_DELAY", 600)
     await scene.provider.subscribe("carts")
