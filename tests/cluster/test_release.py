@@ -84,7 +84,7 @@ def granted(release, *parts):
 
 SPECS = {
     ResourceKind.REGISTRATION: {"selector": {"matchLabels": {"app": "none"}}, "service": "none"},
-    ResourceKind.EXTERNAL: {"service": "printers", "ip": "192.0.2.9", "port": 9100},
+    ResourceKind.EXTERNAL: {"service": "printers", "ip": "127.0.0.1", "port": 9100},
     ResourceKind.POLICY: {"service": "printers", "protectThreshold": 0.5},
 }
 

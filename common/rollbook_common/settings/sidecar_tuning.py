@@ -119,7 +119,7 @@ class SidecarTuning:
     proxy_tries: int = setting(
         3,
         "Maximum number of instances to try for each proxied request, unless the service sets "
-        "proxy.attempts. A request that times out is retried only if the service sets it.",
+        "proxy.attempts.",
         minimum=1,
         maximum=MAX_PROXY_ATTEMPTS,
     )

@@ -135,7 +135,7 @@ spec:
                           message: "invalid spec.proxy.timeout: must be a duration between 100ms and 24h, such as 2m"
                     attempts:
                       type: integer
-                      description: Maximum number of instances to try for each request. An idempotent request that times out is retried only if this field is set.
+                      description: Maximum number of instances to try for each request. Set it to 1 to disable retries.
                       minimum: 1
                       maximum: 10
                 check:
