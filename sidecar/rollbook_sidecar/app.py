@@ -156,7 +156,7 @@ class Sidecar:
         # The watches read from the cache, so this listener must run after the one that updates it.
         self.client.listen(watches.handle_client_event)
         self.client.session.defer_ack = watches.defer_ack
-        server = XdsServer(watches, self.metrics)
+        server = XdsServer(watches, self.metrics, self.settings.outlier_rules)
         await server.listen_on(self.settings.xds_port)
         stack.callback(server.close)
         return make_xds_bootstrap(self.settings.xds_port)

@@ -113,7 +113,7 @@ def caller(service, files, commands):
     ("libraries", "updates"),
     [
         pytest.param(["grpcio"], 1, id="grpcio"),
-        pytest.param(["grpcio", *GRPC_BUILDS], 3, id="all", marks=pytest.mark.thorough),
+        pytest.param(["grpcio", "grpc-go", "grpc-java"], 3, id="all", marks=pytest.mark.thorough),
     ],
 )
 def test_rolling_updates_fail_no_grpc_call(files, stage, kubectl, namespace, libraries, updates):

@@ -6,7 +6,10 @@ import asyncio
 import contextlib
 import itertools
 import sys
+import time
+from collections import Counter
 
+import grpc
 import pytest
 import pytest_asyncio
 from tests.support.network.ports import free_port
@@ -15,7 +18,7 @@ from tests.support.programs.processes import LoggedProcess
 from rollbook import Client, Entry
 from rollbook_common.grpc.xds_bootstrap import make_xds_bootstrap
 from sdks import GRPC_BUILDS, until
-from sdks.grpc_clients import grpc_client, grpc_servers
+from sdks.grpc_clients import grpc_client, grpc_servers, scripted_server
 
 
 @pytest.fixture(
@@ -180,6 +183,76 @@ async def test_unknown_service_fails_only_its_own_calls_until_it_appears(client,
     await publish(session, instance(unknown, b))
     await until(lambda: client.try_calls(unknown, 1), lambda results: results == [f"ok 127.0.0.1:{b}"])
     await client.reaches(service, a)
+
+
+async def test_as_many_calls_can_be_in_flight_as_on_a_direct_connection(client, session, service):
+    count = 1200  # gRPC's circuit breaker defaults to 1,024
+    everyone = asyncio.Barrier(count)
+    async with scripted_server(lambda _: asyncio.wait_for(everyone.wait(), 30)) as port:
+        await publish(session, instance(service, port))
+        for target in (f"127.0.0.1:{port}", f"xds:///{service}"):
+            results = await client.try_concurrent_calls(target, count)
+            assert Counter(results) == {f"ok 127.0.0.1:{port}": count}
+
+
+@pytest.mark.parametrize("weight", [1, 2], ids=["same locality", "own locality"])
+async def test_failing_instance_is_ejected_until_it_recovers(
+    library, registry, client_pool, session, service, ports, tmp_path, weight
+):
+    client_pool.require(library)
+    port, is_failing = free_port(), True
+
+    async def fail(context):
+        if is_failing:
+            await context.abort(grpc.StatusCode.INTERNAL, "broken")
+
+    async with (
+        scripted_server(fail) as bad,
+        running_sidecar(registry, port, "--outlier-time", "0.5"),
+        grpc_client(library, make_xds_bootstrap(port), tmp_path) as client,
+    ):
+        await publish(session, instance(service, ports[0]), instance(service, bad, weight=weight))
+        await until(lambda: client.try_calls(service, 30), lambda results: "broken" in str(results))
+        await until(lambda: client.try_calls(service, 30), lambda results: "error" not in str(results), 30)
+        is_failing = False
+        await client.reaches(service, ports[0], bad)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("count", [1, 2, 3])
+async def test_last_instance_is_never_ejected(
+    library, registry, client_pool, session, service, tmp_path, count
+):
+    client_pool.require(library)
+    port = free_port()
+    async with contextlib.AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        for _ in range(count):
+            server = scripted_server(lambda context: context.abort(grpc.StatusCode.NOT_FOUND, "no order"))
+            await publish(session, instance(service, await enter(server)))
+        await enter(running_sidecar(registry, port, "--outlier-time", "0.2", "--outlier-share", "1"))
+        client = await enter(grpc_client(library, make_xds_bootstrap(port), tmp_path))
+        await client.try_calls(service, 1)
+        # Nothing signals that a client has checked for outliers, so keep calling for several intervals.
+        deadline = time.monotonic() + 1.5
+        while time.monotonic() < deadline:
+            assert [
+                result for result in await client.try_calls(service, 30) if "no order" not in result
+            ] == []
+
+
+@pytest.mark.thorough
+async def test_sixteen_workers_call_33_services(registry, session, service, ports, tmp_path):
+    names, port = [f"{service}-{n}" for n in range(33)], free_port()
+    await publish(session, *(instance(name, ports[0]) for name in names))
+    async with running_sidecar(registry, port) as sidecar, contextlib.AsyncExitStack() as stack:
+        for _ in range(16):
+            worker = await stack.enter_async_context(
+                grpc_client("grpcio", make_xds_bootstrap(port), tmp_path)
+            )
+            for name in names:
+                assert await worker.call(name, 1) == {ports[0]: 1}
+    assert sidecar.said("xds_connection_closed") == sidecar.said("xds_stream_refused") == []
 
 
 async def test_calls_continue_without_the_registry_and_the_sidecar(library, start_registry, ports, tmp_path):

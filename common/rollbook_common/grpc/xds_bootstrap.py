@@ -18,4 +18,5 @@ def make_xds_bootstrap(port: int) -> str:
         "channel_creds": [{"type": "insecure"}],
         "server_features": ["xds_v3"],
     }
-    return json.dumps({"xds_servers": [server], "node": {"id": "rollbook"}}, separators=(",", ":"))
+    node = {"id": "rollbook", "locality": {}}  # @grpc/grpc-js-xds requires a locality, even an empty one
+    return json.dumps({"xds_servers": [server], "node": node}, separators=(",", ":"))

@@ -20,13 +20,14 @@ from rollbook_sidecar.xds.core.messages import decode_request
 from rollbook_sidecar.xds.core.stream import DiscoveryStream
 
 if TYPE_CHECKING:
+    from rollbook.balance.outlier_detection import Rules
     from rollbook_common.grpc.framing import GrpcCall, GrpcEvent
     from rollbook_sidecar.metrics import SidecarMetrics
     from rollbook_sidecar.xds.watches import TargetWatches
 
 ADS_METHOD: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources"
 
-MAX_STREAMS: Final = 512
+MAX_STREAMS: Final = 4096
 """Limit for both streams and connections. Each application process opens up to one stream per target."""
 
 MAX_RESOURCES: Final = 1000
@@ -36,8 +37,9 @@ MAX_REQUEST_BYTES: Final = 128 * 1024
 
 
 class XdsServer:
-    def __init__(self, watches: TargetWatches, metrics: SidecarMetrics) -> None:
+    def __init__(self, watches: TargetWatches, metrics: SidecarMetrics, outlier_rules: Rules) -> None:
         self.watches = watches
+        self.outlier_rules = outlier_rules
         self.connections: set[XdsConnection] = set()
         self.streams: dict[GrpcCall, DiscoveryStream] = {}
         self._listener: asyncio.Server | None = None
@@ -128,7 +130,7 @@ class XdsConnection(asyncio.Protocol):
                     text = f"too many xDS streams: the limit is {MAX_STREAMS}"
                     self._refuse(call, GrpcStatus.RESOURCE_EXHAUSTED, text)
                 case CallStarted():
-                    streams[call] = DiscoveryStream(call, self._server.watches)
+                    streams[call] = DiscoveryStream(call, self._server.watches, self._server.outlier_rules)
                 case MessageReceived() if call in streams:
                     self._receive_request(call, event.data)
                 case CallUnblocked() if call in streams:

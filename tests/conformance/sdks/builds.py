@@ -127,6 +127,11 @@ def _make_node(sources: Path, home: Path) -> None:
     _make(["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund"], home)
 
 
+def _make_grpc_node(sources: Path, home: Path) -> None:
+    _make_node(sources, home)
+    shutil.copy(sources / "driver.js", home)
+
+
 def _make_go(sources: Path, home: Path) -> None:
     _make(["go", "build", "-mod=readonly", "-o", str(home / "driver"), "."], sources)
 
@@ -274,6 +279,15 @@ GRPC_BUILDS = {
             programs=("mvn", "java", "javac"),
             make=_make_java("src/Driver.java"),
             command=_start_java("Driver"),
+            options=lambda _: {},
+        ),
+        Build(
+            name="grpc-node",
+            sources="grpc-node",
+            inputs=("package.json", "package-lock.json", "driver.js"),
+            programs=("node", "npm"),
+            make=_make_grpc_node,
+            command=lambda home, _directory: ["node", str(home / "driver.js")],
             options=lambda _: {},
         ),
     )

@@ -10,11 +10,13 @@ import sys
 from collections import Counter
 from typing import TYPE_CHECKING
 
+import grpc
+
 from sdks.builds import CLIENTS, GRPC_BUILDS
 from sdks.registry_process import until
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Awaitable, Callable
     from pathlib import Path
 
 PYTHON_SOURCES = CLIENTS / "grpc-python"
@@ -43,6 +45,29 @@ async def grpc_servers(count: int) -> AsyncIterator[list[int]]:
         yield [int((await process.stdout.readline()).split(b":")[1]) for _ in range(count)]
 
 
+@contextlib.asynccontextmanager
+async def scripted_server(before_response: Callable[..., Awaitable[object]]) -> AsyncIterator[int]:
+    """Start a server in this process, and yield its port. The callback receives each call's context."""
+
+    async def get_name(_request, context):
+        await before_response(context)
+        address = f"127.0.0.1:{port}".encode()
+        return bytes([0x0A, len(address)]) + address  # a google.protobuf.StringValue
+
+    methods = {"GetName": grpc.unary_unary_rpc_method_handler(get_name)}
+    server = grpc.aio.server(
+        handlers=[grpc.method_handlers_generic_handler("shop.Orders", methods)],
+        # By default, the server cancels some calls when more than 1,000 arrive at once.
+        options=[("grpc.so_reuseport", 0), ("grpc.server.max_pending_requests", 3000)],
+    )
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    try:
+        yield port
+    finally:
+        await server.stop(None)
+
+
 class GrpcClient:
     """A client process that keeps one channel for each target."""
 
@@ -52,6 +77,14 @@ class GrpcClient:
     async def try_calls(self, host: str, count: int) -> list[str]:
         """Call ``xds:///HOST`` repeatedly, and return ``ok ADDRESS`` or ``error MESSAGE`` for each call."""
         self._process.stdin.write(f"xds:///{host}\n".encode() * count)
+        return await self._read_results(count)
+
+    async def try_concurrent_calls(self, target: str, count: int) -> list[str]:
+        """Start all calls at once. The target is complete, so it can also be a server's address."""
+        self._process.stdin.write(f"{target} {count}\n".encode())
+        return await self._read_results(count)
+
+    async def _read_results(self, count: int) -> list[str]:
         return [(await self._process.stdout.readline()).decode().strip() for _ in range(count)]
 
     async def call(self, host: str, count: int) -> Counter[int]:
@@ -67,7 +100,7 @@ class GrpcClient:
 
 @contextlib.asynccontextmanager
 async def grpc_client(library: str, bootstrap: str, directory: Path) -> AsyncIterator[GrpcClient]:
-    """Start the client for ``grpcio``, ``grpc-go`` or ``grpc-java``."""
+    """Start the client for ``grpcio`` or for one of ``GRPC_BUILDS``."""
     if build := GRPC_BUILDS.get(library):
         command = build.command(build.ready(), directory)
     else:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+    from rollbook.balance.outlier_detection import Rules
     from rollbook_sidecar.xds.core.endpoints import Locality
 
 _TYPE_PREFIX: Final = "type.googleapis.com/envoy."
@@ -24,6 +25,15 @@ _MANAGER_TYPE: Final = (
     f"{_TYPE_PREFIX}extensions.filters.network.http_connection_manager.v3.HttpConnectionManager"
 )
 _ROUTER_TYPE: Final = f"{_TYPE_PREFIX}extensions.filters.http.router.v3.Router"
+
+_MAX_CONCURRENT_CALLS: Final = 2**31 - 1
+"""Disables the circuit breaker, which would otherwise fail any call beyond 1,024 in flight."""
+
+_OUTLIER_INTERVAL: Final = 5.0
+"""Seconds over which clients count failures. A shorter interval would need more traffic to eject anything."""
+
+_MAX_EJECTION_PERCENT: Final = 50
+"""Clients eject instances until they reach the percentage, so a higher one could eject the last instance."""
 
 _VARINT: Final = 0
 _LENGTH_DELIMITED: Final = 2
@@ -72,10 +82,33 @@ def encode_listener(name: str) -> bytes:
     return _field(1, name) + _field(19, _field(1, _pack_any(_MANAGER_TYPE, manager)))  # name, api_listener
 
 
-def encode_cluster(name: str) -> bytes:
+def encode_cluster(name: str, outlier_rules: Rules) -> bytes:
     """Encode a round-robin ``Cluster`` whose endpoints are sent on the same stream."""
     source = _field(3, b"") + _field(6, 2)  # ads, resource_api_version = V3
-    return _field(1, name) + _field(2, 3) + _field(3, _field(1, source))  # type = EDS, eds_cluster_config
+    cluster = _field(1, name) + _field(2, 3) + _field(3, _field(1, source))  # type = EDS, eds_cluster_config
+    cluster += _field(10, _field(1, _wrapped(4, _MAX_CONCURRENT_CALLS)))  # circuit_breakers.thresholds
+    if outlier_rules.failures:
+        cluster += _field(19, _encode_outlier_detection(outlier_rules))
+    return cluster
+
+
+def _encode_outlier_detection(rules: Rules) -> bytes:
+    """Approximate the sidecar's rules, because gRPC clients cannot count consecutive failures.
+
+    A client ejects an instance that received at least ``rules.failures`` calls in an interval and failed more
+    than 85% of them, which is gRPC's default. Every status other than OK counts as a failure.
+    """
+    percent = min(max(1, round(rules.share * 100)), _MAX_EJECTION_PERCENT)
+    return (
+        _duration(2, min(_OUTLIER_INTERVAL, rules.ejection))  # interval, which also delays an ejection's end
+        + _duration(3, rules.ejection)  # base_ejection_time
+        + _wrapped(4, percent)  # max_ejection_percent
+        + _wrapped(6, 0)  # enforcing_success_rate, which would eject instances that are merely below average
+        + _wrapped(17, 100)  # enforcing_failure_percentage
+        + _wrapped(19, 2)  # failure_percentage_minimum_hosts, so that the only instance is never ejected
+        + _wrapped(20, rules.failures)  # failure_percentage_request_volume
+        + _duration(21, rules.longest)  # max_ejection_time
+    )
 
 
 def encode_endpoints(name: str, localities: Iterable[Locality]) -> bytes:
@@ -86,7 +119,7 @@ def encode_endpoints(name: str, localities: Iterable[Locality]) -> bytes:
 def _encode_locality(locality: Locality) -> bytes:
     name = _field(1, _field(2, locality.zone) + _field(3, locality.sub_zone))
     endpoints = b"".join(starmap(_encode_endpoint, locality.addresses))
-    return name + endpoints + _field(3, _field(1, locality.weight)) + _field(5, locality.priority)
+    return name + endpoints + _wrapped(3, locality.weight) + _field(5, locality.priority)
 
 
 @functools.lru_cache(maxsize=4096)  # an update repeats nearly all endpoints of the previous list
@@ -97,6 +130,16 @@ def _encode_endpoint(ip: str, port: int) -> bytes:
 
 def _pack_any(type_url: str, message: bytes) -> bytes:
     return _field(1, type_url) + _field(2, message)
+
+
+def _wrapped(number: int, value: int) -> bytes:
+    """Encode a field of type ``UInt32Value``."""
+    return _field(number, _field(1, value))
+
+
+def _duration(number: int, seconds: float) -> bytes:
+    whole, nanos = divmod(round(seconds * 10**9), 10**9)
+    return _field(number, _field(1, whole) + _field(2, nanos))
 
 
 def _field(number: int, value: bytes | str | int) -> bytes:

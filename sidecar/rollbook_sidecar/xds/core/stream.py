@@ -7,7 +7,7 @@ cluster never change and are served even for invalid names, so a bad target cann
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from rollbook_sidecar.xds.core import messages
 from rollbook_sidecar.xds.core.messages import CLUSTER_TYPE, ENDPOINTS_TYPE, LISTENER_TYPE
@@ -15,11 +15,10 @@ from rollbook_sidecar.xds.core.messages import CLUSTER_TYPE, ENDPOINTS_TYPE, LIS
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from rollbook.balance.outlier_detection import Rules
     from rollbook.model.identifiers import ServiceKey
     from rollbook_common.grpc.framing import GrpcCall
     from rollbook_sidecar.xds.core.messages import DiscoveryRequest
-
-_STATIC_ENCODERS: Final = {LISTENER_TYPE: messages.encode_listener, CLUSTER_TYPE: messages.encode_cluster}
 
 
 class Watch(Protocol):
@@ -54,11 +53,12 @@ class DiscoveryStream:
         is_stalled: Whether the client failed to answer in time and has not caught up since.
     """
 
-    def __init__(self, call: GrpcCall, watches: Watches) -> None:
+    def __init__(self, call: GrpcCall, watches: Watches, outlier_rules: Rules) -> None:
         self.unanswered: dict[str, float] = {}
         self.is_stalled = False
         self._call = call
         self._watches = watches
+        self._outlier_rules = outlier_rules
         self._names: dict[str, frozenset[str]] = {}
         self._unsent: dict[tuple[str, str], None] = {}  # an ordered set of (type URL, target name)
         self._nonce = 0
@@ -74,7 +74,7 @@ class DiscoveryStream:
             # waiting nor sending the same update again would change that.
             if nonce.isdecimal() and len(nonce) <= len(str(self._nonce)):
                 self._record_answer(int(nonce))
-        elif type_url in _STATIC_ENCODERS:
+        elif type_url in {LISTENER_TYPE, CLUSTER_TYPE}:
             before, self._names[type_url] = self._names.get(type_url), names
             if before is None or names - before:
                 self._unsent[type_url, ""] = None
@@ -98,11 +98,16 @@ class DiscoveryStream:
                 self._watches.update_count += 1
             else:
                 # Clients treat a listener or cluster that is missing from a response as deleted.
-                resources = [_STATIC_ENCODERS[type_url](each) for each in sorted(self._names[type_url])]
+                resources = [self._encode_static(type_url, each) for each in sorted(self._names[type_url])]
             self._call.send_message(messages.encode_response(type_url, resources, nonce=self._nonce))
 
     def close(self) -> None:
         self._subscribe_to_endpoints(frozenset())
+
+    def _encode_static(self, type_url: str, name: str) -> bytes:
+        if type_url == LISTENER_TYPE:
+            return messages.encode_listener(name)
+        return messages.encode_cluster(name, self._outlier_rules)
 
     def _subscribe_to_endpoints(self, names: frozenset[str]) -> None:
         before, self._names[ENDPOINTS_TYPE] = self._names.get(ENDPOINTS_TYPE, frozenset()), names

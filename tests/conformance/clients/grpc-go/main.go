@@ -1,4 +1,4 @@
-// A grpc-go client that makes one call for each target on standard input. See ../../README.md.
+// A grpc-go client that calls each target on standard input. See ../../README.md.
 package main
 
 import (
@@ -29,7 +29,8 @@ func call(channel *grpc.ClientConn) string {
 func main() {
 	channels := map[string]*grpc.ClientConn{}
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
-		target := lines.Text()
+		target, count := "", 1
+		fmt.Sscan(lines.Text(), &target, &count)
 		if channels[target] == nil {
 			channel, err := grpc.NewClient(target, grpc.WithTransportCredentials(insecure.NewCredentials()))
 			if err != nil {
@@ -37,6 +38,12 @@ func main() {
 			}
 			channels[target] = channel
 		}
-		fmt.Println(call(channels[target]))
+		channel, results := channels[target], make(chan string)
+		for range count {
+			go func() { results <- call(channel) }()
+		}
+		for range count {
+			fmt.Println(<-results)
+		}
 	}
 }

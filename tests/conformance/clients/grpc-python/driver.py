@@ -1,4 +1,4 @@
-"""A grpcio client that makes one call for each target on standard input. See ../../README.md."""
+"""A grpcio client that calls each target on standard input. See ../../README.md."""
 
 import functools
 import sys
@@ -8,10 +8,12 @@ import grpc
 connect = functools.cache(grpc.insecure_channel)
 
 for line in sys.stdin:
-    try:
-        response = connect(line.strip()).unary_unary("/shop.Orders/GetName")(b"", timeout=60)
-    except grpc.RpcError as error:
-        print("error", error.code().name, repr(error.details()), flush=True)
-    else:
-        # The response is a short google.protobuf.StringValue: a tag, a length, and the text.
-        print("ok", response[2:].decode(), flush=True)
+    target, _, count = line.strip().partition(" ")
+    method = connect(target).unary_unary("/shop.Orders/GetName")
+    calls = [method.future(b"", timeout=60) for _ in range(int(count or 1))]
+    for call in calls:
+        if error := call.exception():
+            print("error", error.code().name, repr(error.details()), flush=True)
+        else:
+            # The response is a short google.protobuf.StringValue: a tag, a length, and the text.
+            print("ok", call.result()[2:].decode(), flush=True)

@@ -14,6 +14,7 @@ from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from rollbook.balance.outlier_detection import Rules
 from rollbook_sidecar.xds.core import messages
 from rollbook_sidecar.xds.core.endpoints import Locality
 
@@ -32,8 +33,27 @@ def test_listener():
 
 def test_cluster():
     source = {"ads": {}, "resource_api_version": "V3"}
-    expected = Cluster(name=NAME, type="EDS", eds_cluster_config={"eds_config": source})
-    assert Cluster.FromString(messages.encode_cluster(NAME)) == expected
+    breakers = {"thresholds": [{"max_requests": {"value": 2**31 - 1}}]}
+    expected = Cluster(
+        name=NAME, type="EDS", eds_cluster_config={"eds_config": source}, circuit_breakers=breakers
+    )
+    assert Cluster.FromString(messages.encode_cluster(NAME, Rules(failures=0))) == expected
+
+
+@pytest.mark.parametrize(("share", "percent"), [(0, 1), (0.29, 29), (1, 50)])
+def test_outlier_detection(share, percent):
+    rules = Rules(failures=7, ejection=12.5, share=share)
+    detection = Cluster.FromString(messages.encode_cluster(NAME, rules)).outlier_detection
+    assert detection == type(detection)(
+        interval={"seconds": 5},
+        base_ejection_time={"seconds": 12, "nanos": 500_000_000},
+        max_ejection_time={"seconds": 300},
+        max_ejection_percent={"value": percent},
+        enforcing_success_rate={"value": 0},
+        enforcing_failure_percentage={"value": 100},
+        failure_percentage_minimum_hosts={"value": 2},
+        failure_percentage_request_volume={"value": 7},
+    )
 
 
 def test_endpoints():

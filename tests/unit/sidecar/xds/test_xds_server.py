@@ -389,6 +389,7 @@ async def test_bootstrap_is_served_only_if_xds_is_enabled(xds, run, registry, po
     async with xds() as caller:
         _, bootstrap = await caller.get("/xds/bootstrap")
         assert bootstrap["xds_servers"][0]["server_uri"] == f"127.0.0.1:{port}"
+        assert bootstrap["node"] == {"id": "rollbook", "locality": {}}  # Node.js requires both fields
     async with run(registry.address) as caller:
         response, problem = await caller.get("/xds/bootstrap")
         assert response.status == 404
