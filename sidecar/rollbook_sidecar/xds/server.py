@@ -28,7 +28,10 @@ if TYPE_CHECKING:
 ADS_METHOD: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources"
 
 MAX_STREAMS: Final = 4096
-"""Limit for both streams and connections. Each application process opens up to one stream per target."""
+"""Limit for both streams and connections. Each application process opens up to one of each per target.
+
+A stream with its own connection takes about 23 KiB, so this many fit in the sidecar's default memory limit.
+"""
 
 MAX_RESOURCES: Final = 1000
 """Maximum number of resources of each type per stream."""

@@ -104,6 +104,7 @@ def _encode_outlier_detection(rules: Rules) -> bytes:
         + _duration(3, rules.ejection)  # base_ejection_time
         + _wrapped(4, percent)  # max_ejection_percent
         + _wrapped(6, 0)  # enforcing_success_rate, which would eject instances that are merely below average
+        + _wrapped(16, 85)  # failure_percentage_threshold, without which Node.js ejects nothing
         + _wrapped(17, 100)  # enforcing_failure_percentage
         + _wrapped(19, 2)  # failure_percentage_minimum_hosts, so that the only instance is never ejected
         + _wrapped(20, rules.failures)  # failure_percentage_request_volume

@@ -50,6 +50,7 @@ def test_outlier_detection(share, percent):
         max_ejection_time={"seconds": 300},
         max_ejection_percent={"value": percent},
         enforcing_success_rate={"value": 0},
+        failure_percentage_threshold={"value": 85},
         enforcing_failure_percentage={"value": 100},
         failure_percentage_minimum_hosts={"value": 2},
         failure_percentage_request_volume={"value": 7},
