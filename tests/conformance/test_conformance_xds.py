@@ -200,6 +200,8 @@ async def test_failing_instance_is_ejected_until_it_recovers(
     library, registry, client_pool, session, service, ports, tmp_path, weight
 ):
     client_pool.require(library)
+    if library == "grpc-java":
+        pytest.skip("grpc-java receives no ejection settings, because they can make it drop connections")
     port, is_failing = free_port(), True
 
     async def fail(context):

@@ -46,12 +46,14 @@ class DiscoveryRequest(NamedTuple):
 
     Attributes:
         error: Why the client rejected that response, or ``None`` if it did not.
+        user_agent: The client's library. Only the first request on a stream is sure to name it.
     """
 
     type_url: str
     names: frozenset[str]
     nonce: str
     error: str | None
+    user_agent: str
 
 
 def decode_request(data: bytes) -> DiscoveryRequest:
@@ -64,6 +66,7 @@ def decode_request(data: bytes) -> DiscoveryRequest:
         names=frozenset(value.decode() for number, value in fields if number == 3),  # noqa: PLR2004
         nonce=last.get(5, b"").decode(),
         error=None if status is None else dict(_read_fields(status)).get(2, b"").decode(errors="replace"),
+        user_agent=dict(_read_fields(last.get(2, b""))).get(6, b"").decode(errors="replace"),
     )
 
 

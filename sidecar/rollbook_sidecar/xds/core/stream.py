@@ -64,7 +64,11 @@ class DiscoveryStream:
         self._nonce = 0
 
     def handle_request(self, request: DiscoveryRequest) -> None:
-        type_url, names, nonce, error = request
+        type_url, names, nonce, error, user_agent = request
+        if user_agent == "gRPC Java":
+            # With outlier detection, grpc-java 1.85 can throw a NullPointerException and drop a connection
+            # when endpoints are replaced during calls.
+            self._outlier_rules = self._outlier_rules._replace(failures=0)
         if error is not None:
             self._watches.rejection_count += 1
             self._watches.warn("xds_update_rejected", type=type_url[:200], reason=error[:1000])

@@ -73,14 +73,15 @@ def test_endpoints():
 @pytest.mark.parametrize(("detail", "error"), [(None, None), ({}, ""), ({"code": -1, "message": "no"}, "no")])
 def test_request_is_decoded_and_unknown_fields_are_skipped(detail, error):
     request = DiscoveryRequest(
-        node={"id": "a"},
+        node={"id": "a", "user_agent_name": "go"},
         type_url="t",
         resource_names=[NAME, "b", "b"],
         response_nonce="7",
         error_detail=detail,
     )
     unknown = b"\x78\x96\x01" + b"\x79" + bytes(8) + b"\x7d" + bytes(4)
-    assert messages.decode_request(unknown + request.SerializeToString()) == ("t", {NAME, "b"}, "7", error)
+    decoded = messages.decode_request(unknown + request.SerializeToString())
+    assert decoded == ("t", {NAME, "b"}, "7", error, "go")
 
 
 @pytest.mark.parametrize("data", [b"\x1a", b"\x1a\x02a", b"\x1a\x01\xff", b"\xff" * 11, b"\x0b", b"\x09a"])
