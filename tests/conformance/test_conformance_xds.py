@@ -21,10 +21,12 @@ from sdks import GRPC_BUILDS, until
 from sdks.grpc_clients import grpc_client, grpc_servers, scripted_server
 
 
-@pytest.fixture(
-    scope="module",
-    params=["grpcio", *(pytest.param(name, marks=pytest.mark.thorough) for name in GRPC_BUILDS)],
-)
+def list_libraries(*, excluded=None):
+    slow = [name for name in GRPC_BUILDS if name != excluded]
+    return ["grpcio", *(pytest.param(name, marks=pytest.mark.thorough) for name in slow)]
+
+
+@pytest.fixture(scope="module", params=list_libraries())
 def library(request):
     return request.param
 
@@ -195,13 +197,13 @@ async def test_as_many_calls_can_be_in_flight_as_on_a_direct_connection(client, 
             assert Counter(results) == {f"ok 127.0.0.1:{port}": count}
 
 
+# grpc-java receives no ejection settings, because they can make it drop connections.
+@pytest.mark.parametrize("library", list_libraries(excluded="grpc-java"), indirect=True)
 @pytest.mark.parametrize("weight", [1, 2], ids=["same locality", "own locality"])
 async def test_failing_instance_is_ejected_until_it_recovers(
     library, registry, client_pool, session, service, ports, tmp_path, weight
 ):
     client_pool.require(library)
-    if library == "grpc-java":
-        pytest.skip("grpc-java receives no ejection settings, because they can make it drop connections")
     port, is_failing = free_port(), True
 
     async def fail(context):

@@ -174,7 +174,8 @@ class SidecarTuning:
     outlier_failures: int = setting(
         5,
         "Number of consecutive failures before an instance is temporarily ejected. Both proxied and reported "
-        "requests are counted. 0 disables ejection.",
+        "requests are counted. An xDS client other than Java ejects an instance with this many calls in "
+        "5 s if more than 85% of them fail. 0 disables ejection.",
         minimum=0,
         maximum=1000,
         also="--eject-failures",
@@ -190,7 +191,7 @@ class SidecarTuning:
     outlier_share: float = setting(
         0.5,
         "Maximum fraction of a service's instances that can be ejected. One instance can always be ejected, "
-        "unless it is the only instance.",
+        "unless it is the only instance. For xDS clients, the fraction is at most 0.5.",
         minimum=0,
         maximum=1,
         also="--eject-share",
