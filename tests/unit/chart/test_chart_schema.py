@@ -42,7 +42,7 @@ def test_the_schema_knows_the_keys_of_the_values(path):
     for key in path:
         values = values[key]
     known = {key for key in GROUPS[path]["properties"] if (*path, key) not in NOT_A_VALUE}
-    if "resources" in path:  # Kubernetes' own keys, of which the defaults use some
+    if "resources" in path or path == ("sidecar", "settings"):  # These keys are optional.
         assert set(values) <= known
     else:
         assert set(values) == known
