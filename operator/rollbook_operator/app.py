@@ -291,7 +291,7 @@ class OperatorApp:
             from rollbook_operator.endpoint_slices.controller import SliceController  # noqa: PLC0415
 
             slice_controller = SliceController(
-                kube, client, event_recorder, metrics, chosen, pods_listed=lambda: reconciler.complete
+                kube, client, event_recorder, metrics, chosen, pods_listed=reconciler.listed
             )
             pod_controller.on_changes = slice_controller.handle_pod_changes
             tasks["EndpointSlices"] = slice_controller.reconcile_services

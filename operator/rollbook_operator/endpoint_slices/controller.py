@@ -43,7 +43,7 @@ from rollbook_operator.endpoint_slices.watch import StateWatch
 from rollbook_operator.kube_clients.event_recorder import ObjectReference
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Collection
 
     from rollbook.client import Client
     from rollbook.model.identifiers import ServiceKey
@@ -64,8 +64,6 @@ MAX_PAUSE: Final = 1.0
 """Range of the pause between updates of a Service, in seconds. The pause doubles while a burst lasts."""
 
 MAX_CONCURRENT_WRITES: Final = 8
-
-POD_LIST_POLL_INTERVAL: Final = 0.05
 
 MAX_WARNINGS: Final = 5
 WARNING_WINDOW: Final = 300.0
@@ -106,7 +104,7 @@ class SliceController:
         metrics: OperatorMetrics,
         settings: OperatorSettings,
         *,
-        pods_listed: Callable[[], bool],
+        pods_listed: asyncio.Event,
     ) -> None:
         self._pods_listed = pods_listed
         self._kube = kube
@@ -155,8 +153,7 @@ class SliceController:
             for watch in (slices, services):
                 tasks.create_task(watch.follow_changes())
                 await watch.listed.wait()
-            while not self._pods_listed():  # noqa: ASYNC110  # only at startup
-                await asyncio.sleep(POD_LIST_POLL_INTERVAL)
+            await self._pods_listed.wait()
             tasks.create_task(self._resync_periodically())
             while True:
                 tasks.create_task(self._sync_until_idle(await self._due.get()))

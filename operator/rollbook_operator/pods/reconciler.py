@@ -83,7 +83,7 @@ class Reconciler:
         self._on_complete = on_complete
         self._initial_sync_done = False
         self._reconcile_requested = asyncio.Event()
-        self.complete = False
+        self.listed = asyncio.Event()
         self.completed_at = time.monotonic()
 
     async def reconcile_periodically(self) -> None:
@@ -104,6 +104,10 @@ class Reconciler:
                         await self._reconcile_requested.wait()
                         await asyncio.sleep(RELIST_DELAY)
                 pause = self._interval
+
+    @property
+    def complete(self) -> bool:
+        return self.listed.is_set()
 
     def request_reconcile(self) -> None:
         """Schedule an early reconciliation because a watch may have missed changes."""
@@ -148,7 +152,7 @@ class Reconciler:
         controller.differences["held_back"] = len(vanished[limit:])
         self._report_differences(started_at)
         self._on_complete()
-        self.complete = True
+        self.listed.set()
         if registrations_known and not self._initial_sync_done:
             self._check_initial_sync()
 
