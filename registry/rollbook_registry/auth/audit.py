@@ -1,0 +1,176 @@
+"""The audit trail: one ``audit`` log event for each administrative change, login, and denied change.
+
+An event contains only names and a status. It never contains a query string, a body, or the text of an error,
+any of which could hold a secret.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextvars import ContextVar
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Final, Literal, Self
+from weakref import WeakKeyDictionary
+
+import structlog
+
+from rollbook.errors import Problem
+from rollbook.model.identifiers import unmap_ipv4
+from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, CURRENT_IDENTITY
+
+if TYPE_CHECKING:
+    from rollbook_registry.auth.core.identity import ClientIdentity
+
+log = structlog.get_logger("rollbook.audit")
+
+AuditResult = Literal["success", "denied", "failed"]
+
+MAX_TEXT_LENGTH: Final = 512
+MAX_LISTED_OBJECTS: Final = 100
+
+# The limits on unsuccessful attempts. Successes are always logged.
+LIMIT_INTERVAL: Final = 60.0
+MAX_REPEATS: Final = 10
+MAX_EVENTS_PER_CLIENT: Final = 200
+MAX_CLIENTS: Final = 500
+_OTHER_CLIENTS: Final = ("*", "*")
+
+
+def audit(
+    action: str, *, identity: ClientIdentity, address: str, target: str, result: AuditResult, **details: Any
+) -> None:
+    """Log an audit event.
+
+    Args:
+        action: What the client did, such as ``login``. An action has the same name on every API.
+        identity: The authenticated client. After a failed login, the client is still anonymous.
+        address: The client's IP address.
+        target: The name of what the action applies to, which is logged as ``object``.
+        result: ``denied`` for missing credentials or permissions, and ``failed`` for any other error.
+        details: Further fields, such as ``api``. They must not contain unchecked input.
+    """
+    name = "anonymous" if identity.role in ANONYMOUS_ROLES else _clean_text(identity.name)
+    address, target = unmap_ipv4(address), _clean_text(target)
+    if result == "success" or _get_limits().should_log((name, address), (action, target, result)):
+        log.info(
+            "audit", identity=name, address=address, action=action, object=target, result=result, **details
+        )
+
+
+def classify_status(status: int) -> AuditResult:
+    if status < HTTPStatus.BAD_REQUEST:
+        return "success"
+    return "denied" if status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN} else "failed"
+
+
+def _clean_text(text: str) -> str:
+    """Bound client-controlled text, and escape anything that a terminal would interpret."""
+    if not text.isprintable():
+        text = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text[: MAX_TEXT_LENGTH + 1])
+    return text if len(text) <= MAX_TEXT_LENGTH else f"{text[:MAX_TEXT_LENGTH]}..."
+
+
+class AuditedRequest:
+    """A context manager that logs at most one event, when a request ends.
+
+    A dispatcher opens it, and the code that it calls can add to it through `get_audited_request`.
+
+    Attributes:
+        action: The action, or an empty string if there is nothing to audit.
+        is_routine: Whether the request is audited only if it is denied.
+        status: The HTTP status of the outcome. An exception takes precedence.
+        changed: The names of the objects that the request changed, if there can be several.
+    """
+
+    def __init__(
+        self,
+        *,
+        api: str,
+        address: str,
+        action: str = "",
+        target: str = "",
+        identity: ClientIdentity | None = None,
+    ) -> None:
+        self.api = api
+        self.address = address
+        self.action = action
+        self.target = target
+        self.identity = identity
+        self.is_routine = False
+        self.status: int = HTTPStatus.OK
+        self.changed: dict[str, None] = {}
+
+    def __enter__(self) -> Self:
+        self._token = _CURRENT_REQUEST.set(self)
+        return self
+
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        _CURRENT_REQUEST.reset(self._token)
+        if error is not None:
+            self.status = error.status if isinstance(error, Problem) else HTTPStatus.INTERNAL_SERVER_ERROR
+        self.log_event()
+
+    def log_event(self) -> None:
+        result = classify_status(self.status)
+        if not self.action or (self.is_routine and result != "denied"):
+            return
+        details: dict[str, Any] = {"api": self.api}
+        if result != "success":
+            details["status"] = int(self.status)
+        if changed := [name for name in self.changed if name != self.target]:
+            details |= {"changed": changed[:MAX_LISTED_OBJECTS], "changed_count": len(changed)}
+        identity = self.identity or CURRENT_IDENTITY.get()
+        audit(
+            self.action, identity=identity, address=self.address, target=self.target, result=result, **details
+        )
+
+
+_CURRENT_REQUEST: Final[ContextVar[AuditedRequest | None]] = ContextVar("audited_request", default=None)
+
+
+def get_audited_request() -> AuditedRequest:
+    """Return the current request. Outside of a request, return a placeholder that is never logged."""
+    return _CURRENT_REQUEST.get() or AuditedRequest(api="", address="")
+
+
+def audit_as(action: str) -> None:
+    """Audit the current request as ``action``, even if it looked routine when it was dispatched."""
+    request = get_audited_request()
+    request.action, request.is_routine = action, False
+
+
+class _Limits:
+    """Limits each client's unsuccessful attempts during one interval, and then reports what was omitted.
+
+    Repeats have a lower limit, so that a retry loop does not hide the same client's other attempts.
+    """
+
+    def __init__(self) -> None:
+        self._logged: dict[tuple[str, str], Counter[int]] = {}
+        self._omitted: Counter[tuple[str, str]] = Counter()
+
+    def should_log(self, client: tuple[str, str], event: tuple[str, ...]) -> bool:
+        if not self._logged:
+            asyncio.get_running_loop().call_later(LIMIT_INTERVAL, self._end_interval)
+        if client not in self._logged and len(self._logged) >= MAX_CLIENTS:
+            client = _OTHER_CLIENTS
+        logged, key = self._logged.setdefault(client, Counter()), hash(event)
+        if logged[key] >= MAX_REPEATS or logged.total() >= MAX_EVENTS_PER_CLIENT:
+            self._omitted[client] += 1
+            return False
+        logged[key] += 1
+        return True
+
+    def _end_interval(self) -> None:
+        for (name, address), count in self._omitted.items():
+            log.warning("audit_events_omitted", identity=name, address=address, count=count)
+        self._logged.clear()
+        self._omitted.clear()
+
+
+_limits_by_loop: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _Limits]] = WeakKeyDictionary()
+
+
+def _get_limits() -> _Limits:
+    return _limits_by_loop.setdefault(asyncio.get_running_loop(), _Limits())
