@@ -1,90 +1,80 @@
-"""Authenticates native API requests and sessions by their ``Authorization`` header.
-
-This module defines the `Authenticator` protocol and its implementation for ``--auth users``. The
-implementation for ``--auth kubernetes`` is in `service_account_tokens`.
-"""
+"""Turns a credential into an identity. Every API and the console use the same `Authenticator`."""
 
 from __future__ import annotations
 
 import base64
 import binascii
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.service_account_tokens import ServiceAccountAuthenticator
     from rollbook_registry.auth.users_and_logins import LoginService
 
-MAX_IDENTITY_AGE: Final = 3600.0
-"""Seconds until a session must authenticate again. A deleted user's sessions can stay open this long."""
-
-ACCEPTED_BEARER: Final = "an ASCII value of the form 'Bearer TOKEN'"
-ACCEPTED_LOGIN: Final = (
-    "'Basic' followed by NAME:PASSWORD in Base64, or 'Bearer' followed by the accessToken from a login"
+ACCEPTED_CREDENTIALS: Final = (
+    "'Basic' followed by NAME:PASSWORD in Base64, or 'Bearer' followed by a service account token or the "
+    "accessToken from a login"
 )
 
+_LOGIN_TOKEN_PREFIX: Final = "eyJhbGciOiJIUzI1NiIs"  # noqa: S105  # not a secret
+"""The Base64 form of ``{"alg":"HS256",``. Kubernetes never signs tokens with this algorithm."""
 
-class Authenticator(Protocol):
-    """Determines a client's identity from its ``Authorization`` header."""
 
-    reads_need_login: bool
+class Authenticator:
+    """Accepts passwords, login tokens, and, with ``--auth kubernetes``, service account tokens."""
+
+    def __init__(self, logins: LoginService, accounts: ServiceAccountAuthenticator | None = None) -> None:
+        self._logins = logins
+        self._accounts = accounts
+        self.reads_need_login = accounts is None
 
     async def authenticate(self, authorization: str, peer: str) -> ClientIdentity:
-        """Return the client's identity.
+        """Return the identity for the value of an ``Authorization`` header.
 
         Raises:
             Problem: 401 if the credentials are invalid, or 429 or 503 if they cannot be checked right now.
         """
+        scheme, credential = _split_authorization(authorization)
+        if scheme == "basic":
+            return await self._logins.verify_password(*_decode_basic(credential), peer=peer)
+        if self._accounts is None or credential.startswith(_LOGIN_TOKEN_PREFIX):
+            return self._logins.verify_token(credential)
+        return await self._accounts.authenticate_service_account(credential)
 
     def authenticate_from_cache(self, authorization: str) -> ClientIdentity | None:
         """Return the identity without blocking, or ``None`` if the caller has to await `authenticate`."""
+        scheme, credential = _split_authorization(authorization)
+        if scheme == "basic":
+            return None
+        if self._accounts is None or credential.startswith(_LOGIN_TOKEN_PREFIX):
+            return self._logins.verify_token(credential)
+        return self._accounts.find_cached_identity(credential)
 
 
-class LoginAuthenticator:
-    """Accepts a username and password (Basic) or a login token (Bearer)."""
-
-    reads_need_login = True
-
-    def __init__(self, logins: LoginService, *, wall: Callable[[], float]) -> None:
-        self._logins = logins
-        self._wall = wall
-
-    async def authenticate(self, authorization: str, peer: str) -> ClientIdentity:
-        scheme, _, rest = authorization.partition(" ")
-        if scheme.lower() != "basic":
-            return self.authenticate_from_cache(authorization)
-        try:
-            name, colon, password = base64.b64decode(rest.strip(), validate=True).decode().partition(":")
-        except (binascii.Error, ValueError):
-            colon = ""
-        if not colon:
-            raise Problem(
-                "unauthenticated",
-                "the Authorization header does not contain valid Basic credentials",
-                field="Authorization",
-                accepted=ACCEPTED_LOGIN,
-            )
-        user = await self._logins.authenticate_password(name, password, peer=peer)
-        return self._limit_expiry(user.identity)
-
-    def authenticate_from_cache(self, authorization: str) -> ClientIdentity:
-        token = parse_bearer_token(authorization, ACCEPTED_LOGIN)
-        return self._limit_expiry(self._logins.authenticate_token(token).identity)
-
-    def _limit_expiry(self, identity: ClientIdentity) -> ClientIdentity:
-        return identity._replace(expires=min(identity.expires, self._wall() + MAX_IDENTITY_AGE))
+def _split_authorization(authorization: str) -> tuple[str, str]:
+    scheme, _, credential = authorization.partition(" ")
+    scheme, credential = scheme.lower(), credential.strip()
+    if scheme != "basic" and (scheme != "bearer" or not credential or not credential.isascii()):
+        raise _make_header_error("a valid bearer token")
+    return scheme, credential
 
 
-def parse_bearer_token(authorization: str, accepted: str = ACCEPTED_BEARER) -> str:
-    scheme, _, token = authorization.partition(" ")
-    if scheme.lower() != "bearer" or not token.strip() or not token.isascii():
-        raise Problem(
-            "unauthenticated",
-            "the Authorization header does not contain a valid bearer token",
-            field="Authorization",
-            accepted=accepted,
-        )
-    return token.strip()
+def _decode_basic(credential: str) -> tuple[str, str]:
+    try:
+        name, colon, password = base64.b64decode(credential, validate=True).decode().partition(":")
+    except (binascii.Error, ValueError):
+        colon = ""
+    if not colon:
+        raise _make_header_error("valid Basic credentials")
+    return name, password
+
+
+def _make_header_error(expected: str) -> Problem:
+    return Problem(
+        "unauthenticated",
+        f"the Authorization header does not contain {expected}",
+        field="Authorization",
+        accepted=ACCEPTED_CREDENTIALS,
+    )

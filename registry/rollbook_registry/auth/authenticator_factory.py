@@ -10,13 +10,12 @@ import structlog
 
 from rollbook_common.files.durable_files import ReplaceableFile
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from rollbook_registry.auth.authenticator import LoginAuthenticator
+from rollbook_registry.auth.authenticator import Authenticator
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
     from pathlib import Path
 
-    from rollbook_registry.auth.authenticator import Authenticator
     from rollbook_registry.auth.core.settings import AuthSettings
     from rollbook_registry.auth.users_and_logins import LoginService
 
@@ -31,7 +30,7 @@ async def open_authenticator(
 ) -> AsyncIterator[Authenticator | None]:
     """Yield the configured authenticator, or ``None`` if authentication is off."""
     if settings.auth == "users":
-        yield LoginAuthenticator(logins, wall=time.time)
+        yield Authenticator(logins)
         return
     if not settings.needs_identity:
         if settings.nacos_auth:
@@ -50,7 +49,7 @@ async def open_authenticator(
     from rollbook_registry.auth.service_account_tokens import ServiceAccountAuthenticator  # noqa: PLC0415
 
     async with kube_api or ApiServerClient.in_cluster() as api:
-        authenticator = ServiceAccountAuthenticator(
+        accounts = ServiceAccountAuthenticator(
             api,
             audience=settings.audience,
             accounts=settings.privileged_accounts,
@@ -59,6 +58,6 @@ async def open_authenticator(
             storage=ReplaceableFile(data_dir / ISSUER_KEYS_FILE),
         )
         try:
-            yield authenticator
+            yield Authenticator(logins, accounts)
         finally:
-            await authenticator.close()
+            await accounts.close()

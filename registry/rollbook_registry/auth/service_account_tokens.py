@@ -23,12 +23,12 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook_registry.auth.api_server_client import ApiServerError
-from rollbook_registry.auth.authenticator import parse_bearer_token
 from rollbook_registry.auth.core.identity import (
     ClientIdentity,
     make_identity_from_claims,
     make_identity_from_token_review,
 )
+from rollbook_registry.auth.users_and_logins import CLOCK_LEEWAY
 from rollbook_registry.runtime.essential_tasks import stop_task
 
 if TYPE_CHECKING:
@@ -61,9 +61,6 @@ REJECTION_TTL: Final = 30.0
 MAX_CONCURRENT_REVIEWS: Final = 64
 """Protects the API server, because any client can trigger reviews by making up tokens."""
 
-CLOCK_LEEWAY: Final = 10.0
-"""Tolerated clock skew, in seconds."""
-
 _ALGORITHMS: Final = ["RS256", "ES256", "ES384", "ES512", "RS384", "RS512"]
 
 
@@ -95,14 +92,6 @@ class ServiceAccountAuthenticator:
         self._identities: OrderedDict[bytes, ClientIdentity] = OrderedDict()
         self._rejections: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
         self._pending_reviews = 0
-
-    reads_need_login = False
-
-    async def authenticate(self, authorization: str, peer: str) -> ClientIdentity:  # noqa: ARG002  # required by the protocol
-        return await self.authenticate_service_account(parse_bearer_token(authorization))
-
-    def authenticate_from_cache(self, authorization: str) -> ClientIdentity | None:
-        return self.find_cached_identity(parse_bearer_token(authorization))
 
     async def close(self) -> None:
         await self._keys.close()

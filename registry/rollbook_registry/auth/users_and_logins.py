@@ -17,7 +17,13 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook_registry.auth.core import password_rules, permissions
-from rollbook_registry.auth.core.identity import ANONYMOUS_NACOS_CLIENT, ClientIdentity, make_user_identity
+from rollbook_registry.auth.core.identity import (
+    ANONYMOUS_NACOS_CLIENT,
+    ClientIdentity,
+    Login,
+    Role,
+    make_user_identity,
+)
 from rollbook_registry.auth.core.logout_records import (
     Logouts,
     LogoutsChange,
@@ -61,6 +67,9 @@ MAX_USERS: Final = 1000
 
 TOKEN_CACHE_SIZE: Final = 20_000
 
+CLOCK_LEEWAY: Final = 10.0
+"""Tolerated clock skew between the registry and the Kubernetes API server, in seconds."""
+
 PLACEHOLDER_TOKEN: Final = "AUTH_DISABLED"  # noqa: S105  # a placeholder, not a secret
 """Returned by every login while authentication is off, so that clients with a password keep working."""
 
@@ -87,11 +96,6 @@ class ListedUser(NamedTuple):
     global_admin: bool
 
 
-class _VerifiedToken(NamedTuple):
-    record: User
-    user: NacosUser
-
-
 class LoginService:
     """Logs users in, verifies their tokens, and manages their records."""
 
@@ -110,6 +114,8 @@ class LoginService:
         has_configs: Callable[[], bool] = lambda: False,
     ) -> None:
         self.login_required = login_required
+        self.external_series = ""
+        """A digest of the single sign-on settings, or empty if it is off. Changing it revokes their tokens."""
         self._records = records
         self._record_service = record_service
         self.password_checker = PasswordChecker(
@@ -118,8 +124,7 @@ class LoginService:
         self._wall = wall
         self._random = random
         self._ttl = int(ttl)
-        self._signing_key: SigningKey | None = None
-        self._token_cache: OrderedDict[bytes, _VerifiedToken] = OrderedDict()
+        self._token_cache: OrderedDict[bytes, ClientIdentity] = OrderedDict()
         self._user_lock = asyncio.Lock()
         self._tasks: set[asyncio.Task[Any]] = set()
         self.first_administrator = FirstAdministrator(
@@ -151,51 +156,132 @@ class LoginService:
     async def log_in(self, username: str, password: str, *, peer: str, session: str = "") -> LoginResult:
         if not self.login_required:
             return LoginResult(PLACEHOLDER_TOKEN, self._ttl, global_admin=False, username=username)
-        # Shield the attempt from cancellation, so that a failure counts even if the client disconnects.
-        return await self._run_to_completion(
-            self._log_in(username, password_rules.normalize_password(password), peer, session)
-        )
+        # If the password changes during the check, the token carries the old series and is therefore invalid.
+        identity = await self.verify_password(username, password, peer=peer, allow_known_login=False)
+        return await self.issue_token(identity, ttl=self._ttl, session=session)
 
-    async def authenticate_password(self, username: str, password: str, *, peer: str) -> NacosUser:
-        if not self.login_required:
-            return ANONYMOUS_NACOS_USER
+    async def issue_token(self, identity: ClientIdentity, *, ttl: int, session: str = "") -> LoginResult:
+        """Issue a token for a user or an external identity that the caller has authenticated.
+
+        If the identity comes from a token, the new token belongs to the same session and expires no later.
+        """
+        from rollbook_registry.auth.core import login_tokens  # noqa: PLC0415  # loads cryptography
+
+        self._record_service.check_records_known()
+        key = await self._run_to_completion(self._get_or_create_signing_key())
+        now = int(self._wall())
+        if identity.expires:
+            ttl = min(ttl, int(identity.expires) - now)
+        series = self.external_series if identity.is_external else identity.login.series
+        identity = identity._replace(
+            expires=now + ttl, login=Login(series, session or identity.login.session)
+        )
+        token = login_tokens.sign_login_token(identity, key)
+        return LoginResult(token, ttl, identity.role is Role.ADMINISTRATOR, identity.name)
+
+    async def verify_password(
+        self, username: str, password: str, *, peer: str, allow_known_login: bool = True
+    ) -> ClientIdentity:
+        self._check_logins_enabled()
+        self._record_service.check_records_known()
+        # Shield the attempt from cancellation, so that a failure counts even if the client disconnects.
         name, user = await self._run_to_completion(
-            self._check_password(
-                username, password_rules.normalize_password(password), peer, allow_known_login=True
+            self.password_checker.check_password(
+                username,
+                password_rules.normalize_password(password),
+                peer,
+                allow_known_login=allow_known_login,
             )
         )
-        return NacosUser(
-            name, user.admin, make_user_identity(name, admin=user.admin, expires=self._wall() + self._ttl)
-        )
+        return make_user_identity(name, admin=user.admin)._replace(login=Login(user.series))
 
-    def authenticate_token(self, token: str) -> NacosUser:
-        if not self.login_required:
-            return ANONYMOUS_NACOS_USER
-        if not token:
-            raise make_missing_token_error()
-        self._record_service.check_records_known()
-        key = self._records.signing_keys.get(SIGNING_KEY_NAME)
-        if key is not self._signing_key:
-            self._signing_key = key
-            self._token_cache.clear()
+    def verify_token(self, token: str) -> ClientIdentity:
+        """Return the user or external identity that a login token was issued for."""
         # Key the cache by hash, so that a memory dump does not reveal valid tokens.
         hashed = hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()
-        known = self._token_cache.get(hashed)
-        if known is None or self._records.users.get(known.user.username) is not known.record:
-            known = self._verify_token(token)
-            self._token_cache[hashed] = known
-            if len(self._token_cache) > TOKEN_CACHE_SIZE:
-                self._token_cache.popitem(last=False)
-        if self._wall() >= known.user.identity.expires:
+        identity = self._token_cache.get(hashed)
+        if identity is not None:
+            try:
+                self.check_identity(identity)
+            except Problem:
+                del self._token_cache[hashed]  # after a promotion or demotion, the token is still valid
+            else:
+                return identity
+        identity = self._decode_token(token)
+        self.check_identity(identity)
+        self._token_cache[hashed] = identity
+        if len(self._token_cache) > TOKEN_CACHE_SIZE:
+            self._token_cache.popitem(last=False)
+        return identity
+
+    def check_identity(self, identity: ClientIdentity) -> None:
+        """Raise a 401 `Problem` if an identity of any kind has expired or been revoked.
+
+        This takes a few dictionary lookups, so open connections can call it as often as they need to.
+        """
+        series, session, key = identity.login
+        if key is not None:
+            current = self._records.signing_keys.get(SIGNING_KEY_NAME)
+            if key is not current and key != current:
+                raise make_invalid_token_error("the signing key was replaced; log in again")
+        if identity.is_external:
+            if not series or series != self.external_series:
+                raise make_invalid_token_error("the single sign-on settings have changed; log in again")
+        elif series:
+            user = self._records.users.get(identity.name)
+            if user is None or user.series != series:
+                raise make_invalid_token_error(
+                    "the user was deleted or the password has changed; log in again"
+                )
+            if user.admin != (identity.role is Role.ADMINISTRATOR):
+                raise make_invalid_token_error("the user was promoted or demoted; connect again")
+        if identity.expires and self._wall() >= identity.expires + (CLOCK_LEEWAY if key is None else 0):
             raise Problem(
                 "token_expired",
                 "the token has expired; log in again",
                 field=TOKEN_FIELD,
                 accepted=ACCEPTED_LOGIN_TOKEN,
             )
-        if known.user.session:
-            self.check_session(known.user.username, known.user.session)
-        return known.user
+        if session:
+            self.check_session(identity.subject, session)
+
+    def _decode_token(self, token: str) -> ClientIdentity:
+        from rollbook_registry.auth.core import login_tokens  # noqa: PLC0415  # loads cryptography
+
+        self._record_service.check_records_known()
+        key = self._records.signing_keys.get(SIGNING_KEY_NAME)
+        if key is None:
+            raise make_invalid_token_error("this registry has not issued any tokens yet")
+        identity = login_tokens.decode_login_token(token, key, self._records.users)
+        if not identity.is_external:
+            self._check_logins_enabled()
+            if not identity.login.series:
+                raise make_invalid_token_error("it was not issued by this registry")
+        return identity
+
+    def _check_logins_enabled(self) -> None:
+        if not self.login_required:
+            raise Problem(
+                "unauthenticated",
+                "this registry does not accept users, because password logins are off (--nacos-auth)",
+                field="Authorization",
+                accepted="a service account token",
+                setting="--nacos-auth",
+            )
+
+    async def authenticate_password(self, username: str, password: str, *, peer: str) -> NacosUser:
+        if not self.login_required:
+            return ANONYMOUS_NACOS_USER
+        identity = await self.verify_password(username, password, peer=peer)
+        return NacosUser(identity.name, identity.role is Role.ADMINISTRATOR, identity)
+
+    def authenticate_token(self, token: str) -> NacosUser:
+        if not self.login_required:
+            return ANONYMOUS_NACOS_USER
+        if not token:
+            raise make_missing_token_error()
+        identity = self.verify_token(token)
+        return NacosUser(identity.name, identity.role is Role.ADMINISTRATOR, identity, identity.login.session)
 
     # --- console sessions --------------------------------------------------------------------------------
 
@@ -286,37 +372,7 @@ class LoginService:
         user = self._records.users.get(username)
         return user is not None and user.admin
 
-    # --- logging in --------------------------------------------------------------------------------------
-
-    async def _log_in(self, username: str, password: bytes, peer: str, session: str) -> LoginResult:
-        # If the password changes during the check, the token carries the old series and is therefore invalid.
-        return await self._issue_token(*await self._check_password(username, password, peer), session)
-
-    async def _check_password(
-        self, username: str, password: bytes, peer: str, *, allow_known_login: bool = False
-    ) -> tuple[str, User]:
-        self._record_service.check_records_known()
-        return await self.password_checker.check_password(
-            username, password, peer, allow_known_login=allow_known_login
-        )
-
-    async def _issue_token(self, name: str, user: User, session: str) -> LoginResult:
-        from rollbook_registry.auth.core import login_tokens  # noqa: PLC0415  # loads cryptography
-
-        key = await self._get_or_create_signing_key()
-        token = login_tokens.issue_login_token(
-            name, user, key.secret, now=self._wall(), ttl=self._ttl, session=session
-        )
-        return LoginResult(token, self._ttl, user.admin, name)
-
-    def _verify_token(self, token: str) -> _VerifiedToken:
-        from rollbook_registry.auth.core import login_tokens  # noqa: PLC0415  # loads cryptography
-
-        if self._signing_key is None:
-            raise make_invalid_token_error("this registry has not issued any tokens yet")
-        claims, record = login_tokens.verify_login_token(token, self._signing_key.secret, self._records.users)
-        identity = make_user_identity(claims.username, admin=record.admin, expires=claims.expires)
-        return _VerifiedToken(record, NacosUser(claims.username, record.admin, identity, claims.session))
+    # --- the signing key ---------------------------------------------------------------------------------
 
     async def _get_or_create_signing_key(self) -> SigningKey:
         known = self._records.signing_keys.get(SIGNING_KEY_NAME)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextvars import ContextVar
 from enum import Enum
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rollbook.model.identifiers import unmap_ipv4
 from rollbook_registry.naming.record_creators import (
@@ -12,6 +12,14 @@ from rollbook_registry.naming.record_creators import (
     ANONYMOUS_CREATOR,
     OPERATOR_CREATOR,
 )
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from rollbook_registry.auth.core.user_records import SigningKey
+
+EXTERNAL_PREFIX: Final = "sso:"
+"""Starts the name of every external identity. Usernames and service accounts cannot contain a colon."""
 
 
 class Role(Enum):
@@ -35,18 +43,50 @@ ANONYMOUS_ROLES: Final = frozenset({Role.ANONYMOUS, Role.NACOS_ANONYMOUS, Role.U
 """The roles of clients that have not authenticated."""
 
 
+class Login(NamedTuple):
+    """The facts that an identity depends on. When one of them changes, the identity is revoked.
+
+    Attributes:
+        series: The series of a local user's password, or of the single sign-on settings.
+        session: The ID of the console session, if there is one.
+        key: The key that signed the login token, if there is one.
+    """
+
+    series: str = ""
+    session: str = ""
+    key: SigningKey | None = None
+
+
 class ClientIdentity(NamedTuple):
     """The identity of a client.
 
     Attributes:
         name: The username, or the service account followed by the pod name. It appears in logs.
         expires: The Unix time at which the credential expires, or 0 if it never does.
+        provider_roles: The names of the roles that the identity provider gave to an external identity.
     """
 
     role: Role
     name: str
     pod_uid: str = ""
     expires: float = 0.0
+    login: Login = Login()
+    provider_roles: tuple[str, ...] = ()
+
+    @property
+    def is_external(self) -> bool:
+        """Whether the client logged in through an identity provider."""
+        return self.name.startswith(EXTERNAL_PREFIX)
+
+    @property
+    def is_local_user(self) -> bool:
+        """Whether the client is a user with a password, rather than an external or Kubernetes identity."""
+        return self.role in {Role.USER, Role.ADMINISTRATOR} and "/" not in self.name and not self.is_external
+
+    @property
+    def subject(self) -> str:
+        """The name under which logouts are recorded. All pods of a service account share it."""
+        return self.service_account or self.name
 
     @property
     def kubernetes_namespace(self) -> str:
@@ -91,6 +131,12 @@ def format_record_creator(identity: ClientIdentity) -> str:
 
 def make_user_identity(name: str, *, admin: bool, expires: float = 0.0) -> ClientIdentity:
     return ClientIdentity(Role.ADMINISTRATOR if admin else Role.USER, name, "", expires)
+
+
+def make_external_identity(name: str, *, admin: bool, roles: Iterable[str]) -> ClientIdentity:
+    """Return the identity of a person whom an identity provider knows as ``name``."""
+    identity = make_user_identity(EXTERNAL_PREFIX + name, admin=admin)
+    return identity._replace(provider_roles=tuple(sorted(set(roles))))
 
 
 def make_identity_from_claims(claims: dict[str, Any], accounts: PrivilegedAccounts) -> ClientIdentity:

@@ -4,57 +4,50 @@ A token expires after ``--nacos-token-ttl``. It embeds its user's ``series``, wh
 Changing a password or deleting a user therefore revokes that user's tokens without the need for a revocation
 list. Only a logout from the console, which ends a single session, is recorded (see `logout_records`).
 
+An external identity has no record, so its token lists its roles. Such a token has an issuer of its own, which
+versions without single sign-on reject.
+
 Importing this module loads ``cryptography``, so it is imported lazily, only when logins are used.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 import jwt
 
+from rollbook_registry.auth.core.identity import Login, Role, make_user_identity
 from rollbook_registry.auth.core.nacos_token_extraction import make_invalid_token_error
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from rollbook_registry.auth.core.user_records import User
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.core.user_records import SigningKey, User
 
 MAX_TOKEN_LENGTH: Final = 4096
 
-_ISSUER: Final = "rollbook/nacos"
-_SERIES_CLAIM: Final = "series"
+_USER_ISSUER: Final = "rollbook/nacos"
+_EXTERNAL_ISSUER: Final = "rollbook/external"
 
 
-class LoginClaims(NamedTuple):
-    username: str
-    series: str
-    expires: int
-    session: str = ""
-    """The ID of the console session that the token belongs to. Tokens of API clients have none."""
+def sign_login_token(identity: ClientIdentity, key: SigningKey) -> str:
+    claims: dict[str, Any] = {
+        "iss": _USER_ISSUER,
+        "sub": identity.name,
+        "exp": int(identity.expires),
+        "series": identity.login.series,
+    }
+    if identity.is_external:
+        is_admin = identity.role is Role.ADMINISTRATOR
+        claims.update(iss=_EXTERNAL_ISSUER, admin=is_admin, roles=identity.provider_roles)
+    if identity.login.session:
+        claims["sid"] = identity.login.session
+    return jwt.encode(claims, key.secret, algorithm="HS256")
 
 
-def issue_login_token(name: str, user: User, secret: bytes, *, now: float, ttl: int, session: str) -> str:
-    return sign_login_token(LoginClaims(name, user.series, int(now) + ttl, session), secret)
-
-
-def verify_login_token(token: str, secret: bytes, users: Mapping[str, User]) -> tuple[LoginClaims, User]:
-    """Reject an invalid or revoked token. The caller caches the result and checks ``expires`` on each use."""
-    claims = decode_login_token(token, secret)
-    user = users.get(claims.username)
-    if user is None or user.series != claims.series:
-        raise make_invalid_token_error("the user was deleted or the password has changed; log in again")
-    return claims, user
-
-
-def sign_login_token(claims: LoginClaims, secret: bytes) -> str:
-    payload = {"iss": _ISSUER, "sub": claims.username, "exp": claims.expires, _SERIES_CLAIM: claims.series}
-    if claims.session:
-        payload["sid"] = claims.session
-    return jwt.encode(payload, secret, algorithm="HS256")
-
-
-def decode_login_token(token: str, secret: bytes) -> LoginClaims:
+def decode_login_token(token: str, key: SigningKey, users: Mapping[str, User]) -> ClientIdentity:
+    """Verify a token's signature. The caller must check whether the identity has expired or been revoked."""
     if len(token) > MAX_TOKEN_LENGTH:
         raise make_invalid_token_error(
             f"its length of {len(token)} characters exceeds the limit of {MAX_TOKEN_LENGTH}"
@@ -62,13 +55,18 @@ def decode_login_token(token: str, secret: bytes) -> LoginClaims:
     try:
         claims: dict[str, Any] = jwt.decode(
             token,
-            secret,
+            key.secret,
             algorithms=["HS256"],
-            issuer=_ISSUER,
+            issuer=(_USER_ISSUER, _EXTERNAL_ISSUER),
             options={"require": ["exp", "iss", "sub"], "verify_exp": False},
         )
-        return LoginClaims(
-            claims["sub"], str(claims[_SERIES_CLAIM]), int(claims["exp"]), str(claims.get("sid", ""))
-        )
+        name, expires, series = claims["sub"], int(claims["exp"]), str(claims["series"])
+        if claims["iss"] == _EXTERNAL_ISSUER:
+            admin, roles = claims["admin"] is True, tuple(claims["roles"])
+        else:
+            admin, roles = name in users and users[name].admin, ()
     except (jwt.InvalidTokenError, LookupError, TypeError, ValueError) as error:
         raise make_invalid_token_error(str(error) or "it was not issued by this registry") from None
+    # An expiry of 0 would mean that the identity never expires.
+    identity = make_user_identity(name, admin=admin, expires=max(expires, 1))
+    return identity._replace(login=Login(series, str(claims.get("sid", "")), key), provider_roles=roles)

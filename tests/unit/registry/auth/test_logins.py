@@ -95,7 +95,7 @@ async def test_a_login_returns_a_token_for_the_user(rig):
     assert login[1:] == (18000, False, "ann")
     user = rig.logins.authenticate_token(login.access_token)
     assert user[:2] == ("ann", False)
-    assert user.identity == ClientIdentity(Role.USER, "ann", "", rig.wall + 18000)
+    assert user.identity[:4] == (Role.USER, "ann", "", rig.wall + 18000)
 
 
 async def test_an_administrators_token_says_so(rig):
@@ -428,10 +428,10 @@ async def test_a_token_is_a_jwt_that_shows_user_and_expiry(rig):
 
 async def test_a_token_is_verified_once_and_then_cached(rig, monkeypatch):
     token = (await rig.login()).access_token
-    first = rig.logins.authenticate_token(token)
+    first = rig.logins.verify_token(token)
     monkeypatch.setattr(jwt, "decode", None)
-    assert rig.logins.authenticate_token(token) is first
-    assert rig.logins.authenticate_token(token[:5] + token[5:]) is first
+    assert rig.logins.verify_token(token) is first
+    assert rig.logins.verify_token(token[:5] + token[5:]) is first
 
 
 async def test_the_token_cache_is_limited(rig, monkeypatch):
