@@ -1,0 +1,146 @@
+"""Audits the HTTP requests that can change something, and names the actions of the native API.
+
+`audit_requests` is the outermost middleware, so it also sees the requests that are denied before they reach a
+handler. The Nacos API and the console do their own routing, and therefore name their own actions.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from typing import TYPE_CHECKING, Final
+
+from aiohttp import web
+
+from rollbook.errors import Problem
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey, parse_instance_key
+from rollbook.model.identifiers import format_instance_key as format_key
+from rollbook_registry.api.http.dry_run import DRY_RUN
+from rollbook_registry.api.http.route_types import HttpReply
+from rollbook_registry.auth.audit import AuditedRequest
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+
+    from rollbook_common.net.http_fast_path import FastPathRequest
+    from rollbook_registry.api.http.route_types import FastPathReply, ImmediateHandler, ParameterValues, Route
+    from rollbook_registry.auth.core.identity import ClientIdentity
+
+_INSTANCE: Final = "/services/{service}/instances/{key}"
+_GRAY: Final = "/configs/{dataId}/gray/{gray}"
+
+ACTIONS: Final = {
+    "POST /services/{service}/instances": "instance.register",
+    f"PUT {_INSTANCE}/beat": "",
+    f"PATCH {_INSTANCE}": "instance.update",
+    f"DELETE {_INSTANCE}": "instance.remove",
+    f"DELETE {_INSTANCE}/definition": "instance.remove",
+    f"POST {_INSTANCE}/offline": "instance.offline",
+    f"POST {_INSTANCE}/online": "instance.online",
+    f"PUT {_INSTANCE}/override": "instance.override",
+    f"DELETE {_INSTANCE}/override": "instance.reset",
+    "PUT /services/{service}/settings": "service.write",
+    "DELETE /services/{service}/settings": "service.delete",
+    "DELETE /outages/{service}": "outage.dismiss",
+    "PUT /namespaces/{namespace}": "namespace.write",
+    "DELETE /namespaces/{namespace}": "namespace.delete",
+    "POST /quotas/check": "",
+    "PUT /users/{username}": "user.write",
+    "DELETE /users/{username}": "user.delete",
+    "PUT /roles/{role}": "role.write",
+    "DELETE /roles/{role}": "role.delete",
+    "POST /configs": "config.batch",
+    "PUT /configs/{dataId}": "config.publish",
+    "DELETE /configs/{dataId}": "config.delete",
+    "POST /configs/{dataId}/rollback": "config.rollback",
+    f"PUT {_GRAY}": "config.publish",
+    f"PATCH {_GRAY}": "config.retarget",
+    f"DELETE {_GRAY}": "config.delete",
+    f"POST {_GRAY}/promote": "config.promote",
+}
+"""The action of each write route. It is empty if the route is never audited."""
+
+ROUTINE_ACTIONS: Final = frozenset({"instance.register", "instance.remove"})
+"""Audited only if they are denied, write a durable record, or remove another client's instance."""
+
+
+def format_target(names: Mapping[str, str]) -> str:
+    """Name the object of an action, given parameters that are named as in the native API."""
+    namespace, group = names.get("namespace") or DEFAULT_NAMESPACE, names.get("group") or DEFAULT_GROUP
+    if "service" in names:
+        service, key = ServiceKey(namespace, group, names["service"]), names.get("key")
+        if not key:
+            return str(service)
+        with contextlib.suppress(Problem):
+            key = format_key(**parse_instance_key(key)._asdict())
+        return f"{service}/{key}"
+    if "dataId" in names:
+        return f"{namespace}/{group}/{names['dataId']}"
+    return names.get("username") or names.get("role") or names.get("namespace", "")
+
+
+def describe_route(audited: AuditedRequest, line: str, path: Mapping[str, str], query: Mapping[str, str]) -> None:
+    """Set the action and the target for a call to the route ``line``, which is a method and a path."""
+    with contextlib.suppress(Problem):
+        if DRY_RUN.name in query and DRY_RUN.parse_value(query[DRY_RUN.name]):
+            return
+    audited.action = ACTIONS.get(line, line)
+    if audited.action:
+        scope = {name: query[name] for name in ("namespace", "group") if name in query}
+        audited.target = format_target({**scope, **path})
+
+
+@web.middleware
+async def audit_requests(
+    request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
+) -> web.StreamResponse:
+    route = request.match_info.route
+    if request.method in {"GET", "HEAD"} or route.resource is None:
+        return await handler(request)
+    with AuditedRequest(api="http", address=request.remote or "") as audited:
+        if route.method == "*":
+            audited.action, audited.target, audited.is_routine = "unknown", request.path, True
+        else:
+            line = f"{route.method} {route.resource.canonical}"
+            describe_route(audited, line, request.match_info, request.query)
+            audited.is_routine = audited.action in ROUTINE_ACTIONS
+        response = await handler(request)
+        # A handler sets the status itself if its protocol reports errors in a successful response.
+        audited.status = max(audited.status, response.status)
+        return response
+
+
+async def audit_reply(audited: AuditedRequest, pending: Awaitable[HttpReply]) -> HttpReply:
+    """Audit a change on the fast path, which passes denied requests on to aiohttp."""
+    with audited:
+        reply = await pending
+        audited.status = reply.status
+        return reply
+
+
+def audit_fast_path(route: Route) -> Route:
+    """Audit a route's fast path, unless it serves only reads or routine requests."""
+    line, make_handler = f"{route.method} {route.path}", route.make_fast_path_handler
+    action = ACTIONS.get(line, line)
+    if make_handler is None or route.method == "GET" or not action or action in ROUTINE_ACTIONS:
+        return route
+
+    def make_audited_handler(values: ParameterValues) -> ImmediateHandler:
+        handler = make_handler(values)
+        target = format_target({p.name: values[p] for p in route.parameters})
+
+        def handle(request: FastPathRequest, identity: ClientIdentity) -> FastPathReply:
+            reply = handler(request, identity)
+            if reply is None:
+                return None
+            audited = AuditedRequest(
+                api="http", address=request.peer, action=action, target=target, identity=identity
+            )
+            if not isinstance(reply, HttpReply):
+                return audit_reply(audited, reply)
+            audited.log_event()
+            return reply
+
+        return handle
+
+    return dataclasses.replace(route, make_fast_path_handler=make_audited_handler)

@@ -1,0 +1,158 @@
+"""Names the actions and the objects of Nacos HTTP and gRPC requests for the audit trail."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Final
+
+from rollbook.errors import Problem
+from rollbook.model.identifiers import DEFAULT_CLUSTER, format_url_host
+from rollbook_registry.api.http.audit_events import ROUTINE_ACTIONS, format_target
+from rollbook_registry.api.nacos.service_names import parse_service_key
+from rollbook_registry.auth.audit import AuditedRequest
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from rollbook_registry.auth.core.identity import ClientIdentity
+
+_VERSION_PREFIX: Final = re.compile(r" /v\d(?:/admin|/client)?")
+
+HTTP_ACTIONS: Final = {
+    "POST /ns/instance": "instance.register",
+    "DELETE /ns/instance": "instance.remove",
+    "PUT /ns/instance": "instance.override",
+    "PATCH /ns/instance": "instance.override",
+    "PUT /ns/instance/partial": "instance.override",
+    "PUT /ns/instance/metadata/batch": "instance.override",
+    "DELETE /ns/instance/metadata/batch": "instance.override",
+    "PUT /ns/instance/beat": "",
+    "PUT /ns/health": "instance.update",
+    "PUT /ns/health/instance": "instance.update",
+    "POST /ns/service": "service.write",
+    "PUT /ns/service": "service.write",
+    "PUT /ns/cluster": "service.write",
+    "DELETE /ns/service": "service.delete",
+    "PUT /ns/operator/switches": "switch.write",
+    "PUT /ns/ops/switches": "switch.write",
+    **{
+        f"{method} {path}": "namespace.delete" if method == "DELETE" else "namespace.write"
+        for method in ("POST", "PUT", "DELETE")
+        for path in ("/console/namespaces", "/console/namespace", "/core/namespace")
+    },
+    # Logins are audited where the password is checked.
+    "POST /auth/login": "",
+    "POST /auth/users/login": "",
+    "POST /auth/user/login": "",
+    "POST /auth/users/admin": "user.write",
+    "POST /auth/user/admin": "user.write",
+    **{
+        f"{method} {path}": "user.delete" if method == "DELETE" else "user.write"
+        for method in ("POST", "PUT", "DELETE")
+        for path in ("/auth/users", "/auth/user")
+    },
+    **{
+        f"{method} /auth/{noun}": "role.write"
+        for method in ("POST", "DELETE")
+        for noun in ("roles", "role", "permissions", "permission")
+    },
+    "POST /cs/configs": "config.publish",
+    "POST /cs/config": "config.publish",
+    "PUT /cs/config/metadata": "config.publish",
+    "DELETE /cs/configs": "config.delete",
+    "DELETE /cs/config": "config.delete",
+    "DELETE /cs/config/beta": "config.delete",
+    "POST /cs/config/import": "config.batch",
+    "POST /cs/config/clone": "config.batch",
+    "DELETE /cs/config/batch": "config.batch",
+    "POST /cs/configs/listener": "",
+}
+"""The action of each write call in any API version. It is empty if the call is never audited."""
+
+GRPC_ACTIONS: Final = {
+    "InstanceRequest": "instance.register",
+    "BatchInstanceRequest": "instance.register",
+    "PersistentInstanceRequest": "instance.register",
+    "ConfigPublishRequest": "config.publish",
+    "ConfigRemoveRequest": "config.delete",
+}
+"""The action of each type of request that changes something."""
+
+AUDITED_GRPC_REQUESTS: Final = GRPC_ACTIONS.keys() - {"InstanceRequest", "BatchInstanceRequest"}
+"""The other requests affect only the connection's own instances, and are audited only if they are denied."""
+
+_BATCH_SELECTORS: Final = {"POST /cs/configs": ("import", "clone"), "DELETE /cs/configs": ("delType",)}
+
+
+def describe_http_call(audited: AuditedRequest, line: str, parameters: Mapping[str, str]) -> None:
+    """Set the action and the target for the call ``line``, which is a method and a path under ``/nacos``."""
+
+    def get(*names: str) -> str:
+        return next(filter(None, (parameters.get(name, "").strip() for name in names)), "")
+
+    line = _VERSION_PREFIX.sub(" ", line, count=1)
+    action = "" if line.startswith("GET ") else HTTP_ACTIONS.get(line, line)
+    if any((get(name) or "false").lower() != "false" for name in _BATCH_SELECTORS.get(line, ())):
+        action = "config.batch"
+    elif action == "instance.override" and get("ip") and get("enabled", "enable").lower() == "false":
+        action = "instance.offline"
+    elif action == "instance.register" and get("heartBeat").lower() == "true":
+        action = ""
+    elif "/auth/role" in line and get("role") == "ROLE_ADMIN":
+        action = "user.write"
+    elif line.startswith("DELETE /auth/role") and not get("username"):
+        action = "role.delete"
+    audited.api, audited.action, audited.is_routine = "nacos-http", action, action in ROUTINE_ACTIONS
+    match action.partition(".")[0]:
+        case "instance" | "service":
+            key = _format_key(get("ip"), get("port"), get("clusterName", "cluster"))
+            service = _format_service(get("serviceName"), get("groupName"), get("namespaceId"))
+            audited.target = service + key if action.startswith("instance") else service
+        case "config" if action == "config.batch":
+            audited.target = get("namespace", "tenant", "namespaceId")
+        case "config":
+            audited.target = _format_config(get("dataId"), get("groupName", "group"), get("tenant", "namespaceId"))
+        case "namespace":
+            # Version 1 uses a different parameter for each method.
+            own = {"POST /console/namespaces": "customNamespaceId", "PUT /console/namespaces": "namespace"}
+            audited.target = get(own.get(line, "namespaceId"))
+        case "user":
+            audited.target = "nacos" if line.endswith("/admin") else get("username")
+        case "role":
+            audited.target = get("role")
+        case "switch":
+            audited.target = get("entry")
+
+
+def audit_grpc_request(
+    request_type: str, body: Any, *, identity: ClientIdentity, address: str, status: int = HTTPStatus.OK
+) -> None:
+    """Audit a finished request. ``body`` is ``None`` if the request was rejected before it was decoded."""
+    action, target = GRPC_ACTIONS.get(request_type, ""), ""
+    if action.startswith("config.") and body is not None:
+        target = _format_config(body.data_id or "", body.group or "", body.tenant or "")
+    elif action and body is not None:
+        target = _format_service(body.service_name or "", body.group_name or "", body.namespace or "")
+        if instance := getattr(body, "instance", None):
+            target += _format_key(instance.ip or "", instance.port or 0, instance.cluster_name or "")
+        if body.type == "deregisterInstance":
+            action = "instance.remove"
+    audited = AuditedRequest(api="nacos-grpc", address=address, action=action, target=target, identity=identity)
+    audited.status, audited.is_routine = status, request_type not in AUDITED_GRPC_REQUESTS
+    audited.log_event()
+
+
+def _format_service(name: str, group: str, namespace: str) -> str:
+    with contextlib.suppress(Problem):
+        return str(parse_service_key(name, group, namespace))
+    return name
+
+
+def _format_key(ip: str, port: object, cluster: str) -> str:
+    return f"/{format_url_host(ip)}:{port}:{cluster or DEFAULT_CLUSTER}" if ip else ""
+
+
+def _format_config(data_id: str, group: str, tenant: str) -> str:
+    return format_target({"dataId": data_id, "group": group, "namespace": tenant})
