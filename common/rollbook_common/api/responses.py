@@ -138,15 +138,17 @@ class DriftingPod(msgspec.Struct, kw_only=True, frozen=True):
 
 
 class ServiceEvent(msgspec.Struct, kw_only=True):
-    """A change to an instance.
+    """A change to an instance or, if `key` is empty, to the service's settings.
 
-    `at` is a Unix timestamp, and `revision` is the revision of the instance list after the change.
+    `at` is a Unix timestamp, and `revision` is the revision of the instance list after the change. `by` names
+    the author of an administrative change.
     """
 
     at: float
     key: str
     reason: str
     revision: str
+    by: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class ServiceEvents(msgspec.Struct, kw_only=True):

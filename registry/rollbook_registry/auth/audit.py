@@ -7,6 +7,7 @@ any of which could hold a secret.
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import Counter
 from contextvars import ContextVar
 from http import HTTPStatus
@@ -52,7 +53,8 @@ def audit(
     """
     name = "anonymous" if identity.role in ANONYMOUS_ROLES else _clean_text(identity.name)
     address, target = unmap_ipv4(address), _clean_text(target)
-    if result == "success" or _get_limits().should_log((name, address), (action, target, result)):
+    has_effect = result == "success" or "changed" in details
+    if has_effect or _get_limits().should_log((name, address), (action, target, result)):
         log.info(
             "audit", identity=name, address=address, action=action, object=target, result=result, **details
         )
@@ -62,6 +64,17 @@ def classify_status(status: int) -> AuditResult:
     if status < HTTPStatus.BAD_REQUEST:
         return "success"
     return "denied" if status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN} else "failed"
+
+
+def name_http_client(identity: ClientIdentity, address: str) -> str:
+    """Return what tells an HTTP client's deregistration from a removal by someone else."""
+    address = unmap_ipv4(address)
+    return sys.intern(address if identity.role in ANONYMOUS_ROLES else f"{identity.name} {address}")
+
+
+def can_see_authors(viewer: ClientIdentity) -> bool:
+    """Usernames are half of a credential, so they are shown only to authenticated clients."""
+    return viewer.role not in ANONYMOUS_ROLES
 
 
 def _clean_text(text: str) -> str:
@@ -118,8 +131,9 @@ class AuditedRequest:
         details: dict[str, Any] = {"api": self.api}
         if result != "success":
             details["status"] = int(self.status)
-        if changed := [name for name in self.changed if name != self.target]:
-            details |= {"changed": changed[:MAX_LISTED_OBJECTS], "changed_count": len(changed)}
+        if self.changed and [*self.changed] != [self.target]:
+            details["changed"] = [*self.changed][:MAX_LISTED_OBJECTS]
+            details["changed_count"] = len(self.changed)
         identity = self.identity or CURRENT_IDENTITY.get()
         audit(
             self.action, identity=identity, address=self.address, target=self.target, result=result, **details

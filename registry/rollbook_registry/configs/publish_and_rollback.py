@@ -24,6 +24,7 @@ import structlog
 from rollbook.errors import Problem, bad_value, over_limit
 from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.limits import request_too_large
+from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.configs.core.catalog import CatalogGrowth
 from rollbook_registry.configs.core.history_retention import find_expired_deletions
 from rollbook_registry.configs.core.records import (
@@ -383,6 +384,8 @@ class ConfigWriter:
         for change in changes:
             if isinstance(change, ConfigChange) and change.record is not None:
                 self.change_counts["deleted" if change.record.is_deleted else "published"] += 1
+                config, gray = change.key
+                get_audited_request().changed[str(config) if gray == FORMAL else f"{config} ({gray})"] = None
                 if not self._unlogged_changes:
                     asyncio.get_running_loop().call_soon(self._log_changes)
                 self._unlogged_changes.append(change)

@@ -18,8 +18,10 @@ from multidict import CIMultiDict
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
 from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_registry.api.http.api_request import ApiRequest, make_large_body_error
+from rollbook_registry.api.http.audit_events import describe_route
 from rollbook_registry.api.http.middleware import CONTEXT_KEY
 from rollbook_registry.api.http.route_types import TEXT
+from rollbook_registry.auth.audit import AuditedRequest, get_audited_request
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY
 
 if TYPE_CHECKING:
@@ -124,9 +126,14 @@ class ApiCaller:
 
     async def call_api(self, request: web.Request, call: ApiCall, viewer: ClientIdentity) -> ApiResult:
         """Execute a call with the viewer's identity. Any `Problem` that the API raises is propagated."""
-        route = self._routes[call.operation_id]
-        values = route.parse_parameters(call.path, call.query.items())
-        response = await route.handler(_ConsoleRequest(request, call, viewer), values)
+        route, form = self._routes[call.operation_id], get_audited_request()
+        with AuditedRequest(api="console", address=request.remote or "", identity=viewer) as audited:
+            if route.method != "GET":
+                describe_route(audited, f"{route.method} {route.path}", call.path, call.query)
+            if audited.action:
+                form.action = ""  # this event replaces the form's
+            values = route.parse_parameters(call.path, call.query.items())
+            response = await route.handler(_ConsoleRequest(request, call, viewer), values)
         body = response.body if isinstance(response, web.Response) else None
         value = None
         if isinstance(body, bytes) and body:

@@ -1,6 +1,6 @@
 """Names the action of a form that is denied before the console calls the native API.
 
-The calls themselves are audited by `ApiCaller`. A form that makes no call, such as a preview, changes nothing.
+The calls themselves are audited by `ApiCaller`. A form that makes no call changes nothing.
 """
 
 from __future__ import annotations

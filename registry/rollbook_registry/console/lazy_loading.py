@@ -18,7 +18,9 @@ from rollbook_registry.api.http.middleware import (
     authenticate_request,
     make_problem_response,
 )
+from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core import permissions
+from rollbook_registry.console.audit_events import describe_form
 
 if TYPE_CHECKING:
     from rollbook_registry.console.context import ConsoleContext
@@ -49,6 +51,8 @@ class ConsoleEntrance:
         raise Problem("not_found", "no API endpoint at /; open this URL in a browser to use the console")
 
     async def _handle_page(self, request: web.Request) -> web.StreamResponse:
+        if request.method == "POST":
+            describe_form(get_audited_request(), request.rel_url.raw_path)
         if self._console is None:
             # Importing the console and compiling its shared templates takes too long for the event loop.
             await asyncio.to_thread(importlib.import_module, "rollbook_registry.console.routes")

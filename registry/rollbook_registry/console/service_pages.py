@@ -26,6 +26,7 @@ from rollbook.selector import parse_selector
 from rollbook_common.program.pacing import run_paced
 from rollbook_registry.api.http.diagnostics import collect_rejections
 from rollbook_registry.api.http.service_access import prepare_filter
+from rollbook_registry.auth.audit import can_see_authors
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
 from rollbook_registry.console.configs.search_and_activity import ConfigSearch, list_recent_changes
 from rollbook_registry.console.page_types import Page
@@ -130,6 +131,7 @@ class ServicePages:
             request.can_read,
             rejected.rejections,
             request.namespace,
+            with_authors=can_see_authors(request.viewer),
         )
         activity: list[EventGroup | RecentChange] = [*overview.changes, *changes]
         view = OverviewPage(overview, counts, sorted(activity, key=lambda change: -change.at))
@@ -179,6 +181,7 @@ class ServicePages:
             page=request.get_page_number(),
             zone=request.get_text("zone"),
             wanted=_read_instance_search(request),
+            with_authors=can_see_authors(request.viewer),
         )
         callers = [caller for caller in view.subscribers.callers if request.can_read(caller.service)]
         view = view._replace(
@@ -249,7 +252,15 @@ class ServicePages:
                 error = problem.detail  # services must remain searchable while the record store is down
         view = SearchResults(
             found=found,
-            removed=[(event, REMOVAL_REASONS[event.reason]) for event in removed[:MAX_FOUND]],
+            removed=[
+                (
+                    event,
+                    event.describe_removal()
+                    if can_see_authors(request.viewer)
+                    else REMOVAL_REASONS[event.reason],
+                )
+                for event in removed[:MAX_FOUND]
+            ],
             more_removed=max(0, len(removed) - MAX_FOUND),
             configs=configs[:MAX_FOUND],
             deleted_configs=deleted[:MAX_FOUND],

@@ -231,7 +231,7 @@ class OutageTracker:
             if key not in self._records and len(self._records) < MAX_OUTAGES and self.is_known(key):
                 service = self._services.get(key)
                 if not is_available(service):
-                    past = (event.key for event in islice(self._history.service_events(key), 1))
+                    past = islice((event.key for event in self._history.service_events(key) if event.key), 1)
                     instances = service.instances if service and service.instances else past
                     self._needed_at[key] = now
                     self._store(OutageRecord(key, now, tuple(islice(instances, MAX_INSTANCE_KEYS))))

@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import structlog
 
 from rollbook.errors import Problem
-from rollbook_registry.naming.events import PodsEnded
-from rollbook_registry.naming.record_kinds import CatalogChange, OverrideChange
+from rollbook_registry.auth.audit import get_audited_request
+from rollbook_registry.naming.events import EventReason, PodsEnded
+from rollbook_registry.naming.record_kinds import (
+    CatalogChange,
+    OverrideChange,
+    PersistentInstanceChange,
+    ServiceSettingsChange,
+)
 from rollbook_registry.runtime.essential_tasks import stop_task
 from rollbook_registry.storage.core.interface import MAX_CHANGES, StoreState
 
@@ -35,6 +42,7 @@ class RecordSync:
         self._override_cleanup: asyncio.Task[None] | None = None
         self._is_started = False
         record_service.listeners.append(self._apply_changes)
+        record_service.write_listeners.append(self._record_authors)
 
     def start(self) -> None:
         """Start deleting stale overrides. Call this after the store has been opened."""
@@ -57,6 +65,22 @@ class RecordSync:
         if any(isinstance(change, OverrideChange) and change.ref.owner for change in own):
             self._start_override_cleanup()
 
+    def _record_authors(self, changes: Sequence[RecordChange]) -> None:
+        get_audited_request().is_routine = False  # every write to the store is an administrative change
+        record_author = self._registry.record_author
+        for change in changes:
+            match change:
+                case OverrideChange(ref, override):
+                    reason = EventReason.OVERRIDE_LIFTED if override is None else EventReason.OVERRIDDEN
+                    record_author(ref.service_key, ref.key, reason)
+                case PersistentInstanceChange(ref, None):
+                    record_author(ref.service_key, ref.key, EventReason.UNDEFINED)
+                case ServiceSettingsChange(service, settings):
+                    reason = (
+                        EventReason.SETTINGS_DELETED if settings is None else EventReason.SETTINGS_CHANGED
+                    )
+                    record_author(service, "", reason)
+
     def _on_pods_ended(self, event: PodsEnded) -> None:
         if any(pod.fenced for pod in event.pods):
             self._start_override_cleanup()
@@ -64,8 +88,9 @@ class RecordSync:
     def _start_override_cleanup(self) -> None:
         idle = self._is_started and (self._override_cleanup is None or self._override_cleanup.done())
         if idle and self._find_stale_overrides():
+            # Use an empty context, so that the deletions are not attributed to the current request's client.
             self._override_cleanup = asyncio.create_task(
-                self._delete_stale_overrides(), name="override cleanup"
+                self._delete_stale_overrides(), name="override cleanup", context=contextvars.Context()
             )
 
     def _find_stale_overrides(self) -> list[OverrideChange]:

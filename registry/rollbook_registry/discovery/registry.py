@@ -19,13 +19,14 @@ import structlog
 from rollbook.errors import Problem, over_limit
 from rollbook_common.program.pacing import Pacer, run_paced
 from rollbook_common.program.wording import format_count
+from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, CURRENT_IDENTITY
 from rollbook_registry.discovery.initial_sync import InitialSync
 from rollbook_registry.discovery.metrics import DiscoveryMetrics, add_catalog_metrics
 from rollbook_registry.discovery.outage_detection import LOSS_REASONS, OutageTracker
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
 from rollbook_registry.naming import drift
 from rollbook_registry.naming.catalog import Catalog
-from rollbook_registry.naming.event_history import EventHistory
+from rollbook_registry.naming.event_history import ChangeNotice, EventHistory
 from rollbook_registry.naming.events import (
     EntryEvent,
     EventReason,
@@ -65,6 +66,8 @@ if TYPE_CHECKING:
         def serving_replicas(self) -> set[int]: ...
 
         def share_outages(self, state: OutageState) -> None: ...
+
+        def share_author(self, notice: ChangeNotice) -> None: ...
 
         def add_replica_barrier(
             self,
@@ -222,14 +225,44 @@ class Registry:
         finally:
             self._dispatch_events()
 
-    def register_http_instance(self, lease: LeaseId, entry: Entry, *, interned: bool = False) -> int:
+    def register_http_instance(
+        self, lease: LeaseId, entry: Entry, *, interned: bool = False, client: str = ""
+    ) -> int:
         """Call :meth:`.HttpInstanceCommands.register_http_instance` without a closure for :meth:`apply`."""
         try:
-            return self.catalog.http_instances.register_http_instance(
+            term = self.catalog.http_instances.register_http_instance(
                 lease, entry, term=0, now=self.now(), interned=interned
             )
+            if (known := self.catalog.leases.by_id.get(lease)) is not None:
+                known.registrant = client
+            return term
         finally:
             self._dispatch_events()
+
+    def is_own_instance(self, lease: LeaseId, ref: EntryRef, client: str) -> bool:
+        """Return whether ``client``, from `name_http_client`, registered an instance over HTTP.
+
+        Only the replica that served the registration knows the client. The others compare addresses.
+        """
+        known = self.catalog.leases.by_id.get(lease)
+        if known is None:
+            return False
+        return known.registrant == client if known.registrant else client.rpartition(" ")[2] == ref.ip
+
+    def record_author(self, service: ServiceKey, key: str, reason: EventReason) -> None:
+        """Attribute an event, which has just occurred, to the current request's client on every replica."""
+        identity = CURRENT_IDENTITY.get()
+        notice = ChangeNotice(
+            service, key, reason.value, "" if identity.role in ANONYMOUS_ROLES else identity.name
+        )
+        if notice.by or not key:
+            self.record_notice(notice)
+            if self.other_replicas is not None:
+                self.other_replicas.share_author(notice)
+
+    def record_notice(self, notice: ChangeNotice) -> None:
+        service = self.catalog.services.get(notice.service)
+        self.history.add_notice(notice, at=self._wall(), version=service.version if service else 0)
 
     def deregister_http_instance(self, lease: LeaseId, ref: EntryRef, reply: T) -> Awaitable[T] | None:
         """Call :meth:`.SingleEntryCommands.deregister_single_entry`, returning ``None`` if it does not apply.

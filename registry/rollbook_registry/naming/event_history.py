@@ -1,8 +1,13 @@
-"""Keeps a bounded number of recent instance events in memory."""
+"""Keeps a bounded number of recent events in memory, along with their authors.
+
+A change and its author reach a replica separately, and in either order: the change through the store or the
+lease's owner, and the author in a `ChangeNotice` from the replica that served the request.
+"""
 
 from __future__ import annotations
 
 from collections import deque
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -13,12 +18,15 @@ from rollbook_common.program.pausable_computations import Steps, sort_in_steps
 from rollbook_registry.naming.events import EntryEvent, EventReason, InstanceRegistered
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from rollbook_registry.naming.services import ServiceIndex
 
 MAX_EVENTS_PER_SERVICE: Final = 200
 MAX_RECENT_EVENTS: Final = 500
+
+NOTICE_INTERVAL: Final = 5.0
+"""The maximum number of seconds between an event and the notice that names its author."""
 
 REMOVAL_REASONS: Final = {
     EventReason.DEREGISTERED: "its publisher deregistered it",
@@ -35,15 +43,36 @@ REMOVAL_REASONS: Final = {
     EventReason.UNDEFINED: "its persistent registration was deleted",
 }
 
+_ARRIVALS: Final = {EventReason.REGISTERED, EventReason.DEFINED}
 
-class PastEvent(msgspec.Struct, frozen=True, gc=False):
-    """An instance event. ``at`` is Unix time, and ``version`` is the service's version after the event."""
+
+class ChangeNotice(msgspec.Struct, frozen=True, gc=False):
+    """Names the author of an event. ``reason`` is a string, because a newer replica may send other values."""
+
+    service: ServiceKey
+    key: str
+    reason: str
+    by: str
+
+
+class PastEvent(msgspec.Struct, gc=False):
+    """An event of an instance or, if ``key`` is empty, of the service's settings.
+
+    Attributes:
+        at: The Unix time of the event.
+        version: The service's version after the event.
+        by: The name of the authenticated client that made the change, if it was an administrative one.
+    """
 
     at: float
     service: ServiceKey
     key: InstanceKey
     reason: EventReason
     version: int
+    by: str = ""
+
+    def describe_removal(self) -> str:
+        return f"{self.by} removed it" if self.by else REMOVAL_REASONS[self.reason]
 
     @property
     def ref(self) -> EntryRef:
@@ -53,7 +82,10 @@ class PastEvent(msgspec.Struct, frozen=True, gc=False):
 
 
 class EventHistory:
-    """Recent instance events, limited to ``capacity`` in total and ``MAX_EVENTS_PER_SERVICE`` per service.
+    """Recent events, limited to ``capacity`` in total and ``MAX_EVENTS_PER_SERVICE`` per service.
+
+    Events are returned without their authors unless ``with_authors`` is set, because anonymous readers must
+    not learn usernames.
 
     Attributes:
         recent: The latest events across all services, oldest first.
@@ -65,12 +97,43 @@ class EventHistory:
         # Use lists, because even an empty deque takes more memory than a dozen events.
         self._by_service: dict[ServiceKey, list[PastEvent]] = {}
         self._order: deque[ServiceKey] = deque()
+        self._early_notices: dict[tuple[ServiceKey, str, str], tuple[str, float]] = {}
 
     def add_event(self, event: EntryEvent | InstanceRegistered, *, at: float, version: int) -> None:
-        events = self._by_service.get(event.service)
-        if events is None:
-            events = self._by_service[event.service] = []
         past = PastEvent(at, event.service, event.key, event.reason, version)
+        if self._early_notices:
+            self._expire_notices(at)
+            past.by, _ = self._early_notices.pop((past.service, past.key, past.reason), ("", at))
+        self._append(past)
+
+    def add_notice(self, notice: ChangeNotice, *, at: float, version: int) -> None:
+        """Add the author to a recent event, or remember the author until the event arrives.
+
+        A change to the settings has no other event, so its notice becomes one.
+        """
+        service, key, reason = notice.service, InstanceKey(notice.key), notice.reason
+        if reason in {EventReason.SETTINGS_CHANGED, EventReason.SETTINGS_DELETED}:
+            self._append(PastEvent(at, service, key, EventReason(reason), version, notice.by))
+            return
+        own = (e for e in reversed(self._by_service.get(service, ())) if e.key == key)
+        recent = takewhile(lambda e: at - e.at < NOTICE_INTERVAL and e.reason not in _ARRIVALS, own)
+        # An instance with several publishers has one removal event for each of them.
+        found = [e for e in takewhile(lambda e: e.reason != reason or not e.by, recent) if e.reason == reason]
+        for event in found if reason in REMOVAL_REASONS else found[:1]:
+            event.by = notice.by
+        if not found:
+            self._expire_notices(at)
+            self._early_notices[service, key, reason] = notice.by, at
+
+    def _expire_notices(self, now: float) -> None:
+        notices = self._early_notices
+        while notices and now - notices[oldest := next(iter(notices))][1] >= NOTICE_INTERVAL:
+            del notices[oldest]
+
+    def _append(self, past: PastEvent) -> None:
+        events = self._by_service.get(past.service)
+        if events is None:
+            events = self._by_service[past.service] = []
         events.append(past)
         self.recent.append(past)
         if len(events) > MAX_EVENTS_PER_SERVICE:
@@ -78,7 +141,7 @@ class EventHistory:
             # of other services.
             del events[0]
         else:
-            self._order.append(event.service)
+            self._order.append(past.service)
         while len(self._order) > self._capacity:
             service = self._order.popleft()
             events = self._by_service[service]
@@ -89,9 +152,13 @@ class EventHistory:
     def containers(self) -> list[dict[Any, Any] | deque[Any]]:
         return [self._by_service, self._order, self.recent]
 
-    def service_events(self, service: ServiceKey) -> Iterator[PastEvent]:
+    def service_events(self, service: ServiceKey, *, with_authors: bool = False) -> Iterator[PastEvent]:
         """Yield a service's events, newest first."""
-        yield from reversed(self._by_service.get(service, ()))
+        return _show_events(reversed(self._by_service.get(service, ())), with_authors=with_authors)
+
+    def recent_events(self, *, with_authors: bool = False) -> Iterator[PastEvent]:
+        """Yield the latest events across all services, newest first."""
+        return _show_events(reversed(self.recent), with_authors=with_authors)
 
     def find_removed_instances(
         self, services: ServiceIndex, matches: Callable[[PastEvent], bool]
@@ -111,3 +178,7 @@ class EventHistory:
 
     def __len__(self) -> int:
         return len(self._order)
+
+
+def _show_events(events: Iterable[PastEvent], *, with_authors: bool) -> Iterator[PastEvent]:
+    return (e if with_authors or not e.by else msgspec.structs.replace(e, by="") for e in events)

@@ -57,6 +57,8 @@ class EventReason(StrEnum):
     CHECK_FAILED = "check_failed"
     OVERRIDDEN = "overridden"
     OVERRIDE_LIFTED = "override_lifted"
+    SETTINGS_CHANGED = "settings_changed"
+    SETTINGS_DELETED = "settings_deleted"
 
 
 class ServiceChanged(msgspec.Struct, frozen=True, gc=False):

@@ -164,6 +164,7 @@ class Lease(msgspec.Struct, gc=False, eq=False):
     silent_count: int = 0
     protected: bool = False
     has_lost_entries: bool = False
+    registrant: str = ""  # the HTTP client that registered through this replica, from `name_http_client`
     # Store a single entry directly. Most leases have only one, and a dictionary would take more memory than
     # the lease itself.
     _entries: LeaseEntry | dict[EntryRef, LeaseEntry] | None = None

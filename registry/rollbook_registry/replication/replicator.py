@@ -31,6 +31,7 @@ from rollbook_registry.replication.core.distro import DistroProtocol
 from rollbook_registry.replication.core.membership import choose_instance_checker
 from rollbook_registry.replication.core.messages import (
     MESSAGE_TYPES,
+    ChangeAuthor,
     ClientRequest,
     ConfigClientsRequest,
     DeliveriesRequest,
@@ -58,6 +59,7 @@ if TYPE_CHECKING:
     from rollbook_registry.discovery.outage_detection import OutageState
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.catalog import Catalog
+    from rollbook_registry.naming.event_history import ChangeNotice
     from rollbook_registry.naming.events import Event, EventReason
     from rollbook_registry.naming.leases import LeaseWrite, PodRecord, Registration
     from rollbook_registry.replication.core.bootstrap import Readiness, SavedReplicaState
@@ -317,6 +319,10 @@ class Replication:
         self._protocol.outbox.broadcast(OutageUpdate(state=state))
         self._schedule_send()
 
+    def share_author(self, notice: ChangeNotice) -> None:
+        self._protocol.outbox.broadcast(ChangeAuthor(notice=notice))
+        self._schedule_send()
+
     def add_replica_barrier(
         self,
         keys: Collection[ServiceKey],
@@ -454,6 +460,8 @@ class Replication:
         self._message_received.set()
         if isinstance(message, OutageUpdate):
             self._registry.outages.merge_state(ordinal, message.state)
+        elif isinstance(message, ChangeAuthor):
+            self._registry.record_notice(message.notice)
         elif message is not None:
             self._run_protocol_step(lambda now: self._protocol.handle_peer_message(ordinal, message, now))
 

@@ -42,6 +42,8 @@ class RecordService:
         self.unreadable_keys: set[str] = set()
         self.listeners: list[Callable[[Sequence[RecordChange]], None]] = []
         """Called in order with committed changes of every kind."""
+        self.write_listeners: list[Callable[[Sequence[RecordChange]], None]] = []
+        """Called with the changes that were written through this replica, in the task that wrote them."""
         self.outdated_listeners: list[Callable[[Sequence[RecordChange]], None]] = []
         """Called with a deletion for each record that a reload is about to change. See `RecordStore`."""
         self.reload_listeners: list[Callable[[], None]] = []
@@ -76,6 +78,10 @@ class RecordService:
         records, _ = self._codec.decode_records(KeyChange(key, None) for key in keys)
         for listener in self.outdated_listeners:
             listener(records)
+
+    def _announce_written(self, changes: Sequence[RecordChange]) -> None:
+        for listener in self.write_listeners:
+            listener(changes)
 
     def _announce_reloaded(self) -> None:
         for listener in self.reload_listeners:
@@ -170,6 +176,7 @@ class RecordService:
         """
         end_dry_run()
         await self._store.write_batch([self._codec.encode_record(change) for change in changes])
+        self._announce_written(changes)
 
     async def write_if_unchanged(
         self, expected: Sequence[RecordChange], changes: Sequence[RecordChange]
@@ -200,6 +207,7 @@ class RecordService:
                 for change, encoded in zip(changes, batch, strict=True)
             ]
             await self._store.write_batch(batch, expect=stored)
+        self._announce_written(changes)
 
     async def update_record(self, absent: ChangeT, update: Callable[[ChangeT], ChangeT | None]) -> None:
         """Read, modify, and write a record, retrying if it changes concurrently.
@@ -228,5 +236,6 @@ class RecordService:
                 if problem.code != "conflict":
                     raise
             else:
+                self._announce_written([wanted])
                 return
         raise Problem("conflict", "the update repeatedly conflicted with concurrent changes; try again")

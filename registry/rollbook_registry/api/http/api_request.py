@@ -10,6 +10,7 @@ import msgspec
 
 from rollbook.errors import Problem, problem_from_validation
 from rollbook.model.limits import MAX_BODY_BYTES, MAX_DESCRIPTION_LENGTH, METADATA_LIMIT, request_too_large
+from rollbook_registry.auth.audit import can_see_authors
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -61,6 +62,13 @@ class ApiRequest(abc.ABC):
     @abc.abstractmethod
     async def read_body(self, limit: int = MAX_BODY_BYTES) -> bytes:
         """Return the body. Raise the error from `make_large_body_error` if it exceeds ``limit`` bytes."""
+
+    async def can_see_authors(self) -> bool:
+        """Return whether to show usernames. A public route ignores credentials that are not valid."""
+        try:
+            return can_see_authors(await self.authenticate())
+        except Problem:
+            return False
 
     async def read_limited(self, limit: int, rule: str) -> bytes:
         """Like `read_body`, but report ``rule``, which states the limit of the field that can be large."""

@@ -79,7 +79,9 @@ def format_target(names: Mapping[str, str]) -> str:
     return names.get("username") or names.get("role") or names.get("namespace", "")
 
 
-def describe_route(audited: AuditedRequest, line: str, path: Mapping[str, str], query: Mapping[str, str]) -> None:
+def describe_route(
+    audited: AuditedRequest, line: str, path: Mapping[str, str], query: Mapping[str, str]
+) -> None:
     """Set the action and the target for a call to the route ``line``, which is a method and a path."""
     with contextlib.suppress(Problem):
         if DRY_RUN.name in query and DRY_RUN.parse_value(query[DRY_RUN.name]):

@@ -27,6 +27,7 @@ from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collec
 if TYPE_CHECKING:
     from aiohttp import web
 
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import ParameterValues
@@ -127,10 +128,13 @@ class DiagnosticsApi:
             ),
         ]
 
-    async def list_events(self, _: ApiRequest, values: ParameterValues) -> web.Response:
-        """List a service's recent instance events."""
+    async def list_events(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """List the recent events of a service's instances and settings.
+
+        Only authenticated clients receive the names of the authors.
+        """
         key = parameters.build_service_key(values)
-        past_events = list(self._registry.history.service_events(key))[: values[EVENT_LIMIT]]
+        past_events = (await self._find_events(request, key))[: values[EVENT_LIMIT]]
         namespace, group, name = key
         return make_json_response(
             ServiceEvents(
@@ -141,12 +145,12 @@ class DiagnosticsApi:
             )
         )
 
-    async def explain_instance(self, _: ApiRequest, values: ParameterValues) -> web.Response:
+    async def explain_instance(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Explain an instance's state, or why it is missing from the instance list."""
         ref = parameters.build_instance_ref(values)
         address = f"{format_url_host(ref.ip)}:{ref.port}:"
         past_events = [
-            p for p in self._registry.history.service_events(ref.service_key) if p.key.startswith(address)
+            p for p in await self._find_events(request, ref.service_key) if p.key.startswith(address)
         ]
         explanation = explain_instance(self._registry.catalog, ref, self._registry.now(), past_events)
         return make_json_response(
@@ -211,10 +215,14 @@ class DiagnosticsApi:
         view.etcd_space = self._store.etcd_space
         return make_json_response(view)
 
+    async def _find_events(self, request: ApiRequest, key: ServiceKey) -> list[PastEvent]:
+        return list(self._registry.history.service_events(key, with_authors=await request.can_see_authors()))
+
     def _make_service_event(self, past: PastEvent) -> ServiceEvent:
         return ServiceEvent(
             at=past.at,
             key=past.key,
             reason=past.reason.value,
             revision=self._registry.subscriptions.format_revision(past.version),
+            by=past.by or msgspec.UNSET,
         )

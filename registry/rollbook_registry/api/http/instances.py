@@ -41,7 +41,9 @@ from rollbook_registry.api.http.middleware import (
 )
 from rollbook_registry.api.http.route_types import HttpReply, RequestBody, ResponseSpec, Route
 from rollbook_registry.api.http.service_access import find_service_filter
+from rollbook_registry.auth.audit import audit_as, get_audited_request, name_http_client
 from rollbook_registry.auth.core import permissions
+from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 
 if TYPE_CHECKING:
@@ -391,7 +393,7 @@ class InstancesApi:
                 lease = http_lease_id(entry)
                 self._registry.catalog.http_instances.check_http_instance(lease, entry, self._registry.now())
                 return web.Response(status=204)
-            return self._register_ephemeral(identity, entry).make_aiohttp_response()
+            return self._register_ephemeral(identity, request.client_ip, entry).make_aiohttp_response()
         stored = await self._persistent_api.write_persistent_instance(
             request, PersistentInstance(entry=entry, check=body.check)
         )
@@ -406,7 +408,7 @@ class InstancesApi:
                 # Fall back to aiohttp: a persistent instance has to wait for the store, and a pod's instance
                 # can be rejected if the operator has not declared it.
                 return None
-            return self._register_ephemeral(identity, body.build_validated_entry(key))
+            return self._register_ephemeral(identity, request.peer, body.build_validated_entry(key))
 
         return handle
 
@@ -415,11 +417,11 @@ class InstancesApi:
         permissions.check_can_register_in_service(identity, entry.service_key, self._settings.namespace_rules)
         self._registry.catalog.operators.check_not_refused_by_operator(ref)
 
-    def _register_ephemeral(self, identity: ClientIdentity, entry: Entry) -> HttpReply:
+    def _register_ephemeral(self, identity: ClientIdentity, address: str, entry: Entry) -> HttpReply:
         ref = entry.ref
         self._check_ephemeral(identity, entry, ref)
         lease = http_lease_id(ref)
-        term = self._registry.register_http_instance(lease, entry)
+        term = self._registry.register_http_instance(lease, entry, client=name_http_client(identity, address))
         shown = self._registry.catalog.find_instance(ref, lease)
         assert shown is not None  # noqa: S101  # the operator allows it, so it must be listed
         return HttpReply(201, dump_json(RegistrationResult(instance=shown, term=term)))
@@ -540,11 +542,17 @@ class InstancesApi:
         identity = await request.authenticate()
         ref = parameters.build_instance_ref(values)
         if values[FORCE]:
-            gone = await self._persistent_api.force_remove_instance(request, ref)
+            audit_as("instance.remove")
+            if gone := await self._persistent_api.force_remove_instance(request, ref):
+                self._registry.record_author(ref.service_key, ref.key, EventReason.FORCED)
         else:
             permissions.check_can_act_for_owner(identity, ref.owner)
             operators = permissions.can_remove_operator_entries(identity)
+            is_own = self._is_own_instance(identity, request.client_ip, ref)
             gone = await self._registry.deregister_everywhere(ref, include_operators=operators)
+            if gone and not (is_own and get_audited_request().is_routine):
+                audit_as("instance.remove")
+                self._registry.record_author(ref.service_key, ref.key, EventReason.DEREGISTERED)
             if not gone and ref in self._registry.catalog.durable_records.persistent_instances:
                 await self._persistent_api.delete_persistent_instance(request, ref)
                 gone = True
@@ -555,13 +563,18 @@ class InstancesApi:
     def make_deregister_handler(self, values: ParameterValues) -> ImmediateHandler:
         ref, force = parameters.build_instance_ref(values), values[FORCE]
 
-        def handle(_: FastPathRequest, identity: ClientIdentity) -> FastPathReply:
-            if force:
+        def handle(request: FastPathRequest, identity: ClientIdentity) -> FastPathReply:
+            if force or not self._is_own_instance(identity, request.peer, ref):
                 return None
             permissions.check_can_act_for_owner(identity, ref.owner)
             return self._registry.deregister_http_instance(http_lease_id(ref), ref, _DEREGISTERED_REPLY)
 
         return handle
+
+    def _is_own_instance(self, identity: ClientIdentity, address: str, ref: EntryRef) -> bool:
+        if ref.owner and ref.owner == identity.pod_uid:
+            return True
+        return self._registry.is_own_instance(http_lease_id(ref), ref, name_http_client(identity, address))
 
 
 def _register_unknown_instance(catalog: Catalog, lease: LeaseId, entry: Entry, now: float) -> None:

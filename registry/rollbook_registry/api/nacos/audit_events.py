@@ -14,15 +14,17 @@ from rollbook_registry.api.nacos.service_names import parse_service_key
 from rollbook_registry.auth.audit import AuditedRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from rollbook_registry.auth.core.identity import ClientIdentity
 
-_VERSION_PREFIX: Final = re.compile(r" /v\d(?:/admin|/client)?")
+_VERSION_PREFIX: Final = re.compile(r" /v\d(?:/admin)?")
 
 HTTP_ACTIONS: Final = {
     "POST /ns/instance": "instance.register",
+    "POST /client/ns/instance": "instance.register",
     "DELETE /ns/instance": "instance.remove",
+    "DELETE /client/ns/instance": "instance.remove",
     "PUT /ns/instance": "instance.override",
     "PATCH /ns/instance": "instance.override",
     "PUT /ns/instance/partial": "instance.override",
@@ -85,6 +87,12 @@ AUDITED_GRPC_REQUESTS: Final = GRPC_ACTIONS.keys() - {"InstanceRequest", "BatchI
 
 _BATCH_SELECTORS: Final = {"POST /cs/configs": ("import", "clone"), "DELETE /cs/configs": ("delType",)}
 
+_NAME_PARAMETERS: Final = {"namespace": "namespaceId", "user": "username", "role": "role", "switch": "entry"}
+_V1_NAMESPACE_PARAMETERS: Final = {
+    "POST /console/namespaces": "customNamespaceId",
+    "PUT /console/namespaces": "namespace",
+}
+
 
 def describe_http_call(audited: AuditedRequest, line: str, parameters: Mapping[str, str]) -> None:
     """Set the action and the target for the call ``line``, which is a method and a path under ``/nacos``."""
@@ -93,37 +101,38 @@ def describe_http_call(audited: AuditedRequest, line: str, parameters: Mapping[s
         return next(filter(None, (parameters.get(name, "").strip() for name in names)), "")
 
     line = _VERSION_PREFIX.sub(" ", line, count=1)
-    action = "" if line.startswith("GET ") else HTTP_ACTIONS.get(line, line)
-    if any((get(name) or "false").lower() != "false" for name in _BATCH_SELECTORS.get(line, ())):
-        action = "config.batch"
-    elif action == "instance.override" and get("ip") and get("enabled", "enable").lower() == "false":
-        action = "instance.offline"
-    elif action == "instance.register" and get("heartBeat").lower() == "true":
-        action = ""
-    elif "/auth/role" in line and get("role") == "ROLE_ADMIN":
-        action = "user.write"
-    elif line.startswith("DELETE /auth/role") and not get("username"):
-        action = "role.delete"
+    action = _find_action(line, get)
     audited.api, audited.action, audited.is_routine = "nacos-http", action, action in ROUTINE_ACTIONS
-    match action.partition(".")[0]:
-        case "instance" | "service":
-            key = _format_key(get("ip"), get("port"), get("clusterName", "cluster"))
-            service = _format_service(get("serviceName"), get("groupName"), get("namespaceId"))
-            audited.target = service + key if action.startswith("instance") else service
-        case "config" if action == "config.batch":
-            audited.target = get("namespace", "tenant", "namespaceId")
-        case "config":
-            audited.target = _format_config(get("dataId"), get("groupName", "group"), get("tenant", "namespaceId"))
-        case "namespace":
-            # Version 1 uses a different parameter for each method.
-            own = {"POST /console/namespaces": "customNamespaceId", "PUT /console/namespaces": "namespace"}
-            audited.target = get(own.get(line, "namespaceId"))
-        case "user":
-            audited.target = "nacos" if line.endswith("/admin") else get("username")
-        case "role":
-            audited.target = get("role")
-        case "switch":
-            audited.target = get("entry")
+    audited.target = _find_target(action, line, get)
+
+
+def _find_action(line: str, get: Callable[..., str]) -> str:
+    action = HTTP_ACTIONS.get(line, line)
+    if any((get(name) or "false").lower() != "false" for name in _BATCH_SELECTORS.get(line, ())):
+        return "config.batch"
+    if action == "instance.override" and get("ip") and get("enabled", "enable").lower() == "false":
+        return "instance.offline"
+    if line == "POST /client/ns/instance" and get("heartBeat").lower() == "true":
+        return ""
+    if "/auth/role" in line and get("role") == "ROLE_ADMIN":
+        return "user.write"
+    return "role.delete" if line.startswith("DELETE /auth/role") and not get("username") else action
+
+
+def _find_target(action: str, line: str, get: Callable[..., str]) -> str:
+    kind = action.partition(".")[0]
+    if kind in {"instance", "service"}:
+        service = _format_service(get("serviceName"), get("groupName"), get("namespaceId"))
+        key = _format_key(get("ip"), get("port"), get("clusterName", "cluster"))
+        return service + key if kind == "instance" else service
+    if action == "config.batch":
+        return get("namespace", "tenant", "namespaceId")
+    if kind == "config":
+        return _format_config(get("dataId"), get("groupName", "group"), get("tenant", "namespaceId"))
+    if line.endswith("/admin"):
+        return "nacos"
+    name = _V1_NAMESPACE_PARAMETERS.get(line) or _NAME_PARAMETERS.get(kind)
+    return get(name) if name else ""
 
 
 def audit_grpc_request(
@@ -139,7 +148,9 @@ def audit_grpc_request(
             target += _format_key(instance.ip or "", instance.port or 0, instance.cluster_name or "")
         if body.type == "deregisterInstance":
             action = "instance.remove"
-    audited = AuditedRequest(api="nacos-grpc", address=address, action=action, target=target, identity=identity)
+    audited = AuditedRequest(
+        api="nacos-grpc", address=address, action=action, target=target, identity=identity
+    )
     audited.status, audited.is_routine = status, request_type not in AUDITED_GRPC_REQUESTS
     audited.log_event()
 

@@ -48,6 +48,16 @@ EVENT_TEXTS: Final = {
     EventReason.CHECK_FAILED: "became unhealthy (registry health check failed)",
     EventReason.OVERRIDDEN: "changed by an override",
     EventReason.OVERRIDE_LIFTED: "reverted to the registered values (override deleted)",
+    EventReason.SETTINGS_CHANGED: "settings changed",
+    EventReason.SETTINGS_DELETED: "settings deleted",
+}
+
+_TEXTS_BEFORE_AUTHOR: Final = {
+    EventReason.DEREGISTERED: "removed",
+    EventReason.FORCED: "removed",
+    EventReason.UNDEFINED: "removed",
+    EventReason.OVERRIDDEN: "overridden",
+    EventReason.OVERRIDE_LIFTED: "reverted to the registered values",
 }
 
 _BAD: Final = {
@@ -71,16 +81,22 @@ _GOOD: Final = {
 }
 
 
+def describe_event(event: PastEvent) -> str:
+    text = EVENT_TEXTS[event.reason]
+    return f"{_TEXTS_BEFORE_AUTHOR.get(event.reason, text)} by {event.by}" if event.by else text
+
+
 def event_tone(reason: EventReason) -> str:
     """Return the tone of an event: ``good``, ``bad``, or ``neutral``."""
     return "bad" if reason in _BAD else "good" if reason in _GOOD else "neutral"
 
 
 class EventGroup(NamedTuple):
-    """Consecutive events that have the same service and reason.
+    """Consecutive events that have the same service, reason, and author.
 
     Attributes:
         at: The Unix time of the most recent event.
+        instance_count: The number of instances, which is 0 for a change to the settings.
         instance: The instance key if all the events concern one instance, and otherwise an empty string.
     """
 
@@ -94,14 +110,14 @@ class EventGroup(NamedTuple):
 
 def group_events(newest_first: Iterable[PastEvent], limit: int) -> list[EventGroup]:
     groups = []
-    for (service, reason), events in groupby(newest_first, key=lambda e: (e.ref.service_key, e.reason)):
+    for (service, reason, _), events in groupby(newest_first, key=lambda e: (e.service, e.reason, e.by)):
         same = list(events)
-        keys = {e.key for e in same}
+        keys = {e.key for e in same if e.key}
         groups.append(
             EventGroup(
                 at=same[0].at,
                 service=service,
-                text=EVENT_TEXTS[reason],
+                text=describe_event(same[0]),
                 tone=event_tone(reason),
                 instance_count=len(keys),
                 instance=same[0].key if len(keys) == 1 else "",

@@ -76,6 +76,8 @@ def build_overview(
     can_read: ServiceFilter = any_service,
     rejections: Sequence[Rejection] = (),
     namespace: str = "",
+    *,
+    with_authors: bool = False,
 ) -> Overview:
     """Build the data for the overview page. ``now`` is the current time on the catalog's clock."""
     catalog = registry.catalog
@@ -125,7 +127,8 @@ def build_overview(
         unhealthy_services=[make_service_row(s, catalog.durable_records) for s in partly[:MAX_LISTED]],
         unhealthy_total=len(partly),
         changes=group_events(
-            (e for e in reversed(registry.history.recent) if can_read(e.service)), MAX_LISTED
+            (e for e in registry.history.recent_events(with_authors=with_authors) if can_read(e.service)),
+            MAX_LISTED,
         ),
         kept_leases=kept,
         drift=drift,

@@ -6,7 +6,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_common.program.pausable_computations import finish_steps
-from rollbook_registry.console.views.event_texts import EVENT_TEXTS, group_events
+from rollbook_registry.console.views.event_texts import describe_event, group_events
 from rollbook_registry.console.views.instance import put_decisive_reason_first
 from rollbook_registry.console.views.instance_search import InstanceSearch
 from rollbook_registry.console.views.publishers import describe_publisher
@@ -106,6 +106,7 @@ def build_service_view(
     page: int = 1,
     zone: str = "",
     wanted: InstanceSearch = InstanceSearch(),  # noqa: B008  # immutable
+    with_authors: bool = False,
 ) -> ServiceView:
     """Build the data for a service page.
 
@@ -114,11 +115,12 @@ def build_service_view(
         subscribers: The subscriber reports by replica ordinal.
         zone: The caller zone to calculate request shares for.
         wanted: The filter for the instance table.
+        with_authors: Whether the viewer is allowed to see who made a change.
     """
     catalog = registry.catalog
     service = catalog.get_service(key)
     instances = list(service.instances.values()) if service is not None else []
-    events = list(registry.history.service_events(key))
+    events = list(registry.history.service_events(key, with_authors=with_authors))
     settings = catalog.durable_records.subscriber_settings(key)
     shares = compute_request_shares(instances, settings, zone)
     found = [i for i in instances if wanted.matches_instance(catalog, i)]
@@ -227,7 +229,7 @@ def _find_registration_times(newest_first: Iterable[PastEvent]) -> dict[Instance
 
 def _find_missing(catalog: Catalog, newest_first: list[PastEvent], now: float) -> list[MissingInstance]:
     missing: dict[InstanceKey, MissingInstance] = {}
-    seen = set()
+    seen = {""}  # the key of changes to the settings
     for event in newest_first:
         if event.key in seen:
             continue
@@ -241,7 +243,7 @@ def _find_missing(catalog: Catalog, newest_first: list[PastEvent], now: float) -
             ended = next(
                 (e for e in newest_first if e.key == event.key and e.reason in REMOVAL_REASONS), event
             )
-            missing[event.key] = MissingInstance(event.key, EVENT_TEXTS[ended.reason], ended.at)
+            missing[event.key] = MissingInstance(event.key, describe_event(ended), ended.at)
         if len(missing) >= MAX_MISSING:
             break
     return list(missing.values())

@@ -21,6 +21,7 @@ from rollbook_common.api.rejections import RejectionReport
 from rollbook_registry.configs.core.listener_reports import ListeningReport
 from rollbook_registry.discovery.outage_detection import OutageState
 from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
+from rollbook_registry.naming.event_history import ChangeNotice
 from rollbook_registry.naming.leases import LeaseWrite, PodRecord, Registration
 from rollbook_registry.replication.client_reports import ClientReport
 
@@ -281,6 +282,12 @@ class RejectionsAnswer(PeerMessage, frozen=True, kw_only=True, tag="rejectionrep
     report: RejectionReport
 
 
+class ChangeAuthor(PeerMessage, frozen=True, kw_only=True, tag="author"):
+    """Names the author of a change that was made through the sender. It is sent only once."""
+
+    notice: ChangeNotice
+
+
 class OutageUpdate(PeerMessage, frozen=True, kw_only=True, tag="outages"):
     """Shares the sender's outages. It is repeated for as long as there are any."""
 
@@ -337,6 +344,7 @@ AnyPeerMessage = (
     | RejectionsRequest
     | RejectionsAnswer
     | OutageUpdate
+    | ChangeAuthor
     | SubscribersRequest
     | SubscribersAnswer
     | ClientRequest

@@ -39,6 +39,7 @@ from rollbook_registry.api.nacos.http.configs.zip_uploads import (
 )
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.response_formats import V1_CONFIGS
+from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.core.search import ConfigFilter
 from rollbook_registry.configs.core.write_request import ConfigDetails, get_details
@@ -288,6 +289,7 @@ class ConfigTransferHandlers:
             report.skipped.append(config.key)
         except Problem as problem:
             report.failed.append((config.key, problem.detail))
+            get_audited_request().status = problem.status
         else:
             report.succeeded += 1
 
