@@ -51,6 +51,7 @@ from rollbook_registry.auth.authenticator_factory import open_authenticator
 from rollbook_registry.auth.core.auth_records import AuthRecords
 from rollbook_registry.auth.core.nacos_token_extraction import extract_access_token
 from rollbook_registry.auth.password_verification import PasswordHasher
+from rollbook_registry.auth.revocation import Revocations
 from rollbook_registry.auth.role_management import RoleService
 from rollbook_registry.auth.users_and_logins import LoginService
 from rollbook_registry.configs.config_center import ConfigCenter
@@ -146,8 +147,6 @@ class RegistryServer:
             metrics=metrics,
         )
         self.configs.access.services.change_listeners.append(self.registry.subscriptions.recheck_access)
-        self.long_polls = LongPolls(settings.max_long_polls)
-        self.sessions = SessionServer(self.api, self.configs)
         self.instance_checks = InstanceChecks(self.registry)
         self.record_service.listeners.append(self.instance_checks.on_records_changed)
         self.record_writer = RecordWriter(
@@ -165,6 +164,10 @@ class RegistryServer:
             max_failures=settings.nacos_login_failures,
             has_configs=lambda: self.configs.catalog.stored_bytes > 0,
         )
+        self.revocations = Revocations(self.logins.check_identity)
+        self.record_service.listeners.append(self.revocations.note_changes)
+        self.long_polls = LongPolls(settings.max_long_polls, self.revocations)
+        self.sessions = SessionServer(self.api, self.revocations, self.configs)
         self.roles = RoleService(settings, self.auth_records, self.record_service)
         self.connection_monitor = ConnectionMonitor(
             settings,
@@ -250,6 +253,8 @@ class RegistryServer:
         self._start_task(self._unverified_checks.run_unverified_checks(), "unverified")
         self._start_task(self.connection_monitor.run_timeouts(), "connection timeouts")
         self._start_task(self.sessions.run_session_checks(), "session checks")
+        if not self.configs.access.is_open:
+            self._start_task(self.revocations.run_checks(), "revocations")
         self._start_task(self.configs.writer.run_cleanup(), "configuration clean-up")
         if self.replication is not None:
             self.availability.unavailable_reason = "has not loaded its data yet"
@@ -606,9 +611,8 @@ class RegistryServer:
         registry.listeners[ServiceChanged].append(
             lambda event: push.subscriptions.schedule_service_pushes(event.service)
         )
-        self.configs.access.services.change_listeners.append(push.subscriptions.remove_denied)
         self.udp_port = push.port
-        subscribers = NacosUdpSubscribers(push.subscriptions, self.api.metrics)
+        subscribers = NacosUdpSubscribers(push.subscriptions, self.nacos_context, self.revocations)
         registry.subscriptions.describe_udp_subscriptions = subscribers.describe_subscriptions
         registry.subscriptions.udp_services = push.subscriptions.services
         api = NacosHttpApi(
@@ -630,7 +634,10 @@ class RegistryServer:
             self.nacos_context,
             self.connection_monitor,
             self.api.metrics.count_refusal,
-            identify=lambda headers: self.logins.authenticate_token(extract_access_token(headers)).identity,
+            identify=lambda headers, _: (
+                self.logins.authenticate_token(extract_access_token(headers)).identity
+            ),
+            revocations=self.revocations,
         )
         with name_port_flag(self.settings.host, self.settings.grpc_port, "--grpc-port"):
             port = await server.open_grpc_port(self.settings.host, self.settings.grpc_port, self.certificates)

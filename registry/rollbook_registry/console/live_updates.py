@@ -8,6 +8,7 @@ to how expensive the page is to render, and registry listeners are attached only
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.auth.revocation import AccessEnd
     from rollbook_registry.console.context import ConsoleContext
     from rollbook_registry.console.page_types import PageRequest
     from rollbook_registry.naming.service_filter import ServiceFilter
@@ -41,6 +43,8 @@ MIN_INTERVAL_FOR_NODES: Final = 5.0
 CONFIRMATION_SECONDS: Final = 1.0
 """Delay before a follow-up event. By then, most clients on all replicas have acknowledged the change."""
 
+_CHANGE_EVENT: Final = b"event: change\ndata:\n\n"
+
 _WATCHED_EVENTS: Final = (ServiceChanged, ServiceRemoved, EntryEvent)
 
 
@@ -52,7 +56,12 @@ class _Watcher:
         self.service = service
         self.config = config
         self.changed = asyncio.Event()
+        self.has_access = True
         self.remove_barrier: Callable[[], int] = lambda: 0
+
+    def end_access(self, _: AccessEnd) -> None:
+        self.has_access = False
+        self.changed.set()
 
     def notify_of_outage(self, key: ServiceKey) -> None:
         if self.config is None and self.service in {None, key} and self.can_read(key):
@@ -72,7 +81,7 @@ class LiveUpdates:
         return [Page("GET", "/console/live", self.send_changes)]
 
     async def send_changes(self, request: PageRequest) -> web.StreamResponse:
-        """Stream ``change`` events until the browser disconnects."""
+        """Stream ``change`` events until the browser disconnects or the viewer loses access."""
         service = config = None
         interval = MIN_INTERVAL_FOR_ALL
         page = request.get_choice("of", ("", "nodes", "overview"))
@@ -112,21 +121,30 @@ class LiveUpdates:
         self._registry.outages.listeners.append(watcher.notify_of_outage)
         self._configs.change_listeners.append(notify_overview)
         access.change_listeners.append(watcher.changed.set)
+        credentials = self._long_polls.revocations.watch(
+            request.viewer,
+            watcher.end_access,
+            is_permitted=lambda: config is None or self._configs.access.can_read(request.viewer, config),
+        )
         try:
             await response.prepare(request.http)
             await response.write(b"retry: 1000\n\n")
-            while not self._long_polls.ended:
-                await self._long_polls.wait_for_event(request.http, watcher.changed, KEEPALIVE_SECONDS)
-                if watcher.changed.is_set():
-                    watcher.changed.clear()
-                    await response.write(b"event: change\ndata:\n\n")
-                    await self._long_polls.wait_for_event(request.http, asyncio.Event(), interval)
-                else:
-                    await response.write(b":\n\n")
-        except (ConnectionError, Problem):
-            # Either the page was closed, or the long-poll limit was reached and the browser will retry.
-            pass
+            # A Problem means that the credentials were revoked, or that the long-poll limit was reached.
+            with contextlib.suppress(Problem):
+                while watcher.has_access and not self._long_polls.ended:
+                    await self._long_polls.wait_for_event(request.http, watcher.changed, KEEPALIVE_SECONDS)
+                    if watcher.changed.is_set():
+                        watcher.changed.clear()
+                        await response.write(_CHANGE_EVENT)
+                        await self._long_polls.wait_for_event(request.http, asyncio.Event(), interval)
+                    else:
+                        await response.write(b":\n\n")
+            if not self._long_polls.ended:
+                await response.write(_CHANGE_EVENT)  # takes a viewer without access to the login page
+        except ConnectionError:
+            pass  # the page was closed
         finally:
+            self._long_polls.revocations.cancel(credentials)
             access.change_listeners.remove(watcher.changed.set)
             self._configs.change_listeners.remove(notify_overview)
             self._registry.outages.listeners.remove(watcher.notify_of_outage)

@@ -1,19 +1,23 @@
-"""Tracks long polls across all APIs, to enforce one shared limit and to release them at shutdown."""
+"""Tracks long polls across all APIs, to enforce one limit and to end them on revocation or shutdown."""
 
 from __future__ import annotations
 
 import asyncio
 from typing import TYPE_CHECKING
 
-from rollbook.errors import over_limit
+from rollbook.errors import Problem, over_limit
+from rollbook_registry.auth.core.identity import CURRENT_IDENTITY
 from rollbook_registry.transport.http_connection import get_connection
 
 if TYPE_CHECKING:
     from aiohttp import web
 
+    from rollbook_registry.auth.revocation import Revocations
+
 
 class LongPolls:
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: int, revocations: Revocations) -> None:
+        self.revocations = revocations
         self._limit = limit
         self._events: set[asyncio.Event] = set()
         self.ended = False
@@ -32,8 +36,12 @@ class LongPolls:
     async def wait_for_event(self, request: web.Request, changed: asyncio.Event, timeout: float) -> None:
         """Wait until the event is set, ``timeout`` seconds have passed, or the client disconnects.
 
+        The wait also ends when the client's token expires. That is not an error, because the client sends its
+        current token with the next poll.
+
         Raises:
-            Problem: 429 ``limit_reached`` if too many requests are already waiting (``--max-long-polls``).
+            Problem: 401 if the client's credentials were revoked during the wait, or 429 ``limit_reached`` if
+                too many requests are already waiting (``--max-long-polls``).
         """
         if self.ended:
             return
@@ -45,12 +53,19 @@ class LongPolls:
         if connection is not None:
             connection.on_lost = changed.set
         self._events.add(changed)
+        identity = CURRENT_IDENTITY.get()
+        watch = self.revocations.watch(identity, lambda _: changed.set())
         try:
             async with asyncio.timeout(timeout):
                 await changed.wait()
         except TimeoutError:
             pass
         finally:
+            self.revocations.cancel(watch)
             self._events.discard(changed)
             if connection is not None:
                 connection.on_lost = None
+        if watch is not None and self.revocations.is_revoked(identity):
+            raise Problem(
+                "unauthenticated", "the credentials have been revoked; log in again", field="Authorization"
+            )

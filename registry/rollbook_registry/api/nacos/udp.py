@@ -21,18 +21,19 @@ from rollbook.model.identifiers import format_url_host
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.context import NacosSubscription
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
+from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES
 from rollbook_registry.discovery.subscriptions.subscriber_reports import (
     ClientSubscription,
     SubscriberProgress,
 )
-from rollbook_registry.naming.service_filter import any_service
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.api.metrics import ApiMetrics
     from rollbook_registry.api.nacos.context import NacosContext
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.revocation import Revocations
     from rollbook_registry.discovery.subscriptions.udp_push import UdpSubscriptions
     from rollbook_registry.naming.service_filter import ServiceFilter
 
@@ -107,9 +108,13 @@ class NacosUdpCodec:
 
 
 class NacosUdpSubscribers:
-    def __init__(self, subscriptions: UdpSubscriptions, metrics: ApiMetrics) -> None:
+    def __init__(
+        self, subscriptions: UdpSubscriptions, context: NacosContext, revocations: Revocations
+    ) -> None:
         self._subscriptions = subscriptions
-        self._metrics = metrics
+        self._metrics = context.metrics
+        self._access = context.configs.access.services
+        self._revocations = revocations
 
     def subscribe_http_client(
         self,
@@ -120,11 +125,12 @@ class NacosUdpSubscribers:
         user_agent: str,
         app: str,
         *,
-        can_read: ServiceFilter = any_service,
+        identity: ClientIdentity,
     ) -> None:
         if not supports_udp_push(user_agent):
             return
         details = (user_agent[:MAX_CLIENT_NAME_LENGTH], app[:MAX_CLIENT_NAME_LENGTH])
+        can_read = self._make_filter(identity)
         try:
             service_names.check_cluster_filter(clusters)
             self._subscriptions.add_udp_subscription(
@@ -134,6 +140,12 @@ class NacosUdpSubscribers:
             # Do not fail the HTTP request, because the client can still poll for changes.
             self._metrics.refusals.labels(problem.code).inc()
             self._metrics.rejections.record_rejection(problem, client_ip, user_agent)
+
+    def _make_filter(self, identity: ClientIdentity) -> ServiceFilter:
+        can_read = self._access.make_live_filter(identity)
+        if identity.role in ANONYMOUS_ROLES:
+            return can_read
+        return lambda key: self._revocations.find_access_end(identity) is None and can_read(key)
 
     def describe_subscriptions(self, service: ServiceKey | None, ip: str) -> Iterator[ClientSubscription]:
         """Describe the subscriptions to ``service``, or all subscriptions from ``ip`` if it is ``None``."""

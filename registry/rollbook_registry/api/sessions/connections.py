@@ -3,7 +3,8 @@
 To keep sessions cheap, they have no tasks of their own. Messages are handled synchronously as they are
 parsed, and a single periodic task checks the timeouts of all sessions.
 
-A session closes when its token expires. The client then reconnects with a fresh token and keeps its lease.
+A session closes when its credentials expire or are revoked. A client that has new credentials then reconnects
+and keeps its lease.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
 from rollbook_registry.api.sessions.core.transport import SessionTransport
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.auth.revocation import AccessEnd
 from rollbook_registry.naming.events import PodsEnded
 from rollbook_registry.naming.timer_wheel import TimerWheel
 from rollbook_registry.transport.http_connection import get_connection
@@ -52,6 +54,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.core.service_roles import ServiceAccess
+    from rollbook_registry.auth.revocation import CredentialWatch, Revocations
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
     from rollbook_registry.transport.websocket import ServerWebSocket
@@ -73,6 +76,7 @@ class SessionCloseCode(enum.IntEnum):
     IDLE = 4002
     NOT_ACKNOWLEDGING = 4003
     NOT_READING = 4004
+    ACCESS_REVOKED = 4005
 
 
 class SessionEncoding:
@@ -93,8 +97,11 @@ SESSION_ENCODINGS: Final = {
 
 
 class SessionServer:
-    def __init__(self, context: ApiContext, configs: ConfigCenter | None = None) -> None:
+    def __init__(
+        self, context: ApiContext, revocations: Revocations, configs: ConfigCenter | None = None
+    ) -> None:
         self._context = context
+        self._revocations = revocations
         registry = self._registry = context.registry
         self._access = (
             configs.access.services if configs is not None and configs.access.services.is_enforced else None
@@ -104,7 +111,7 @@ class SessionServer:
         if configs is not None:
             self._config_requests = ConfigRequestQueue(configs)
             self._config_services = ConfigServices(configs, self._config_requests, ConfigFrames())
-        self._connections: dict[SessionConnection, None] = {}
+        self._connections: dict[SessionConnection, CredentialWatch | None] = {}
         self._stop_reason = ""
         self._redirected_at = -REDIRECT_DURATION
         self._check_interval = min(1.0, context.settings.ack_timeout / 4, context.settings.idle_timeout / 4)
@@ -178,7 +185,13 @@ class SessionServer:
             config_services=self._config_services,
             access=self._access,
         )
-        self._connections[connection] = None
+        # Only users depend on roles for the permission to register.
+        needs_role = self._access is not None and identity.role is Role.USER
+        self._connections[connection] = self._revocations.watch(
+            identity,
+            connection.end_access,
+            is_permitted=connection.session.can_keep_entries if needs_role else None,
+        )
         self._schedule_session_check(connection)
         if self._stop_reason:
             # Shutdown began during the handshake, so this session missed the goodbye message.
@@ -186,7 +199,7 @@ class SessionServer:
         return connection
 
     def _remove_connection(self, connection: SessionConnection) -> None:
-        del self._connections[connection]
+        self._revocations.cancel(self._connections.pop(connection))
         self._timers.cancel_key(connection)
 
     def _schedule_push(self) -> None:
@@ -203,17 +216,15 @@ class SessionServer:
                 log.exception("session_check_failed")
 
     def close_unresponsive(self) -> None:
-        """Close sessions that have an expired token, are idle, or have not acknowledged an update.
+        """Close sessions that are idle or have not acknowledged an update.
 
-        An idle or unacknowledged session is closed only on the second consecutive check. If this process was
-        stalled, that gives it time to read the messages that arrived during the stall.
+        A session is closed only on the second consecutive check. If this process was stalled, that gives it
+        time to read the messages that arrived during the stall.
         """
         settings = self._context.settings
-        now, wall = time.monotonic(), time.time()
+        now = time.monotonic()
         for connection in self._timers.pop_due_keys(now):
-            if connection.token_expires <= wall:
-                connection.end_connection(SessionCloseCode.TOKEN_EXPIRED, "token expired")
-            elif connection.last_message_at + settings.idle_timeout > now:
+            if connection.last_message_at + settings.idle_timeout > now:
                 self._schedule_session_check(connection)
             elif connection.idle_since == connection.last_message_at:
                 connection.end_connection(SessionCloseCode.IDLE, "idle")
@@ -232,8 +243,6 @@ class SessionServer:
 
     def _schedule_session_check(self, connection: SessionConnection) -> None:
         at = connection.last_message_at + self._context.settings.idle_timeout
-        if connection.token_expires < math.inf:
-            at = min(at, time.monotonic() + connection.token_expires - time.time())
         # Wait at least one interval, so that pending messages are read before the next check.
         self._timers.schedule_key(connection, max(at, time.monotonic() + self._check_interval))
 
@@ -305,7 +314,6 @@ class SessionConnection(SessionTransport):
         "idle_since",
         "is_caller",
         "session",
-        "token_expires",
     )
 
     def __init__(
@@ -330,7 +338,6 @@ class SessionConnection(SessionTransport):
         self._on_closed = on_closed
         self._unsent: list[bytes] = []
         self._unsent_bytes = 0
-        self.token_expires = identity.expires or math.inf
         self.is_caller = identity.role not in {Role.BRIDGE, Role.OPERATOR}
         self.idle_since = -math.inf
         self.session = RegistrySession(
@@ -361,6 +368,13 @@ class SessionConnection(SessionTransport):
                 reason=reason,
             )
             self._socket.close(code, reason)
+
+    def end_access(self, reason: AccessEnd) -> None:
+        if reason is AccessEnd.FORBIDDEN:
+            self.session.deregister_forbidden_entries()  # the client could otherwise resume its lease
+        expired = reason is AccessEnd.EXPIRED
+        code = SessionCloseCode.TOKEN_EXPIRED if expired else SessionCloseCode.ACCESS_REVOKED
+        self.end_connection(code, reason.value)
 
     def handle_ack_timeout(self, key: ServiceKey, seconds: float) -> None:
         reason = f"update to {key.name} not acknowledged within {seconds:g} s (--ack-timeout)"

@@ -106,6 +106,7 @@ class UdpSubscription:
     """A client's subscription to one feed.
 
     Attributes:
+        can_read: Checked before each push, because the client's credentials or roles may have been revoked.
         tokens: Tokens of the pushes that can still be acknowledged, oldest first.
         changed_at: Time of the earliest change included in the current push.
         pending_at: Time of the earliest change waiting for the next push, or ``None`` if there is none.
@@ -165,7 +166,7 @@ class UdpSubscriptions:
         return len(self._last_requested_at)
 
     def __iter__(self) -> Iterator[UdpSubscription]:
-        return iter(self._last_requested_at)
+        return (s for s in self._last_requested_at if s.can_read(s.feed.service))
 
     @property
     def services(self) -> Collection[ServiceKey]:
@@ -174,7 +175,7 @@ class UdpSubscriptions:
 
     def find_subscriptions(self, service: ServiceKey) -> Iterator[UdpSubscription]:
         for feed in self._feeds.get(service, {}).values():
-            yield from feed.subscriptions.values()
+            yield from (s for s in feed.subscriptions.values() if s.can_read(service))
 
     def get_waiting_time(self, subscription: UdpSubscription) -> float | None:
         """Return the age in seconds of the oldest unacknowledged change, or ``None`` if there is none."""
@@ -213,11 +214,6 @@ class UdpSubscriptions:
         self._last_requested_at[subscription] = self._clock()
         if len(self._last_requested_at) == 1:
             self._schedule_send()
-
-    def remove_denied(self) -> None:
-        """End the subscriptions that are no longer allowed. A client's next successful poll restores them."""
-        for subscription in [s for s in self if not s.can_read(s.feed.service)]:
-            self._remove_subscription(subscription)
 
     def _check_push_address(self, text: str, port: int) -> str:
         if not MIN_PORT <= port <= MAX_PORT:
@@ -328,6 +324,9 @@ class UdpSubscriptions:
             subscription = next(iter(self._ready))
             del self._ready[subscription]
             feed = subscription.feed
+            if not subscription.can_read(feed.service):
+                self._remove_subscription(subscription)  # the client's next successful poll restores it
+                continue
             if not feed.is_current:
                 self._encode_feed(feed)
             subscription.pending_at = None

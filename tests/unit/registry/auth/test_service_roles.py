@@ -409,14 +409,14 @@ async def test_live_updates_of_an_unreadable_service_are_denied(world):
     assert status == 403
 
 
-async def test_a_session_keeps_its_instances_until_it_registers_them_again(world):
+async def test_a_session_loses_its_instances_with_its_write_access(world):
     session = await world.registry.speaker(token=world.tokens["orders-writer"])
     await session.attach()
     await session.register(make_entry(ORDERS, 81))
-    await world.put_role("orders-writer")
     instances = world.registry.catalog.get_service(ORDERS).instances
     assert len(instances) == 3
-    await session.refused(protocol.Register(id=2, entries=[make_entry(ORDERS, 81)]))
+    await world.put_role("orders-writer")
+    assert (await session.ws.receive(timeout=10)).data == 4005
     assert len(instances) == 2
 
 

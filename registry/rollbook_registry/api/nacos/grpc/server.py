@@ -6,6 +6,10 @@ calls, which the server associates with the stream on the same connection.
 
 Failed requests are reported in Nacos response messages. A gRPC error status is used only when the server
 terminates a stream or turns away a second client on a connection.
+
+Health checks and acknowledgments carry no token, so an idle client never presents its renewed one. When the
+last token that it presented expires, the server terminates the stream but keeps the client's instances. The
+client then reconnects, and repeats its registrations and subscriptions with its current token.
 """
 
 from __future__ import annotations
@@ -38,18 +42,20 @@ from rollbook_registry.api.nacos.grpc.shared_connections import (
     make_shared_connection_error,
     needs_own_connection,
 )
-from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role
+from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, ClientIdentity, Role
+from rollbook_registry.auth.core.role_records import WRITE
+from rollbook_registry.auth.revocation import AccessEnd
 from rollbook_registry.configs.config_center import make_configs_disabled_error
 from rollbook_registry.runtime.metrics import StaticCounter
 from rollbook_registry.transport.grpc.methods import GrpcMethods
 from rollbook_registry.transport.grpc.port import GrpcPort
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Awaitable, Callable, Iterator, Mapping
 
     from rollbook_common.grpc.framing import GrpcCall
     from rollbook_registry.api.nacos.context import NacosContext, NacosSubscription
-    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.revocation import CredentialWatch, Revocations
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
     from rollbook_registry.transport.grpc.connection import GrpcServerConnection
     from rollbook_registry.transport.tls import ServerCertificateFiles
@@ -126,6 +132,8 @@ class NacosStream:
         connection: The client's state, or ``None`` before setup and after the stream has ended.
         reset_requested: Whether the server has asked the client to reconnect. If so, the client's instances
             stay registered when it disconnects.
+        identity: The identity of the most recent request.
+        watches: The latest credentials of each user. Clients that share a connection can use different users.
     """
 
     def __init__(self, server: NacosGrpcServer, transport: GrpcServerConnection, call: GrpcCall) -> None:
@@ -137,6 +145,8 @@ class NacosStream:
         self.reset_requested = False
         self.is_secondary = False
         self.secondary_streams: list[NacosStream] = []
+        self.identity: ClientIdentity | None = None
+        self.watches: dict[tuple[Role, str], CredentialWatch | None] = {}
         self._unchecked_bytes = 0
 
     @property
@@ -191,6 +201,13 @@ class NacosStream:
         # Defer the cleanup, because this method can be called while the subscriptions are sending pushes.
         asyncio.get_running_loop().call_soon(self.handle_end, reason)
 
+    def end_access(self, reason: AccessEnd) -> None:
+        if reason is AccessEnd.EXPIRED:
+            self.reset_requested = True
+        else:
+            log.info("nacos_access_revoked", peer=self.transport.peer, reason=reason.value)
+        self.terminate_stream(reason.value)
+
     def refuse_setup(self) -> None:
         self._call.finish_call(GrpcStatus.OK)
         self.handle_end("")
@@ -233,7 +250,7 @@ class NacosGrpcServer:
     """Accepts client connections, dispatches their requests, and detects unresponsive clients.
 
     Args:
-        identify: Authenticates a request from its headers.
+        identify: Authenticates a request from its headers and the client's address.
     """
 
     def __init__(
@@ -242,12 +259,15 @@ class NacosGrpcServer:
         monitor: ConnectionMonitor,
         count_refusal: Callable[[str], object],
         *,
-        identify: Callable[[Mapping[str, str]], ClientIdentity],
+        identify: Callable[[Mapping[str, str], str], ClientIdentity | Awaitable[ClientIdentity]],
+        revocations: Revocations,
     ) -> None:
         self._context = context
         self._count_refusal = count_refusal
         self._record_rejection = context.metrics.rejections.record_rejection
         self._identify = identify
+        self._revocations = revocations
+        self._access = context.configs.access.services
         self._clock = time.monotonic
         self._setup_timeout = SETUP_TIMEOUT
         self._request_handlers = NamingRequestHandlers(context).handlers
@@ -413,7 +433,7 @@ class NacosGrpcServer:
         stream.connection.record_activity(self._clock())
         if request.type == "HealthCheckRequest":
             return messages.HealthCheckResponse()
-        return await self._dispatch_request(request, stream.connection)
+        return await self._dispatch_request(request, stream, stream.connection)
 
     async def _handle_server_check(
         self, transport: GrpcServerConnection, client_ip: str
@@ -456,36 +476,31 @@ class NacosGrpcServer:
         return self._streams.get(transport)
 
     async def _dispatch_request(
-        self, request: Payload, connection: NacosConnection
+        self, request: Payload, stream: NacosStream, connection: NacosConnection
     ) -> messages.NacosResponse:
-        if request.type.startswith("Lock") or "Mcp" in request.type:
-            text = "distributed locks and the MCP registry are not supported by Rollbook"
-            return self._reject_request("no_handler", ErrorCode.NO_HANDLER, text)
         found = self._request_handlers.get(request.type)
         if found is None:
-            self._request_counter.counts[OTHER_REQUEST_TYPE, "refused"] += 1
-            text = "RequestHandler Not Found"
-            if request.type.startswith("Config") and not self._context.configs.enabled:
-                disabled = make_configs_disabled_error()
-                self._record_rejection(disabled, connection.peer.ip, connection.peer.user_agent)
-                text = disabled.detail
-            return self._reject_request("no_handler", ErrorCode.NO_HANDLER, text)
+            return self._reject_unknown_request(request.type, connection.peer)
         request_type, handler = found
         request_id = None
         try:
+            body = None
             if len(request.body) <= MAX_UNCHECKED_BYTES:
                 # Decode a small request first, so that a login error can include the request ID.
                 body = _decode_request_body(request, request_type)
                 request_id = body.request_id
-                identity = self._identify(request.headers)
-            else:
-                identity = self._identify(request.headers)
+            identity = self._identify(request.headers, connection.peer.ip)
+            if not isinstance(identity, ClientIdentity):
+                identity = await identity
+            if body is None:
                 body = await _decode_large_body(request, request_type)
                 request_id = body.request_id
-                if connection.is_closed:
-                    return self._reject_request(
-                        "not_set_up", ErrorCode.UNREGISTERED, "Connection is unregistered."
-                    )
+            if connection.is_closed:
+                return self._reject_request(
+                    "not_set_up", ErrorCode.UNREGISTERED, "Connection is unregistered."
+                )
+            if identity is not stream.identity:
+                self._watch_credentials(stream, identity)
             is_anonymous = identity.role is Role.NACOS_ANONYMOUS
             CURRENT_IDENTITY.set(identity._replace(name=connection.peer.ip) if is_anonymous else identity)
             response = await handler(connection, identity, body)
@@ -507,6 +522,35 @@ class NacosGrpcServer:
         self._request_counter.counts[request.type, "ok"] += 1
         response.request_id = request_id or msgspec.UNSET
         return response
+
+    def _reject_unknown_request(self, request_type: str, peer: GrpcPeer) -> messages.ErrorResponse:
+        if request_type.startswith("Lock") or "Mcp" in request_type:
+            text = "distributed locks and the MCP registry are not supported by Rollbook"
+            return self._reject_request("no_handler", ErrorCode.NO_HANDLER, text)
+        self._request_counter.counts[OTHER_REQUEST_TYPE, "refused"] += 1
+        text = "RequestHandler Not Found"
+        if request_type.startswith("Config") and not self._context.configs.enabled:
+            disabled = make_configs_disabled_error()
+            self._record_rejection(disabled, peer.ip, peer.user_agent)
+            text = disabled.detail
+        return self._reject_request("no_handler", ErrorCode.NO_HANDLER, text)
+
+    def _watch_credentials(self, stream: NacosStream, identity: ClientIdentity) -> None:
+        stream.identity = identity
+        user = identity.role, identity.name
+        self._revocations.cancel(stream.watches.get(user))
+        stream.watches[user] = self._revocations.watch(
+            identity,
+            stream.end_access,
+            is_permitted=(lambda: self._can_keep_instances(stream)) if self._access.is_enforced else None,
+        )
+
+    def _can_keep_instances(self, stream: NacosStream) -> bool:
+        users = [watch.identity for watch in stream.watches.values() if watch is not None]
+        return stream.connection is None or all(
+            any(self._access.can_access(user, key, WRITE) for user in users)
+            for key in stream.connection.published_entries
+        )
 
     def _reject_request(self, problem_code: str, code: ErrorCode, text: str) -> messages.ErrorResponse:
         self._count_refusal(problem_code)
@@ -630,6 +674,8 @@ class NacosGrpcServer:
                 self._secondary_count -= 1
             return
         del self._streams[stream.transport]
+        while stream.watches:
+            self._revocations.cancel(stream.watches.popitem()[1])
         stream.transport.reserved_until = 0.0
         by_server = self._stopping or stream.reset_requested or self._recently_stalled()
         if reason or by_server or self._detection_unanswered(stream, connection):

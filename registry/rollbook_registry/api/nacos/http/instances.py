@@ -282,9 +282,8 @@ class InstanceHandlers:
 
         def answer(client_ip: str, user_agent: str, identity: ClientIdentity) -> HttpReply | None:
             if port > 0:
-                can_read = self._access.make_live_filter(identity)
                 subscribers.subscribe_http_client(
-                    key, query.clusters, client_ip, port, user_agent, app, can_read=can_read
+                    key, query.clusters, client_ip, port, user_agent, app, identity=identity
                 )
             data = find(key, query)
             return None if data is None else wrap_json(data)

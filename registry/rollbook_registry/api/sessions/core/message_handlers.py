@@ -163,6 +163,20 @@ class RegistrySession:
         group = catalog.groups.get(self._identity.pod_uid) if self._identity.pod_uid else None
         return {entry.ref.service_key for entry in group.entries} if group is not None else set()
 
+    def can_keep_entries(self) -> bool:
+        """Return whether the client's roles still allow all the instances that it has registered."""
+        return not self._find_forbidden_entries()
+
+    def deregister_forbidden_entries(self) -> None:
+        lease, forbidden = self._own_lease(), self._find_forbidden_entries()
+        self._registry.apply(lambda c, now: c.registrations.deregister_entries(lease, forbidden, now))
+
+    def _find_forbidden_entries(self) -> list[EntryRef]:
+        lease = self._registry.catalog.get_lease(self.lease) if self.lease is not None else None
+        if self._access is None or lease is None or lease.holder is not self:
+            return []
+        return [r for r in lease.entries if not self._access.can_access(self._identity, r.service_key, WRITE)]
+
     @property
     def has_subscriptions(self) -> bool:
         return bool(self._transport.subscriptions or self._transport.patterns)

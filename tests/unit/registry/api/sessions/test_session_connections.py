@@ -15,6 +15,7 @@ from rollbook_registry.api.sessions import connections
 from rollbook_registry.api.sessions.connections import SessionServer
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.auth.revocation import Revocations
 from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.transport.websocket import BINARY_OPCODE, ServerWebSocket
 
@@ -30,7 +31,7 @@ class SessionsHarness:
             RegistrySettings(data_dir=directory, auth="none"),
             clock=lambda: self.now, wall=lambda: self.now,
         )  # fmt: skip
-        self.sessions = SessionServer(make_api_context(self.registry))
+        self.sessions = SessionServer(make_api_context(self.registry), Revocations(lambda _: None))
 
 
 class End:

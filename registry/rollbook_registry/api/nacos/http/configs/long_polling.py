@@ -179,8 +179,10 @@ class ConfigPollHandlers:
         try:
             await self._long_polls.wait_for_event(request.http_request, listener.woken, timeout)
         except Problem as problem:
-            # A 503 makes clients back off briefly and try another server.
-            raise NacosError(problem.detail, status=503) from None
+            if problem.code != "unauthenticated":
+                # A 503 makes clients back off briefly and try another server.
+                raise NacosError(problem.detail, status=503) from None
+            listener.changed_keys.clear()  # as for any other rejected login
 
 
 def _parse_timeout(text: str) -> float:
