@@ -18,8 +18,8 @@ ACCEPTED_CREDENTIALS: Final = (
     "accessToken from a login"
 )
 
-_LOGIN_TOKEN_PREFIX: Final = "eyJhbGciOiJIUzI1NiIs"  # noqa: S105  # not a secret
-"""The Base64 form of ``{"alg":"HS256",``. Kubernetes never signs tokens with this algorithm."""
+_LOGIN_TOKEN_PREFIX: Final = "eyJhbGciOiJI"  # noqa: S105  # not a secret
+"""The Base64 form of ``{"alg":"H``. Rollbook and Nacos sign tokens with an HMAC, but Kubernetes does not."""
 
 
 class Authenticator:
@@ -39,18 +39,22 @@ class Authenticator:
         scheme, credential = _split_authorization(authorization)
         if scheme == "basic":
             return await self._logins.verify_password(*_decode_basic(credential), peer=peer)
-        if self._accounts is None or credential.startswith(_LOGIN_TOKEN_PREFIX):
-            return self._logins.verify_token(credential)
-        return await self._accounts.authenticate_service_account(credential)
+        return await self.authenticate_token(credential)
 
     def authenticate_from_cache(self, authorization: str) -> ClientIdentity | None:
         """Return the identity without blocking, or ``None`` if the caller has to await `authenticate`."""
         scheme, credential = _split_authorization(authorization)
-        if scheme == "basic":
-            return None
-        if self._accounts is None or credential.startswith(_LOGIN_TOKEN_PREFIX):
-            return self._logins.verify_token(credential)
-        return self._accounts.find_cached_identity(credential)
+        return None if scheme == "basic" else self.find_token_identity(credential)
+
+    async def authenticate_token(self, token: str) -> ClientIdentity:
+        if self._accounts is None or token.startswith(_LOGIN_TOKEN_PREFIX):
+            return self._logins.verify_token(token)
+        return await self._accounts.authenticate_service_account(token)
+
+    def find_token_identity(self, token: str) -> ClientIdentity | None:
+        if self._accounts is None or token.startswith(_LOGIN_TOKEN_PREFIX):
+            return self._logins.verify_token(token)
+        return self._accounts.find_cached_identity(token)
 
 
 def _split_authorization(authorization: str) -> tuple[str, str]:

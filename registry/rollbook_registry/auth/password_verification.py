@@ -56,18 +56,14 @@ class PasswordChecker:
         self._verified: dict[str, tuple[User, bytes]] = {}
         """The HMAC of each user's verified password, and the user record that it was verified against."""
 
-    async def check_password(
-        self, username: str, password: bytes, peer: str, *, allow_known_login: bool = False
-    ) -> tuple[str, User]:
+    async def check_password(self, username: str, password: bytes, peer: str) -> tuple[str, User]:
         """Verify a password and return the username and user record.
 
         To prevent user enumeration, an unknown user gets the same error as a wrong password, after the same
         delay.
 
-        Args:
-            allow_known_login: Accept credentials that previously succeeded from this address, even while the
-                address is throttled. Otherwise, one client with an outdated password would lock out all other
-                clients at that address.
+        Credentials that previously succeeded from this address are accepted even while it is throttled.
+        Otherwise, one client with an outdated password would lock out all other clients at that address.
 
         Raises:
             Problem: 401 for wrong credentials, 429 after too many failures, or 503 if too many logins are
@@ -87,7 +83,6 @@ class PasswordChecker:
             if (
                 user is None
                 or known is None
-                or not allow_known_login
                 or not self._throttle.is_known_login(peer, name, digest, self._clock())
                 or not known
             ):

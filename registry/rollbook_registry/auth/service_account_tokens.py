@@ -69,7 +69,7 @@ def _make_rejected_token_error(detail: str) -> Problem:
 
 
 def _hash_token(token: str) -> bytes:
-    return hashlib.sha256(token.encode("utf-8", "surrogateescape")).digest()
+    return hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()
 
 
 class ServiceAccountAuthenticator:

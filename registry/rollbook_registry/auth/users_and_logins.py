@@ -16,8 +16,10 @@ import msgspec
 import structlog
 
 from rollbook.errors import Problem
+from rollbook_registry.auth.audit import audit, classify_status
 from rollbook_registry.auth.core import password_rules, permissions
 from rollbook_registry.auth.core.identity import (
+    ANONYMOUS_CLIENT,
     ANONYMOUS_NACOS_CLIENT,
     ClientIdentity,
     Login,
@@ -73,6 +75,13 @@ CLOCK_LEEWAY: Final = 10.0
 PLACEHOLDER_TOKEN: Final = "AUTH_DISABLED"  # noqa: S105  # a placeholder, not a secret
 """Returned by every login while authentication is off, so that clients with a password keep working."""
 
+PLACEHOLDER_TTL: Final = 11
+"""Most Nacos SDKs ignore a 403 and log in again only when ``tokenTtl`` runs out, so this is how long they are
+locked out after logins are turned on. With 10 or less, the Python SDKs would log in before every request."""
+
+UNPROVEN_KEY_TTL: Final = 30
+"""The ``tokenTtl`` reported to Nacos clients while a restart might lose the signing key."""
+
 
 class LoginResult(NamedTuple):
     access_token: str
@@ -112,10 +121,11 @@ class LoginService:
         ttl: float,
         max_failures: int,
         has_configs: Callable[[], bool] = lambda: False,
+        is_store_local: bool = False,
     ) -> None:
         self.login_required = login_required
         self.external_series = ""
-        """A digest of the single sign-on settings, or empty if it is off. Changing it revokes their tokens."""
+        """A digest of the single sign-on settings, or empty if off. A change revokes external tokens."""
         self._records = records
         self._record_service = record_service
         self.password_checker = PasswordChecker(
@@ -124,7 +134,10 @@ class LoginService:
         self._wall = wall
         self._random = random
         self._ttl = int(ttl)
-        self._token_cache: OrderedDict[bytes, ClientIdentity] = OrderedDict()
+        self._is_store_local = is_store_local
+        self._is_key_unproven = False
+        """Whether this process created the key in its data directory, which may not be on a volume."""
+        self._token_cache: OrderedDict[bytes, tuple[ClientIdentity, User | None]] = OrderedDict()
         self._user_lock = asyncio.Lock()
         self._tasks: set[asyncio.Task[Any]] = set()
         self.first_administrator = FirstAdministrator(
@@ -154,11 +167,20 @@ class LoginService:
     # --- authentication ----------------------------------------------------------------------------------
 
     async def log_in(self, username: str, password: str, *, peer: str, session: str = "") -> LoginResult:
+        """Exchange a password for a token.
+
+        Outside the console, ``token_ttl`` tells the client when to log in again, which can be long before the
+        token expires.
+        """
         if not self.login_required:
-            return LoginResult(PLACEHOLDER_TOKEN, self._ttl, global_admin=False, username=username)
+            return LoginResult(PLACEHOLDER_TOKEN, PLACEHOLDER_TTL, global_admin=False, username=username)
         # If the password changes during the check, the token carries the old series and is therefore invalid.
-        identity = await self.verify_password(username, password, peer=peer, allow_known_login=False)
-        return await self.issue_token(identity, ttl=self._ttl, session=session)
+        identity = await self.verify_password(username, password, peer=peer)
+        login = await self.issue_token(identity, ttl=self._ttl, session=session)
+        audit("login", identity=identity, address=peer, target=username, result="success", method="password")
+        if self._is_key_unproven and not session:
+            return login._replace(token_ttl=min(login.token_ttl, UNPROVEN_KEY_TTL))
+        return login
 
     async def issue_token(self, identity: ClientIdentity, *, ttl: int, session: str = "") -> LoginResult:
         """Issue a token for a user or an external identity that the caller has authenticated.
@@ -179,39 +201,41 @@ class LoginService:
         token = login_tokens.sign_login_token(identity, key)
         return LoginResult(token, ttl, identity.role is Role.ADMINISTRATOR, identity.name)
 
-    async def verify_password(
-        self, username: str, password: str, *, peer: str, allow_known_login: bool = True
-    ) -> ClientIdentity:
+    async def verify_password(self, username: str, password: str, *, peer: str) -> ClientIdentity:
         self._check_logins_enabled()
         self._record_service.check_records_known()
         # Shield the attempt from cancellation, so that a failure counts even if the client disconnects.
-        name, user = await self._run_to_completion(
-            self.password_checker.check_password(
-                username,
-                password_rules.normalize_password(password),
-                peer,
-                allow_known_login=allow_known_login,
+        return await self._run_to_completion(self._verify_password(username, password, peer))
+
+    async def _verify_password(self, username: str, password: str, peer: str) -> ClientIdentity:
+        try:
+            name, user = await self.password_checker.check_password(
+                username, password_rules.normalize_password(password), peer
             )
-        )
+        except Problem as problem:
+            audit(
+                "login",
+                identity=ANONYMOUS_CLIENT,
+                address=peer,
+                # An unknown username may be a password that was typed into the wrong field.
+                target=username if username in self._records.users else "unknown user",
+                result=classify_status(problem.status),
+                method="password",
+            )
+            raise
         return make_user_identity(name, admin=user.admin)._replace(login=Login(user.series))
 
     def verify_token(self, token: str) -> ClientIdentity:
         """Return the user or external identity that a login token was issued for."""
         # Key the cache by hash, so that a memory dump does not reveal valid tokens.
         hashed = hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()
-        identity = self._token_cache.get(hashed)
-        if identity is not None:
-            try:
-                self.check_identity(identity)
-            except Problem:
-                del self._token_cache[hashed]  # after a promotion or demotion, the token is still valid
-            else:
-                return identity
-        identity = self._decode_token(token)
+        identity, user = self._token_cache.get(hashed, (None, None))
+        if identity is None or self._records.users.get(identity.name) is not user:
+            identity = self._decode_token(token)
+            self._token_cache[hashed] = identity, self._records.users.get(identity.name)
+            if len(self._token_cache) > TOKEN_CACHE_SIZE:
+                self._token_cache.popitem(last=False)
         self.check_identity(identity)
-        self._token_cache[hashed] = identity
-        if len(self._token_cache) > TOKEN_CACHE_SIZE:
-            self._token_cache.popitem(last=False)
         return identity
 
     def check_identity(self, identity: ClientIdentity) -> None:
@@ -233,8 +257,8 @@ class LoginService:
                 raise make_invalid_token_error(
                     "the user was deleted or the password has changed; log in again"
                 )
-            if user.admin != (identity.role is Role.ADMINISTRATOR):
-                raise make_invalid_token_error("the user was promoted or demoted; connect again")
+            if identity.role is Role.ADMINISTRATOR and not user.admin:
+                raise make_invalid_token_error("the user is no longer an administrator; connect again")
         if identity.expires and self._wall() >= identity.expires + (CLOCK_LEEWAY if key is None else 0):
             raise Problem(
                 "token_expired",
@@ -269,12 +293,6 @@ class LoginService:
                 setting="--nacos-auth",
             )
 
-    async def authenticate_password(self, username: str, password: str, *, peer: str) -> NacosUser:
-        if not self.login_required:
-            return ANONYMOUS_NACOS_USER
-        identity = await self.verify_password(username, password, peer=peer)
-        return NacosUser(identity.name, identity.role is Role.ADMINISTRATOR, identity)
-
     def authenticate_token(self, token: str) -> NacosUser:
         if not self.login_required:
             return ANONYMOUS_NACOS_USER
@@ -308,6 +326,7 @@ class LoginService:
         self, username: str, password: str, *, by: ClientIdentity, admin: bool = False
     ) -> None:
         permissions.check_can_manage_users(by)
+        self._check_can_have_users()
         check_username(username)
         data = password_rules.check_new_password(password)
         await self._run_user_change(lambda: self._create_user_record(username, data, admin=admin))
@@ -349,6 +368,10 @@ class LoginService:
         permissions.check_can_manage_users(identity)
 
     def check_has_effect(self, identity: ClientIdentity) -> None:
+        self._check_can_have_users()
+        permissions.check_has_administrators(identity, "users")
+
+    def _check_can_have_users(self) -> None:
         if not self.login_required:
             raise Problem(
                 "conflict",
@@ -356,7 +379,6 @@ class LoginService:
                 field="--auth",
                 accepted="users, unless --nacos-auth is true",
             )
-        permissions.check_has_administrators(identity, "users")
 
     def has_no_users(self) -> bool:
         # Count unreadable user records too, so that they cannot be overwritten by a new first administrator.
@@ -383,6 +405,7 @@ class LoginService:
         def create(current: SigningKeyChange) -> SigningKeyChange | None:
             nonlocal key
             if current.key is None:
+                self._is_key_unproven = self._is_store_local
                 return SigningKeyChange(SIGNING_KEY_NAME, key)
             key = current.key  # another request or replica created the key first
             return None
@@ -414,9 +437,10 @@ class LoginService:
         await self._record_service.update_record(UserChange(username, None), create)
 
     async def _update_user_record(self, username: str, password: bytes | None, *, admin: bool | None) -> None:
-        if username not in self._records.users:
+        known = self._records.users.get(username)
+        if known is None:
             raise _make_unknown_user_error(username)
-        renewed = None if password is None else await self._make_user_record(password, admin=False)
+        renewed = None if password is None else await self._make_user_record(password, known, admin=False)
 
         def update(current: UserChange) -> UserChange:
             user = current.user
@@ -425,7 +449,10 @@ class LoginService:
             if admin is False:
                 self._check_not_last_administrator(username, user)
             is_admin = user.admin if admin is None else admin
-            return UserChange(username, msgspec.structs.replace(renewed or user, admin=is_admin))
+            # Setting the same password again keeps the series, so that tokens remain valid.
+            if renewed is not None and renewed.password != user.password:
+                user = renewed
+            return UserChange(username, msgspec.structs.replace(user, admin=is_admin))
 
         await self._record_service.update_record(UserChange(username, None), update)
 
@@ -440,9 +467,14 @@ class LoginService:
         self.password_checker.forget_user(username)
         return True
 
-    async def _make_user_record(self, password: bytes, *, admin: bool) -> User:
-        async with self.password_checker.hasher.acquire_hashing_slot():
-            hashed = await self.password_checker.hasher.hash_password(password)
+    async def _make_user_record(self, password: bytes, known: User | None = None, *, admin: bool) -> User:
+        """Return a record with a new series. If ``known`` has the same password, reuse its hash."""
+        hasher = self.password_checker.hasher
+        async with hasher.acquire_hashing_slot():
+            if known is not None and await hasher.verify_password(password, known.password):
+                hashed = known.password
+            else:
+                hashed = await hasher.hash_password(password)
         return User(password=hashed, series=self._random(password_rules.SERIES_BYTES).hex(), admin=admin)
 
     def _check_not_last_administrator(self, username: str, user: User) -> None:

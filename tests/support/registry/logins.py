@@ -56,7 +56,7 @@ class Rig:
         return await self.logins.log_in(username, password, peer=peer)
 
     async def prove(self, username: str = "ann", password: str = SECRET, peer: str = HERE):
-        return await self.logins.authenticate_password(username, password, peer=peer)
+        return await self.logins.verify_password(username, password, peer=peer)
 
     async def enroll(self, *names: str, admin: bool = False) -> None:
         for name in names:

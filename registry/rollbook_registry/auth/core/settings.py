@@ -22,9 +22,10 @@ _ACCOUNT_PATTERN = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9.-]{1,253}")
 class AuthSettings(SettingsGroup):
     auth: str = setting(
         "auto",
-        "Authentication mode. With 'kubernetes', writes require a service account token. With 'users', both "
-        "reads and writes require a login with a Nacos-compatible user account. 'none' disables "
-        "authentication. 'auto' selects 'kubernetes' inside a Kubernetes cluster and 'none' elsewhere.",
+        "Authentication mode. With 'kubernetes', writes require a service account token or a login. With "
+        "'users', both reads and writes require a login with a Nacos-compatible user account. 'none' "
+        "disables authentication. 'auto' selects 'kubernetes' inside a Kubernetes cluster and 'none' "
+        "elsewhere.",
         choices=("auto", "kubernetes", "users", "none"),
         danger="With 'none', any client can modify the catalog.",
     )
@@ -89,14 +90,15 @@ class AuthSettings(SettingsGroup):
         unit="s",
         minimum=10.0,
         maximum=31_536_000.0,
-        formula="Clients log in again after 90% of the lifetime has passed.",
+        formula="Clients log in again after 90% of the lifetime has passed. Until a registry without etcd "
+        "has kept its data through one restart, it asks them to log in every 30 seconds.",
         danger="A stolen token can be used until it expires.",
     )
     nacos_login_failures: int = setting(
         10,
         "Maximum failed logins per minute for one user from one IP address. The limit across all users from "
-        "that address is ten times higher. Further attempts fail with status 429, even if the password is "
-        "correct.",
+        "that address is ten times higher. Further attempts fail with status 429, unless the same "
+        "password has already succeeded from that address.",
         minimum=1,
         maximum=10_000,
         danger="Clients that share an IP address, for example behind a load balancer or a node's NAT, are "

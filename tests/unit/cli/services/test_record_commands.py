@@ -147,7 +147,7 @@ async def test_users_are_created_and_deleted_by_an_administrator(start, tmp_path
         0,
         "Password set for user ann\n",
     )
-    assert await logins.authenticate_password("ann", "battery staple", peer="127.0.0.1")
+    assert await logins.verify_password("ann", "battery staple", peer="127.0.0.1")
     assert await run("set", "ann", "--administrator") == (0, "User ann updated\n")
     assert (await run("get", "ann"))[1].splitlines()[1].split() == ["ann", "yes"]
     status, output = await run("set", "bob")

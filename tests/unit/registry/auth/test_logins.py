@@ -69,7 +69,7 @@ async def refusal(awaitable) -> Problem:
 
 def no(rig, token) -> Problem:
     with pytest.raises(Problem) as caught:
-        rig.logins.authenticate_token(token)
+        rig.logins.verify_token(token)
     return caught.value
 
 
@@ -93,17 +93,15 @@ def hashes(monkeypatch):
 async def test_a_login_returns_a_token_for_the_user(rig):
     login = await rig.login()
     assert login[1:] == (18000, False, "ann")
-    user = rig.logins.authenticate_token(login.access_token)
-    assert user[:2] == ("ann", False)
-    assert user.identity[:4] == (Role.USER, "ann", "", rig.wall + 18000)
+    user = rig.logins.verify_token(login.access_token)
+    assert user[:4] == (Role.USER, "ann", "", rig.wall + 18000)
 
 
 async def test_an_administrators_token_says_so(rig):
     login = await rig.login("root")
     assert login.global_admin
-    user = rig.logins.authenticate_token(login.access_token)
-    assert user.global_admin
-    assert user.identity.role is Role.ADMINISTRATOR
+    user = rig.logins.verify_token(login.access_token)
+    assert user.role is Role.ADMINISTRATOR
 
 
 @pytest.mark.parametrize(
@@ -163,7 +161,13 @@ async def test_logs_contain_neither_passwords_nor_tokens(rig):
         token = (await rig.login("bob", "bob's password")).access_token
         await refusal(rig.login("bob", "wrong password"))
         await rig.logins.update_user("bob", password="newer password", by=ROOT)
-    assert [entry["event"] for entry in logs] == ["user_created", "login_failed", "user_updated"]
+    assert [entry["event"] for entry in logs] == [
+        "user_created",
+        "audit",
+        "login_failed",
+        "audit",
+        "user_updated",
+    ]
     text = str(logs)
     assert "'s password" not in text
     assert "wrong password" not in text
@@ -251,7 +255,7 @@ async def test_a_verified_password_waits_for_no_hash(proven):
     rig, slow = proven
     tries = [asyncio.create_task(refusal(rig.prove(f"u{n}", "wrong"))) for n in range(20)]
     await slow.begun.wait()
-    assert (await rig.prove()).username == "ann"
+    assert (await rig.prove()).name == "ann"
     assert (await rig.login()).username == "ann"
     assert not any(task.done() for task in tries)
     slow.end()
@@ -304,12 +308,13 @@ async def test_after_too_many_failures_the_right_password_is_refused_too(start):
     await rig.login()
 
 
-async def test_a_formerly_verified_password_does_not_bypass_the_limit(start, hashes):
+async def test_a_client_can_renew_its_token_despite_the_failures_of_its_neighbors(start, hashes):
     rig = await start(max_failures=1)
     await rig.enroll("ann")
     await rig.login()
     await refusal(rig.login("ann", "wrong"))
-    assert (await refusal(rig.login())).code == "limit_reached"
+    for _ in range(20):
+        await rig.login()
 
 
 async def test_clients_that_send_their_password_each_time_continue_despite_failures_of_others(start, hashes):
@@ -319,8 +324,8 @@ async def test_clients_that_send_their_password_each_time_continue_despite_failu
     for _ in range(5):
         await refusal(rig.prove("ann", "an old one"))
     before = len(hashes)
-    assert (await rig.prove()).username == "ann"
-    for login in (rig.login(), rig.login("ann", "wrong"), rig.prove("ann", "wrong"), rig.prove("ann", "x")):
+    assert (await rig.prove()).name == "ann"
+    for login in (rig.login("ann", "wrong"), rig.prove("ann", "wrong"), rig.prove("ann", "x")):
         assert (await refusal(login)).code == "limit_reached"
     assert len(hashes) == before
 
@@ -401,13 +406,13 @@ async def test_successful_logins_are_not_limited(start):
 async def test_a_token_expires_by_the_clock(rig):
     token = (await rig.login()).access_token
     rig.wall += 17_999
-    rig.logins.authenticate_token(token)
+    rig.logins.verify_token(token)
     rig.wall += 1
     problem = no(rig, token)
     assert (problem.code, problem.field) == ("token_expired", "accessToken")
     again = (await rig.login()).access_token
     assert again != token
-    rig.logins.authenticate_token(again)
+    rig.logins.verify_token(again)
 
 
 async def test_a_tokens_lifetime_can_be_set(start):
@@ -438,31 +443,25 @@ async def test_the_token_cache_is_limited(rig, monkeypatch):
     monkeypatch.setattr(users_and_logins, "TOKEN_CACHE_SIZE", 3)
     for n in range(5):
         rig.wall += n
-        rig.logins.authenticate_token((await rig.login()).access_token)
+        rig.logins.verify_token((await rig.login()).access_token)
     assert len(rig.logins._token_cache) == 3
 
 
 async def test_a_new_password_invalidates_all_tokens(rig):
     tokens = [(await rig.login()).access_token for _ in range(2)]
     other = (await rig.login("root")).access_token
-    rig.logins.authenticate_token(tokens[0])
+    rig.logins.verify_token(tokens[0])
     await rig.logins.update_user("ann", password="another password", by=ROOT)
     for token in tokens:
         problem = no(rig, token)
         assert problem.code == "unauthenticated"
         assert "the password has changed" in problem.detail, "says why"
-    rig.logins.authenticate_token(other)
-
-
-async def test_setting_the_same_password_again_invalidates_them_too(rig):
-    token = (await rig.login()).access_token
-    await rig.logins.update_user("ann", password=SECRET, by=ROOT)
-    assert no(rig, token).code == "unauthenticated"
+    rig.logins.verify_token(other)
 
 
 async def test_deleting_a_user_invalidates_its_tokens_also_for_a_new_user_of_that_name(rig):
     token = (await rig.login()).access_token
-    rig.logins.authenticate_token(token)
+    rig.logins.verify_token(token)
     assert await rig.logins.delete_user("ann", by=ROOT)
     assert no(rig, token).code == "unauthenticated"
     await rig.enroll("ann")
@@ -471,11 +470,11 @@ async def test_deleting_a_user_invalidates_its_tokens_also_for_a_new_user_of_tha
 
 async def test_a_change_of_permissions_applies_to_existing_tokens(rig):
     token = (await rig.login()).access_token
-    assert rig.logins.authenticate_token(token).identity.role is Role.USER
+    assert rig.logins.verify_token(token).role is Role.USER
     await rig.logins.update_user("ann", admin=True, by=ROOT)
-    assert rig.logins.authenticate_token(token).identity.role is Role.ADMINISTRATOR
+    assert rig.logins.verify_token(token).role is Role.ADMINISTRATOR
     await rig.logins.update_user("ann", admin=False, by=ROOT)
-    assert rig.logins.authenticate_token(token).global_admin is False
+    assert rig.logins.verify_token(token).role is Role.USER
 
 
 def _unsigned(payload):
@@ -511,7 +510,7 @@ async def test_forged_tokens_are_refused(rig):
     for one in made_up:
         problem = no(rig, one)
         assert (problem.code, problem.field) == ("unauthenticated", "accessToken"), one[:40]
-    rig.logins.authenticate_token(token)
+    rig.logins.verify_token(token)
 
 
 async def test_without_a_token_the_error_says_how_to_get_one(rig):
@@ -530,7 +529,7 @@ async def test_before_the_first_login_no_token_is_valid(rig):
 async def test_users_and_tokens_survive_a_restart(rig, start):
     token = (await rig.login()).access_token
     again = await start()
-    assert again.logins.authenticate_token(token).username == "ann"
+    assert again.logins.verify_token(token).name == "ann"
     await again.login()
     assert [user.username for user in again.logins.list_users(by=ROOT)] == ["ann", "root"]
 
@@ -557,7 +556,7 @@ async def test_each_registry_has_its_own_key(start, tmp_path_factory, rig):
 async def test_concurrent_first_logins_share_one_key(rig):
     given = await asyncio.gather(rig.login("ann"), rig.login("root"))
     for login in given:
-        assert rig.logins.authenticate_token(login.access_token).username == login.username
+        assert rig.logins.verify_token(login.access_token).name == login.username
 
 
 async def test_a_key_created_by_another_replica_meanwhile_is_used(rig, monkeypatch):
@@ -573,10 +572,10 @@ async def test_a_key_created_by_another_replica_meanwhile_is_used(rig, monkeypat
 
 async def test_deleting_the_key_invalidates_all_tokens(rig):
     token = (await rig.login()).access_token
-    rig.logins.authenticate_token(token)
+    rig.logins.verify_token(token)
     await rig.record_service.write_records(SigningKeyChange(users_and_logins.SIGNING_KEY_NAME, None))
     assert no(rig, token).code == "unauthenticated"
-    rig.logins.authenticate_token((await rig.login()).access_token)
+    rig.logins.verify_token((await rig.login()).access_token)
     assert no(rig, token).code == "unauthenticated"
 
 
@@ -599,7 +598,7 @@ async def test_a_damaged_user_cannot_log_in_and_can_be_created_again_or_deleted(
 async def test_a_damaged_key_is_replaced_at_the_next_login(rig, start):
     await rig.store.write_batch([KeyChange("key/nacos-token", b"{}")])
     again = await start()
-    again.logins.authenticate_token((await again.login()).access_token)
+    again.logins.verify_token((await again.login()).access_token)
 
 
 # --- the first administrator ----------------------------------------------------------------------------
@@ -857,15 +856,34 @@ async def test_unrestricted_clients_may_manage_users(rig):
 # --- without logins --------------------------------------------------------------------------------------
 
 
-async def test_without_logins_all_clients_are_equal(start, hashes):
+async def test_without_logins_any_login_returns_a_short_lived_placeholder(start, hashes):
     rig = await start(login_required=False)
-    for token in ("", "whatever", users_and_logins.PLACEHOLDER_TOKEN):
-        user = rig.logins.authenticate_token(token)
-        assert user[:3] == ("", False, ANONYMOUS_NACOS_CLIENT)
-    login = await rig.login("whoever", "whatever")
-    assert login == (users_and_logins.PLACEHOLDER_TOKEN, 18000, False, "whoever")
+    assert await rig.login("whoever", "whatever") == (
+        users_and_logins.PLACEHOLDER_TOKEN,
+        11,
+        False,
+        "whoever",
+    )
     assert hashes == []
-    rig.logins.authenticate_token(login.access_token)
+
+
+async def test_clients_renew_tokens_early_until_the_signing_key_has_survived_a_restart(start):
+    rig = await start(is_store_local=True)
+    await rig.enroll("ann")
+    login = await rig.login()
+    assert login.token_ttl == 30
+    assert rig.logins.verify_token(login.access_token).expires == rig.wall + 18000
+    await rig.close()
+    assert (await (await start(is_store_local=True)).login()).token_ttl == 18000
+
+
+async def test_setting_the_same_password_again_keeps_tokens_valid(rig):
+    token = (await rig.login()).access_token
+    await rig.logins.update_user("ann", by=ROOT, password=SECRET, admin=True)
+    assert rig.logins.verify_token(token).role is Role.ADMINISTRATOR
+    for password in ("another horse", SECRET):
+        await rig.logins.update_user("ann", by=ROOT, password=password)
+        assert no(rig, token).code == "unauthenticated"
 
 
 async def test_without_logins_no_administrator_can_be_created_for_later(start):
@@ -887,21 +905,21 @@ async def registries(tmp_path):
 
 async def test_logins_are_not_required_by_default(registries):
     registry = await registries()
-    assert registry.server.logins.authenticate_token("") == users_and_logins.ANONYMOUS_NACOS_USER
+    assert not registry.server.logins.login_required
 
 
 async def test_a_registry_applies_its_settings(registries, tmp_path):
     file = tmp_path / "password"
     file.write_text(SECRET)
     registry = await registries(
-        nacos_auth=True, nacos_token_ttl=60.0, nacos_login_failures=1, nacos_admin_password_file=file
+        nacos_auth=True, nacos_token_ttl=20.0, nacos_login_failures=1, nacos_admin_password_file=file
     )
     found = registry.server.logins
     login = await found.log_in("nacos", SECRET, peer=HERE)
-    assert (login.token_ttl, login.global_admin) == (60, True)
-    assert found.authenticate_token(login.access_token).username == "nacos"
+    assert (login.token_ttl, login.global_admin) == (20, True)
+    assert found.verify_token(login.access_token).name == "nacos"
     await refusal(found.log_in("nacos", "wrong", peer=HERE))
-    assert (await refusal(found.log_in("nacos", SECRET, peer=HERE))).code == "limit_reached"
+    assert (await refusal(found.log_in("nacos", "wrong", peer=HERE))).code == "limit_reached"
 
 
 def test_a_registry_without_logins_loads_no_cryptography():

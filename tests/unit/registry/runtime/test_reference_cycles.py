@@ -198,10 +198,10 @@ def test_cycles_are_detected():
 async def logins(rig, turn):
     for username, password in (("root", SECRET), ("root", "wrong"), (f"nobody{turn}", "wrong")):
         with contextlib.suppress(Problem):
-            rig.logins.authenticate_token((await rig.login(username, password)).access_token)
+            rig.logins.verify_token((await rig.login(username, password)).access_token)
     for token in ("", "x", "a.b.c"):
         with contextlib.suppress(Problem):
-            rig.logins.authenticate_token(token)
+            rig.logins.verify_token(token)
     for work in (
         lambda: rig.enroll(f"u{turn}"),
         lambda: rig.enroll("root"),

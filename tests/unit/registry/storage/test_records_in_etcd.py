@@ -108,7 +108,7 @@ async def test_a_login_at_one_replica_is_valid_at_all(etcd, replica, tmp_path):
     assert status == 200, body
     token = body["accessToken"]
     await until(lambda: two.server.auth_records.signing_keys)
-    assert two.server.logins.authenticate_token(token).username == "nacos"
+    assert two.server.logins.verify_token(token).name == "nacos"
     assert len(one.server.auth_records.users) == 1
 
 
@@ -134,7 +134,7 @@ async def test_without_etcd_and_a_copy_only_instances_with_heartbeats_are_known(
     with pytest.raises(Problem, match="not loaded yet"):
         await registry.server.logins.log_in("nacos", "correct horse", peer="127.0.0.1")
     with pytest.raises(Problem, match="not loaded yet"):
-        registry.server.logins.authenticate_token("some.old.token")
+        registry.server.logins.verify_token("some.old.token")
     assert 'rollbook_store_state{state="unknown"} 1.0' in await registry.text("/metrics")
     # The initial sync has timed out, but a missing record still means nothing.
     await until(lambda: registry.core.now() - registry.core._started > 0.5)

@@ -49,7 +49,8 @@ from rollbook_registry.auth.core.identity import (
     REFUSED_NACOS_CLIENT,
     Role,
 )
-from rollbook_registry.auth.core.nacos_token_extraction import extract_access_token, format_nacos_auth_error
+from rollbook_registry.auth.core.nacos_token_extraction import format_nacos_auth_error
+from rollbook_registry.auth.nacos_authenticator import NacosAuthenticator, find_basic_credentials
 from rollbook_registry.configs.config_center import make_configs_disabled_error
 
 if TYPE_CHECKING:
@@ -75,6 +76,9 @@ CONSOLE_PATHS: Final = ("", "/index.html")
 
 _METHODS_WITH_BODY: Final = frozenset({"POST", "PUT", "PATCH", "DELETE"})
 
+_RESTRICTED_ACCOUNT_ROLES: Final = frozenset({Role.POD, Role.ACCOUNT, Role.BRIDGE})
+"""Service accounts that cannot change instances without an owner, which is the kind that this API creates."""
+
 
 class AccessDenied(Exception):  # noqa: N818  # named after the response
     """Produces a 403 response with a Nacos authentication error message."""
@@ -99,16 +103,14 @@ class NacosHttpApi:
         logins: LoginService,
         roles: RoleService,
         is_healthy: Callable[[], bool],
+        authenticator: NacosAuthenticator | None = None,
     ) -> None:
         settings = context.settings
         self._refusals = context.metrics.refusals
-        self._logins = logins if logins.login_required else None
+        self._authenticator = authenticator or NacosAuthenticator(logins, None)
         self._namespace_rules = settings.namespace_rules if settings.needs_identity else NO_NAMESPACE_RULES
         self._access = context.configs.access.services
-        self._is_open = self._logins is None and not (self._namespace_rules.rules or self._access.is_enforced)
-        self._admit = (
-            self._authenticate_and_authorize if self._access.is_enforced else self._authenticate_with_token
-        )
+        self._is_open = not (logins.login_required or self._namespace_rules.rules or self._access.is_enforced)
         context.subscription_sources.append(udp_subscribers.iter_subscriptions)
         self.instance_overrides = InstanceOverrides(context, max_overrides=settings.max_nacos_updates)
         switches = NacosSwitches(settings, heartbeat_interval=context.registry.settings.heartbeat_interval)
@@ -133,6 +135,8 @@ class NacosHttpApi:
             for line, call in table.items()
             if "{" in line
         ]
+        self._user_calls = {call for line, call in table.items() if "/auth/" in line}
+        self._config_calls = {call for line, call in table.items() if "/cs/" in line}
         self._paths = {line.partition(" ")[2] for line in table}
         self._fast_calls = {
             line.replace(" ", f" {NACOS_PREFIX}", 1): (call, find_codec(line.partition(" ")[2]))
@@ -165,7 +169,7 @@ class NacosHttpApi:
             if path_parameters:
                 parameters = parameters.with_parameters(path_parameters)
             client_ip = request.remote or ""
-            identity = await self._authenticate_request(call, method, parameters, request.headers, client_ip)
+            identity = await self._authenticate_request(call, parameters, request.headers, client_ip)
             CURRENT_IDENTITY.set(
                 identity._replace(name=client_ip) if identity.role is Role.NACOS_ANONYMOUS else identity
             )
@@ -249,63 +253,54 @@ class NacosHttpApi:
     # --- authentication --------------------------------------------------------------------------------
 
     async def _authenticate_request(
-        self, call: NacosCall, method: str, parameters: Parameters, headers: Mapping[str, str], client_ip: str
+        self, call: NacosCall, parameters: Parameters, headers: Mapping[str, str], client_ip: str
     ) -> ClientIdentity:
+        if call.is_public:
+            return ANONYMOUS_NACOS_CLIENT
+        login = parameters.get_text("username"), parameters.get_untrimmed("password")
+        # When an administrator creates a user, these parameters describe the new user.
+        has_login = all(login) and not (call in self._user_calls and find_basic_credentials(headers))
         try:
-            return await self._authenticate_login(call, method, parameters, headers, client_ip)
-        except AccessDenied:
+            return await self._authenticator.authenticate(
+                headers, parameters.values, client_ip, login if has_login else None
+            )
+        except Problem as problem:
+            if problem.status != HTTPStatus.UNAUTHORIZED:
+                raise
             if call.handles_refused_logins:
                 return REFUSED_NACOS_CLIENT
-            raise
-
-    async def _authenticate_login(
-        self, call: NacosCall, method: str, parameters: Parameters, headers: Mapping[str, str], client_ip: str
-    ) -> ClientIdentity:
-        """Authenticate with an access token, or with the ``username`` and ``password`` parameters."""
-        username, password = parameters.get_text("username"), parameters.get_untrimmed("password")
-        if (
-            self._logins is None
-            or call.is_public
-            or not (username and password)
-            or extract_access_token(headers, parameters.values)
-        ):
-            return self._authenticate_with_token(call, method, parameters, headers)
-        try:
-            login = await self._logins.authenticate_password(username, password, peer=client_ip)
-        except Problem as problem:
-            if problem.code != "unauthenticated":
-                raise
             raise AccessDenied(format_nacos_auth_error(problem)) from None
-        return _check_admin_only(call, login.identity)
-
-    def _authenticate_with_token(
-        self, call: NacosCall, method: str, parameters: Parameters, headers: Mapping[str, str]
-    ) -> ClientIdentity:
-        if self._logins is None or call.is_public:
-            if self._namespace_rules.rules and method != "GET" and "serviceName" in parameters:
-                permissions.check_can_register_in_service(
-                    ANONYMOUS_NACOS_CLIENT, parameters.get_target_service(), self._namespace_rules
-                )
-            return ANONYMOUS_NACOS_CLIENT
-        try:
-            login = self._logins.authenticate_token(extract_access_token(headers, parameters.values))
-        except Problem as problem:
-            raise AccessDenied(format_nacos_auth_error(problem)) from None
-        return _check_admin_only(call, login.identity)
 
     def _authorize(
         self, call: NacosCall, method: str, parameters: Parameters, identity: ClientIdentity
     ) -> None:
         """Authorize any call that names a service. Calls that list services filter their own results."""
-        if self._access.is_enforced and not call.is_public and parameters.get_text("serviceName"):
+        if call.is_public:
+            return
+        role = identity.role
+        if role is Role.NACOS_ANONYMOUS:
+            if self._namespace_rules.rules and method != "GET" and "serviceName" in parameters:
+                permissions.check_can_register_in_service(
+                    identity, parameters.get_target_service(), self._namespace_rules
+                )
+        elif call.admin_only and role not in {Role.ADMINISTRATOR, Role.OPERATOR}:
+            raise AccessDenied("authorization failed!")
+        elif role in _RESTRICTED_ACCOUNT_ROLES and method != "GET" and call not in self._config_calls:
+            permissions.check_can_act_for_owner(identity, "")
+        if self._access.is_enforced and parameters.get_text("serviceName"):
             self._access.check_access(
                 identity, parameters.get_target_service(), READ if method == "GET" else WRITE
             )
 
-    def _authenticate_and_authorize(
-        self, call: NacosCall, method: str, parameters: Parameters, headers: Mapping[str, str]
+    def _admit(
+        self, call: NacosCall, method: str, parameters: Parameters, head: FastPathHead
     ) -> ClientIdentity:
-        identity = self._authenticate_with_token(call, method, parameters, headers)
+        """Authenticate and authorize on the fast path. If this fails, aiohttp handles the request."""
+        identity = self._authenticator.authenticate_from_cache(
+            head.get_credential_headers(), parameters.values
+        )
+        if identity is None:
+            raise AccessDenied
         self._authorize(call, method, parameters, identity)
         return identity
 
@@ -339,12 +334,7 @@ class NacosHttpApi:
             return None
         try:
             parameters = codec.normalize(Parameters(query, request.body.decode("latin-1")))
-            identity = (
-                ANONYMOUS_NACOS_CLIENT
-                if self._is_open
-                else self._authenticate_with_token(call, "POST", parameters, head.get_credential_headers())
-            )
-            return handle(parameters, codec, request.peer, identity)
+            return handle(parameters, codec, request.peer, self._admit(call, "POST", parameters, head))
         except (NacosError, AccessDenied):
             return None
 
@@ -352,7 +342,7 @@ class NacosHttpApi:
         self, call: NacosCall, service: ServiceKey, common: Parameters, head: FastPathHead
     ) -> bool:
         try:
-            self._admit(call, "POST", _with_service(common, service), head.get_credential_headers())
+            self._admit(call, "POST", _with_service(common, service), head)
         except (NacosError, AccessDenied):
             return False
         return True
@@ -367,8 +357,9 @@ class NacosHttpApi:
         if prepare is None:
             return None
         method = method_and_path.partition(" ")[0]
-        authenticate = self._admit
-        is_open = self._is_open
+        admit = self._admit
+        # Anyone can use the services of an open registry, but access to configurations depends on the client.
+        is_open = self._is_open and call not in self._config_calls
         takes_forms = method in _METHODS_WITH_BODY
         try:
             parsed, prepared = _prepare_query(call, prepare, query, codec)
@@ -386,11 +377,7 @@ class NacosHttpApi:
                     return None
                 else:
                     parameters, act = parsed, prepared
-                identity = (
-                    ANONYMOUS_NACOS_CLIENT
-                    if is_open
-                    else authenticate(call, method, parameters, head.get_credential_headers())
-                )
+                identity = ANONYMOUS_NACOS_CLIENT if is_open else admit(call, method, parameters, head)
                 return act(request.peer, head.user_agent, identity)
             except (NacosError, AccessDenied):
                 return None
@@ -422,12 +409,6 @@ def _prepare_query(
 
 def _with_service(common: Parameters, service: ServiceKey) -> Parameters:
     return common.with_parameters({"serviceName": grouped_service_name(service)})
-
-
-def _check_admin_only(call: NacosCall, identity: ClientIdentity) -> ClientIdentity:
-    if call.admin_only and identity.role is Role.USER:
-        raise AccessDenied("authorization failed!")
-    return identity
 
 
 async def _read_form(request: web.Request, call: NacosCall) -> str:

@@ -66,7 +66,7 @@ async def test_without_nacos_auth_login_succeeds_and_tokens_are_ignored(registry
     for path in LOGINS:
         answer = await nacos.ok("POST", path, username="nacos", password="x")
         assert answer.keys() == {"accessToken", "tokenTtl", "globalAdmin", "username"}
-        assert (answer["tokenTtl"], answer["globalAdmin"]) == (18000, False)
+        assert (answer["tokenTtl"], answer["globalAdmin"]) == (11, False)
     await nacos.ok("POST", "/ns/instance", **HERE, accessToken=answer["accessToken"])
     assert (await nacos.ok("GET", "/console/server/state"))["auth_enabled"] == "false"
 
@@ -204,7 +204,7 @@ async def test_throttling_spares_clients_with_the_right_password(start):
     statuses = [(await nacos.ask("PUT", "/ns/instance/beat", **HERE, **old)).status for _ in range(3)]
     assert statuses == [403, 403, 429]
     assert (await nacos.ask("PUT", "/ns/instance/beat", **HERE, **right)).status == 200
-    assert (await nacos.ask("POST", "/auth/users/login", form=right)).status == 429
+    assert (await nacos.ask("POST", "/auth/users/login", form=right)).status == 200
 
 
 async def test_administrators_manage_users_and_users_their_password(guarded):
