@@ -49,7 +49,7 @@ from rollbook_registry.api.nacos.udp import NacosUdpCodec, NacosUdpSubscribers
 from rollbook_registry.api.sessions.connections import SessionServer
 from rollbook_registry.auth.authenticator_factory import open_authenticator
 from rollbook_registry.auth.core.auth_records import AuthRecords
-from rollbook_registry.auth.core.nacos_token_extraction import extract_access_token
+from rollbook_registry.auth.nacos_authenticator import NacosAuthenticator
 from rollbook_registry.auth.password_verification import PasswordHasher
 from rollbook_registry.auth.revocation import Revocations
 from rollbook_registry.auth.role_management import RoleService
@@ -163,6 +163,7 @@ class RegistryServer:
             ttl=settings.nacos_token_ttl,
             max_failures=settings.nacos_login_failures,
             has_configs=lambda: self.configs.catalog.stored_bytes > 0,
+            is_store_local=not settings.etcd_endpoints,
         )
         self.revocations = Revocations(self.logins.check_identity)
         self.record_service.listeners.append(self.revocations.note_changes)
@@ -243,6 +244,7 @@ class RegistryServer:
         authenticator = await self._stack.enter_async_context(
             open_authenticator(settings, settings.data_dir, self.logins, self._kube_api)
         )
+        self._nacos_authenticator = NacosAuthenticator(self.logins, authenticator)
         await self._restore_snapshot()
         await self._load_durable_records()
         self._create_health_checkers()
@@ -622,6 +624,7 @@ class RegistryServer:
             logins=self.logins,
             roles=self.roles,
             is_healthy=self.is_healthy,
+            authenticator=self._nacos_authenticator,
         )
         application.add_routes(api.nacos_http_routes())
         prefix = api.prefix.strip(b"/").decode()
@@ -634,10 +637,7 @@ class RegistryServer:
             self.nacos_context,
             self.connection_monitor,
             self.api.metrics.count_refusal,
-            identify=lambda headers, _: (
-                self.logins.authenticate_token(extract_access_token(headers)).identity
-            ),
-            revocations=self.revocations,
+            identify=self._nacos_authenticator.identify,
         )
         with name_port_flag(self.settings.host, self.settings.grpc_port, "--grpc-port"):
             port = await server.open_grpc_port(self.settings.host, self.settings.grpc_port, self.certificates)
