@@ -100,6 +100,8 @@ def describe_http_call(audited: AuditedRequest, line: str, parameters: Mapping[s
     def get(*names: str) -> str:
         return next(filter(None, (parameters.get(name, "").strip() for name in names)), "")
 
+    if line.startswith("GET "):
+        return
     line = _VERSION_PREFIX.sub(" ", line, count=1)
     action = _find_action(line, get)
     audited.api, audited.action, audited.is_routine = "nacos-http", action, action in ROUTINE_ACTIONS

@@ -1,0 +1,40 @@
+"""Audits denied session messages. All changes that a session is allowed to make are routine."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from rollbook import protocol
+from rollbook_registry.auth.audit import AuditedRequest
+
+if TYPE_CHECKING:
+    from rollbook.errors import Problem
+    from rollbook_registry.auth.core.identity import ClientIdentity
+
+MESSAGE_ACTIONS: Final[dict[type, str]] = {
+    protocol.Attach: "instance.register",
+    protocol.Register: "instance.register",
+    protocol.Deregister: "instance.remove",
+    protocol.Release: "instance.remove",
+    protocol.Close: "pod.remove",
+    protocol.Fence: "pod.remove",
+    protocol.Synced: "pod.remove",
+}
+"""The action of each type of message that changes something."""
+
+
+def audit_refusal(
+    frame: protocol.ClientFrame | None, problem: Problem, *, identity: ClientIdentity, address: str
+) -> None:
+    """Audit a rejected message, naming the first of its instances or pods."""
+    match frame:
+        case protocol.Register(entries=[entry, *_]):
+            target = f"{entry.service_key}/{entry.ref.key}"
+        case protocol.Close(uids=[uid, *_]) | protocol.Fence(pods=[protocol.GonePod(uid=uid), *_]):
+            target = uid
+        case _:
+            target = ""
+    action = MESSAGE_ACTIONS.get(type(frame), "")
+    audited = AuditedRequest(api="session", address=address, action=action, target=target, identity=identity)
+    audited.status, audited.is_routine = problem.status, True
+    audited.log_event()
