@@ -638,6 +638,7 @@ class RegistryServer:
             self.connection_monitor,
             self.api.metrics.count_refusal,
             identify=self._nacos_authenticator.identify,
+            revocations=self.revocations,
         )
         with name_port_flag(self.settings.host, self.settings.grpc_port, "--grpc-port"):
             port = await server.open_grpc_port(self.settings.host, self.settings.grpc_port, self.certificates)
