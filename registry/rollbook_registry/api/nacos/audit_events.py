@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
     from rollbook_registry.auth.core.identity import ClientIdentity
 
+_OK: Final = HTTPStatus.OK.value
+
 _VERSION_PREFIX: Final = re.compile(r" /v\d(?:/admin)?")
 
 HTTP_ACTIONS: Final = {
@@ -82,7 +84,7 @@ GRPC_ACTIONS: Final = {
 }
 """The action of each type of request that changes something."""
 
-AUDITED_GRPC_REQUESTS: Final = GRPC_ACTIONS.keys() - {"InstanceRequest", "BatchInstanceRequest"}
+_ADMINISTRATIVE_REQUESTS: Final = GRPC_ACTIONS.keys() - {"InstanceRequest", "BatchInstanceRequest"}
 """The other requests affect only the connection's own instances, and are audited only if they are denied."""
 
 _BATCH_SELECTORS: Final = {"POST /cs/configs": ("import", "clone"), "DELETE /cs/configs": ("delType",)}
@@ -138,9 +140,12 @@ def _find_target(action: str, line: str, get: Callable[..., str]) -> str:
 
 
 def audit_grpc_request(
-    request_type: str, body: Any, *, identity: ClientIdentity, address: str, status: int = HTTPStatus.OK
+    request_type: str, body: Any, *, identity: ClientIdentity, address: str, status: int = _OK
 ) -> None:
     """Audit a finished request. ``body`` is ``None`` if the request was rejected before it was decoded."""
+    is_routine = request_type not in _ADMINISTRATIVE_REQUESTS
+    if is_routine and status == _OK:
+        return
     action, target = GRPC_ACTIONS.get(request_type, ""), ""
     if action.startswith("config.") and body is not None:
         target = _format_config(body.data_id or "", body.group or "", body.tenant or "")
@@ -153,7 +158,7 @@ def audit_grpc_request(
     audited = AuditedRequest(
         api="nacos-grpc", address=address, action=action, target=target, identity=identity
     )
-    audited.status, audited.is_routine = status, request_type not in AUDITED_GRPC_REQUESTS
+    audited.status, audited.is_routine = status, is_routine
     audited.log_event()
 
 
