@@ -18,6 +18,7 @@ import structlog
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.http.aiohttp_routes import make_aiohttp_route
+from rollbook_registry.api.http.audit_events import audit_fast_path, audit_requests
 from rollbook_registry.api.http.configs.clients import ConfigClientsApi
 from rollbook_registry.api.http.configs.history_and_gray_releases import ConfigVersionsApi
 from rollbook_registry.api.http.configs.read_and_publish import ConfigsApi
@@ -441,6 +442,7 @@ class RegistryServer:
         self, routes: list[Route], authenticator: Authenticator | None
     ) -> None:
         application = self.application = make_application(self.api, authenticator, self.availability)
+        application.middlewares.insert(0, audit_requests)
         application.add_routes(make_aiohttp_route(route) for route in routes)
         self._serve_console(application, routes)
         self.nacos_http = (
@@ -449,7 +451,7 @@ class RegistryServer:
 
     async def _open_http_port(self, routes: list[Route], authenticator: Authenticator | None) -> int:
         fast_path = FastPath(
-            routes,
+            map(audit_fast_path, routes),
             authenticator,
             custom=self.nacos_http,
             availability=self.availability,

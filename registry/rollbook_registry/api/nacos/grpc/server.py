@@ -31,6 +31,7 @@ from rollbook_common.program.pacing import run_paced
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.api.json_size import MAX_JSON_VALUES, MAX_UNCHECKED_BYTES
 from rollbook_registry.api.nacos import lenient_json
+from rollbook_registry.api.nacos.audit_events import audit_grpc_request
 from rollbook_registry.api.nacos.config_parameters import make_config_client
 from rollbook_registry.api.nacos.context import ConnectedClient
 from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer, NacosConnection
@@ -42,7 +43,7 @@ from rollbook_registry.api.nacos.grpc.shared_connections import (
     make_shared_connection_error,
     needs_own_connection,
 )
-from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, ClientIdentity, Role
+from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, CURRENT_IDENTITY, ClientIdentity, Role
 from rollbook_registry.auth.core.role_records import WRITE
 from rollbook_registry.auth.revocation import AccessEnd
 from rollbook_registry.configs.config_center import make_configs_disabled_error
@@ -482,16 +483,14 @@ class NacosGrpcServer:
         if found is None:
             return self._reject_unknown_request(request.type, connection.peer)
         request_type, handler = found
-        request_id = None
+        request_id, body, identity, ip = None, None, ANONYMOUS_CLIENT, connection.peer.ip
         try:
-            body = None
             if len(request.body) <= MAX_UNCHECKED_BYTES:
                 # Decode a small request first, so that a login error can include the request ID.
                 body = _decode_request_body(request, request_type)
                 request_id = body.request_id
-            identity = self._identify(request.headers, connection.peer.ip)
-            if not isinstance(identity, ClientIdentity):
-                identity = await identity
+            known = self._identify(request.headers, ip)
+            identity = known if isinstance(known, ClientIdentity) else await known
             if body is None:
                 body = await _decode_large_body(request, request_type)
                 request_id = body.request_id
@@ -505,6 +504,7 @@ class NacosGrpcServer:
             CURRENT_IDENTITY.set(identity._replace(name=connection.peer.ip) if is_anonymous else identity)
             response = await handler(connection, identity, body)
         except Problem as problem:
+            audit_grpc_request(request.type, body, identity=identity, address=ip, status=problem.status)
             self._request_counter.counts[request.type, "refused"] += 1
             self._count_refusal(problem.code)
             agent = connection.peer.user_agent
@@ -514,11 +514,13 @@ class NacosGrpcServer:
                 rejection.problem = problem.details()
             return rejection
         except Exception:
+            audit_grpc_request(request.type, body, identity=identity, address=ip, status=500)
             self._request_counter.counts[request.type, "failed"] += 1
             log.exception("nacos_request_failed", type=request.type)
             return self._reject_request(
                 "internal", ErrorCode.FAILED, "internal error; see the registry log for details"
             )
+        audit_grpc_request(request.type, body, identity=identity, address=ip)
         self._request_counter.counts[request.type, "ok"] += 1
         response.request_id = request_id or msgspec.UNSET
         return response

@@ -51,7 +51,8 @@ class NacosCall:
             requests.
         prepare_entry: A faster variant of ``prepare`` that takes an entry from `read_instance_query`.
         handle_entry: Handles an entry from `read_instance_query` directly, for requests that rarely repeat.
-            Returns ``None`` to fall back to the regular handler.
+            The last argument is from `name_http_client`. Returns ``None`` to fall back to the regular
+            handler.
         handle_form: A fast-path variant of ``handler`` for requests without Nacos-specific headers.
         is_public: Whether the endpoint is available without logging in. Such an endpoint must reveal
             nothing that users have stored.
@@ -67,7 +68,7 @@ class NacosCall:
     handler: Handler | None = None
     prepare: Callable[[Parameters, V1Codec], PreparedCall] | None = None
     prepare_entry: Callable[[Entry], PreparedCall] | None = None
-    handle_entry: Callable[[Entry, V1Codec], FastPathReply] | None = None
+    handle_entry: Callable[[Entry, V1Codec, str], FastPathReply] | None = None
     handle_form: FormHandler | None = None
     is_public: bool = False
     admin_only: bool = False

@@ -33,7 +33,9 @@ from rollbook_registry.api.nacos.service_names import (
     parse_cluster_name,
     parse_service_key,
 )
+from rollbook_registry.auth.audit import audit_as, name_http_client
 from rollbook_registry.auth.core.config_access import READ
+from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.naming.metadata_size import metadata_size
 
@@ -123,13 +125,17 @@ class InstanceHandlers:
     def prepare_registration(self, parameters: Parameters, codec: V1Codec) -> PreparedCall:
         codec.require_endpoint(parameters)
         entry = read_instance_entry(parameters)
-        return lambda _, __, ___: self.register_entry(entry, codec, interned=False)
+        return lambda address, _, identity: self.register_entry(
+            entry, codec, name_http_client(identity, address), interned=False
+        )
 
-    def register_entry(self, entry: Entry, codec: V1Codec, *, interned: bool = True) -> HttpReply | None:
+    def register_entry(
+        self, entry: Entry, codec: V1Codec, client: str, *, interned: bool = True
+    ) -> HttpReply | None:
         """Register an ephemeral instance. Return ``None`` if it is persistent and needs a store write."""
         if not entry.ephemeral:
             return None
-        self._register_ephemeral(entry, interned=interned)
+        self._register_ephemeral(entry, interned=interned, client=client)
         return codec.ok
 
     def prepare_v3_registration(self, parameters: Parameters, codec: V1Codec) -> PreparedCall:
@@ -140,20 +146,21 @@ class InstanceHandlers:
         heartbeat, ok = self._read_heartbeat(parameters), codec.ok
         return lambda _, __, ___: ok if self._record_heartbeat(heartbeat) else _UNKNOWN_INSTANCE_V3
 
-    def _register_ephemeral(self, entry: Entry, *, interned: bool = False) -> None:
+    def _register_ephemeral(self, entry: Entry, *, interned: bool = False, client: str = "") -> None:
         self._service_persistence.claim_service(entry.service_key, ephemeral=True)
-        self._registry.register_http_instance(http_lease_id(entry), entry, interned=interned)
+        self._registry.register_http_instance(http_lease_id(entry), entry, interned=interned, client=client)
 
     async def register_persistent_instance(self, request: RequestContext) -> None:
         entry = read_instance_entry(request.parameters)
         with self._service_persistence.persistent_registration(entry.service_key):
             await self._record_writer.write_persistent_entry(entry)
 
-    def deregister_entry(self, entry: Entry, codec: V1Codec) -> Awaitable[HttpReply] | None:
-        """Deregister an ephemeral instance that has a single publisher. Return ``None`` in other cases."""
-        if not entry.ephemeral:
+    def deregister_entry(self, entry: Entry, codec: V1Codec, client: str) -> Awaitable[HttpReply] | None:
+        """Deregister an ephemeral instance that only ``client`` publishes. Return ``None`` in other cases."""
+        lease, ref = http_lease_id(entry), entry.ref
+        if not (entry.ephemeral and self._registry.is_own_instance(lease, ref, client)):
             return None
-        return self._registry.deregister_http_instance(http_lease_id(entry), entry.ref, codec.ok)
+        return self._registry.deregister_http_instance(lease, ref, codec.ok)
 
     async def deregister_instance(self, request: RequestContext) -> None:
         """Deregister an instance, whichever cluster it is in. Succeeds even if it does not exist."""
@@ -168,7 +175,13 @@ class InstanceHandlers:
             self._reject_pod_instance(ref)
             return
         lease = http_lease_id(registered)
+        is_own = self._registry.is_own_instance(
+            lease, ref, name_http_client(request.identity, request.client_ip)
+        )
         self._registry.apply(lambda c, now: c.registrations.deregister_entries(lease, [registered], now))
+        if not is_own:
+            audit_as("instance.remove")
+            self._registry.record_author(ref.service_key, registered.key, EventReason.DEREGISTERED)
 
     # --- heartbeats ------------------------------------------------------------------------------------
 

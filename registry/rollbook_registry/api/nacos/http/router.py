@@ -25,6 +25,7 @@ from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE
 from rollbook_registry.api.http.middleware import CONTEXT_KEY, read_request_body, record_http_rejection
 from rollbook_registry.api.http.multipart_forms import MULTIPART, read_multipart_form
 from rollbook_registry.api.http.route_types import JSON, HttpReply
+from rollbook_registry.api.nacos.audit_events import describe_http_call
 from rollbook_registry.api.nacos.http.call_table import make_call_table
 from rollbook_registry.api.nacos.http.clients import ClientHandlers
 from rollbook_registry.api.nacos.http.configs.call_table import make_config_calls
@@ -41,6 +42,7 @@ from rollbook_registry.api.nacos.http.services import ServiceHandlers
 from rollbook_registry.api.nacos.http.users import UserHandlers
 from rollbook_registry.api.nacos.http.v3_admin import make_admin_calls, make_unsupported_error
 from rollbook_registry.api.nacos.service_names import grouped_service_name
+from rollbook_registry.auth.audit import get_audited_request, name_http_client
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.auth.core.identity import (
@@ -168,6 +170,7 @@ class NacosHttpApi:
                 parameters = parameters.with_parameters({**fields, **parameters.values})
             if path_parameters:
                 parameters = parameters.with_parameters(path_parameters)
+            describe_http_call(get_audited_request(), f"{method} {path}", parameters.values)
             client_ip = request.remote or ""
             identity = await self._authenticate_request(call, parameters, request.headers, client_ip)
             CURRENT_IDENTITY.set(
@@ -318,9 +321,12 @@ class NacosHttpApi:
             instance = read_instance_query(query, codec)
             if instance is not None:
                 entry, common = instance
-                if not (self._is_open or self._may_change(call, entry.service_key, common, request.head)):
-                    return None
-                return call.handle_entry(entry, codec)
+                identity = (
+                    ANONYMOUS_NACOS_CLIENT
+                    if self._is_open
+                    else self._admit_change(call, entry.service_key, common, request.head)
+                )
+                return identity and call.handle_entry(entry, codec, name_http_client(identity, request.peer))
         if call.handle_form is not None:
             return self._handle_form(call, call.handle_form, codec, request, query)
         handler = self.find_fast_path_handler(method_and_path, query)
@@ -338,14 +344,13 @@ class NacosHttpApi:
         except (NacosError, AccessDenied):
             return None
 
-    def _may_change(
+    def _admit_change(
         self, call: NacosCall, service: ServiceKey, common: Parameters, head: FastPathHead
-    ) -> bool:
+    ) -> ClientIdentity | None:
         try:
-            self._admit(call, "POST", _with_service(common, service), head)
+            return self._admit(call, "POST", _with_service(common, service), head)
         except (NacosError, AccessDenied):
-            return False
-        return True
+            return None
 
     def find_fast_path_handler(self, method_and_path: str, query: str) -> FastPathCallable | None:
         """Return a fast-path handler for a request line, or ``None`` if aiohttp must handle the request."""

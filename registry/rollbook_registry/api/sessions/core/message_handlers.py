@@ -28,6 +28,7 @@ from rollbook.model.identifiers import (
 )
 from rollbook.model.limits import MAX_ENTRIES_PER_FRAME, MAX_HELD_PER_FRAME, MAX_SERVICES_PER_BARRIER
 from rollbook_common.program.pausable_computations import split_into_steps
+from rollbook_registry.api.sessions.core.audit_events import audit_refusal
 from rollbook_registry.api.sessions.core.config_subscriptions import SessionConfigs
 from rollbook_registry.api.sessions.core.frame_size import (
     MAX_UNCHECKED_FRAME_BYTES,
@@ -220,7 +221,7 @@ class RegistrySession:
             try:
                 self._handle_request(frame)
             except Problem as problem:
-                self._refuse(getattr(frame, "id", 0), problem)
+                self._refuse_frame(frame, problem)
         if not held and not held.is_blocked:
             self._held = None
         return bool(held) and not held.is_blocked
@@ -239,18 +240,17 @@ class RegistrySession:
             self._transport.run_steps(self._finish_messages(steps, self._backlog))
 
     def _start_message(self, data: bytes | str) -> Steps[None] | None:
-        id_ = 0
+        frame = None
         try:
             frame = self._codec.decode_client_frame(data)
-            id_ = getattr(frame, "id", 0)
             if self._held is None or not isinstance(frame, ORDERED_FRAMES):
                 steps = self._handle_request(frame)
-                return None if steps is None else self._refuse_on_error(id_, steps)
+                return None if steps is None else self._refuse_on_error(frame, steps)
             self._held.add_frame(frame, len(data))
             if self._held.is_full:
                 self._transport.pause_reading()
         except Problem as problem:
-            self._refuse(id_, problem)
+            self._refuse_frame(frame, problem)
         return None
 
     def _check_message(self, data: bytes | str) -> Steps[None]:
@@ -274,11 +274,15 @@ class RegistrySession:
             if self._is_ending:
                 self.end_session()
 
-    def _refuse_on_error(self, frame_id: int, steps: Steps[None]) -> Steps[None]:
+    def _refuse_on_error(self, frame: protocol.ClientFrame, steps: Steps[None]) -> Steps[None]:
         try:
             yield from steps
         except Problem as problem:
-            self._refuse(frame_id, problem)
+            self._refuse_frame(frame, problem)
+
+    def _refuse_frame(self, frame: protocol.ClientFrame | None, problem: Problem) -> None:
+        audit_refusal(frame, problem, identity=self._identity, address=self._transport.client_ip)
+        self._refuse(getattr(frame, "id", 0), problem)
 
     def _refuse(self, frame_id: int, problem: Problem) -> None:
         self._context.metrics.count_refusal(problem.code)
