@@ -71,12 +71,14 @@ async def explain_instances(api: ApiClient, service: str, which: str, output: st
 async def list_events(api: ApiClient, service: str, limit: int, output: str) -> None:
     """List a service's recent events, newest first.
 
+    If you are logged in, the output also shows who made each administrative change.
+
     This command requires a registry (--at).
     """
     path = f"{service_url_path(service)}/events"
     events = (await api.fetch_json(path, ServiceEvents, query={"limit": str(limit)})).events
     nothing = f"No events found for service {service}"
-    result = [select_fields(event, "at", "key", "reason") for event in events]
+    result = [select_fields(event, "at", "key", "reason", *["by"] * bool(event.by)) for event in events]
     print_result(output, result, lambda: format_events(events) if events else nothing)
     if not events:
         await print_hints(api, service)
@@ -89,11 +91,12 @@ def format_override(override: Override) -> str:
 
 
 def format_events(events: Sequence[ServiceEvent], width: int | None = None) -> str:
-    rows = [("TIME (UTC)", "INSTANCE", "EVENT")]
+    rows = [("TIME (UTC)", "INSTANCE", "EVENT", "BY")]
     for event in events:
         time = datetime.fromtimestamp(event.at, UTC).isoformat(sep=" ", timespec="milliseconds")
-        rows.append((time.removesuffix("+00:00"), event.key, event.reason))
-    return format_table(rows, width=width)
+        rows.append((time.removesuffix("+00:00"), event.key or "-", event.reason, event.by or ""))
+    has_authors = any(event.by for event in events)
+    return format_table(rows if has_authors else [row[:-1] for row in rows], width=width)
 
 
 def _format_explanation(answer: ExplainedInstance) -> str:

@@ -19,6 +19,7 @@ import structlog
 from rollbook.errors import Problem, over_limit
 from rollbook_common.program.pacing import Pacer, run_paced
 from rollbook_common.program.wording import format_count
+from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, CURRENT_IDENTITY
 from rollbook_registry.discovery.initial_sync import InitialSync
 from rollbook_registry.discovery.metrics import DiscoveryMetrics, add_catalog_metrics
@@ -252,9 +253,8 @@ class Registry:
     def record_author(self, service: ServiceKey, key: str, reason: EventReason) -> None:
         """Attribute an event, which has just occurred, to the current request's client on every replica."""
         identity = CURRENT_IDENTITY.get()
-        notice = ChangeNotice(
-            service, key, reason.value, "" if identity.role in ANONYMOUS_ROLES else identity.name
-        )
+        author = "" if identity.role in ANONYMOUS_ROLES else identity.name
+        notice = ChangeNotice(service, key, reason.value, author, get_audited_request().action)
         if notice.by or not key:
             self.record_notice(notice)
             if self.other_replicas is not None:

@@ -53,6 +53,7 @@ class ChangeNotice(msgspec.Struct, frozen=True, gc=False):
     key: str
     reason: str
     by: str
+    action: str = ""
 
 
 class PastEvent(msgspec.Struct, gc=False):
@@ -62,6 +63,7 @@ class PastEvent(msgspec.Struct, gc=False):
         at: The Unix time of the event.
         version: The service's version after the event.
         by: The name of the authenticated client that made the change, if it was an administrative one.
+        action: That client's action, as it is named in the audit trail.
     """
 
     at: float
@@ -70,6 +72,7 @@ class PastEvent(msgspec.Struct, gc=False):
     reason: EventReason
     version: int
     by: str = ""
+    action: str = ""
 
     def describe_removal(self) -> str:
         return f"{self.by} removed it" if self.by else REMOVAL_REASONS[self.reason]
@@ -97,13 +100,14 @@ class EventHistory:
         # Use lists, because even an empty deque takes more memory than a dozen events.
         self._by_service: dict[ServiceKey, list[PastEvent]] = {}
         self._order: deque[ServiceKey] = deque()
-        self._early_notices: dict[tuple[ServiceKey, str, str], tuple[str, float]] = {}
+        self._early_notices: dict[tuple[ServiceKey, str, str], tuple[ChangeNotice, float]] = {}
 
     def add_event(self, event: EntryEvent | InstanceRegistered, *, at: float, version: int) -> None:
         past = PastEvent(at, event.service, event.key, event.reason, version)
         if self._early_notices:
             self._expire_notices(at)
-            past.by, _ = self._early_notices.pop((past.service, past.key, past.reason), ("", at))
+            if early := self._early_notices.pop((past.service, past.key, past.reason), None):
+                past.by, past.action = early[0].by, early[0].action
         self._append(past)
 
     def add_notice(self, notice: ChangeNotice, *, at: float, version: int) -> None:
@@ -120,10 +124,10 @@ class EventHistory:
         # An instance with several publishers has one removal event for each of them.
         found = [e for e in takewhile(lambda e: e.reason != reason or not e.by, recent) if e.reason == reason]
         for event in found if reason in REMOVAL_REASONS else found[:1]:
-            event.by = notice.by
+            event.by, event.action = notice.by, notice.action
         if not found:
             self._expire_notices(at)
-            self._early_notices[service, key, reason] = notice.by, at
+            self._early_notices[service, key, reason] = notice, at
 
     def _expire_notices(self, now: float) -> None:
         notices = self._early_notices

@@ -387,6 +387,7 @@ class InstancesApi:
         identity = await request.authenticate()
         body = await request.read_json(InstanceBody)
         entry = body.build_validated_entry(parameters.build_service_key(values))
+        get_audited_request().target = f"{entry.service_key}/{entry.ref.key}"
         if entry.ephemeral:
             if values[DRY_RUN]:
                 self._check_ephemeral(identity, entry, entry.ref)

@@ -59,6 +59,7 @@ _TEXTS_BEFORE_AUTHOR: Final = {
     EventReason.OVERRIDDEN: "overridden",
     EventReason.OVERRIDE_LIFTED: "reverted to the registered values",
 }
+_ACTION_TEXTS: Final = {"instance.offline": "taken offline", "instance.online": "brought online"}
 
 _BAD: Final = {
     EventReason.SILENT,
@@ -83,7 +84,9 @@ _GOOD: Final = {
 
 def describe_event(event: PastEvent) -> str:
     text = EVENT_TEXTS[event.reason]
-    return f"{_TEXTS_BEFORE_AUTHOR.get(event.reason, text)} by {event.by}" if event.by else text
+    if not event.by:
+        return text
+    return f"{_ACTION_TEXTS.get(event.action) or _TEXTS_BEFORE_AUTHOR.get(event.reason, text)} by {event.by}"
 
 
 def event_tone(reason: EventReason) -> str:
@@ -110,14 +113,16 @@ class EventGroup(NamedTuple):
 
 def group_events(newest_first: Iterable[PastEvent], limit: int) -> list[EventGroup]:
     groups = []
-    for (service, reason, _), events in groupby(newest_first, key=lambda e: (e.service, e.reason, e.by)):
+    for (service, reason, text), events in groupby(
+        newest_first, key=lambda e: (e.service, e.reason, describe_event(e))
+    ):
         same = list(events)
         keys = {e.key for e in same if e.key}
         groups.append(
             EventGroup(
                 at=same[0].at,
                 service=service,
-                text=describe_event(same[0]),
+                text=text,
                 tone=event_tone(reason),
                 instance_count=len(keys),
                 instance=same[0].key if len(keys) == 1 else "",
