@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import signal
 import sys
 from pathlib import Path
@@ -19,8 +20,14 @@ from rollbook_cli.completion import complete_context_name
 from rollbook_cli.context_file import SavedContext, edit_contexts, get_contexts_path, read_contexts
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.passwords import read_password
-from rollbook_cli.server_choice import collect_global_options, is_same_address, make_client_settings
+from rollbook_cli.server_choice import (
+    collect_global_options,
+    is_on_command_line,
+    is_same_address,
+    make_client_settings,
+)
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, LocalCommand, handle_interrupts
+from rollbook_common.files.text_encoding import decode_text
 from rollbook_common.program.tables import format_table
 
 
@@ -33,8 +40,15 @@ from rollbook_common.program.tables import format_table
     help="File that contains the password, or `-` to read it from standard input. Without this option, the "
     "command prompts for the password.",
 )
+@click.option(
+    "--token",
+    help="Short-lived token from the console's account page, or `-` to read it from standard input. Use "
+    "this option if you log in with single sign-on.",
+)
 @click.pass_context
-def log_in(context: click.Context, address: str | None, username: str, password_file: Path | None) -> None:
+def log_in(
+    context: click.Context, address: str | None, username: str, password_file: Path | None, token: str | None
+) -> None:
     """Log in to a registry and save it as the current context.
 
     A context stores an address and its credentials, along with --namespace and --registry-ca. Name it with
@@ -53,6 +67,9 @@ def log_in(context: click.Context, address: str | None, username: str, password_
         raise click.UsageError("ADDRESS must not contain credentials; use --username instead")
     if password_file is not None and not username and options["token_file"]:
         raise click.UsageError("--password-file requires --username when --token-file is also set")
+    if token is not None and (username or password_file or is_on_command_line(context, "token_file")):
+        raise click.UsageError("--token cannot be combined with --username, --password-file, or --token-file")
+    token = "" if token is None else _read_token(token)
     previous = contexts.contexts.get(name)
     if previous is None or not is_same_address(previous.url, url):
         name = options["context_name"] or urlsplit(url).netloc
@@ -62,12 +79,13 @@ def log_in(context: click.Context, address: str | None, username: str, password_
     if not name.isprintable() or " " in name:
         raise click.UsageError(f"invalid --context {name!r}: must be a name without spaces, such as staging")
     ca = options["registry_ca"] or previous.registry_ca
-    token_file = "" if username or password_file else options["token_file"] or previous.token_file
+    token_file = "" if username or password_file or token else options["token_file"] or previous.token_file
     saved = SavedContext(
         url=url,
         namespace=previous.namespace if options["namespace"] is None else options["namespace"],
         registry_ca=str(Path(ca).absolute()) if ca and "-----BEGIN" not in ca else ca,
-        user="" if token_file else username or previous.user,
+        user="" if token_file or token else username or previous.user,
+        token=token,
         token_file=str(Path(token_file).absolute()) if token_file else "",
     )
     try:
@@ -77,11 +95,18 @@ def log_in(context: click.Context, address: str | None, username: str, password_
     asyncio.run(_authenticate(saved, password_file))
     with edit_contexts() as contexts:
         contexts.contexts[name], contexts.current = saved, name
-    if saved.user or token_file:
+    if saved.user or token_file or token:
         result = f"Logged in to {url}" + (f" as {saved.user}" if saved.user else "")
     else:
         result = f"Connected to {url} without credentials"
     click.echo(f"{result}. The current context is now {name}.")
+
+
+def _read_token(option: str) -> str:
+    token = (decode_text(sys.stdin.buffer.read()) if option == "-" else option).strip()
+    if not re.fullmatch(r"[0-9A-Za-z._~+/=-]+", token):
+        raise click.UsageError("invalid --token: must be a token from the console's account page")
+    return token
 
 
 async def _authenticate(saved: SavedContext, password_file: Path | None) -> None:
@@ -89,13 +114,13 @@ async def _authenticate(saved: SavedContext, password_file: Path | None) -> None
     token_file = Path(saved.token_file) if saved.token_file else None
     settings = make_client_settings(at=saved.url, token_file=token_file, registry_ca=saved.registry_ca)
     async with open_http(settings["tls"]) as http:
-        api = ApiClient(saved.url, http, settings["token"])
+        api = ApiClient(saved.url, http, saved.token or settings["token"])
         needs_user = password_file is not None
         try:
             await api.get("/services", ServicePage, {"size": "1"})
             await api.send("GET", "/permissions")
         except RefusedError as error:
-            if error.code in {"unauthenticated", "token_expired"} and token_file:
+            if error.code in {"unauthenticated", "token_expired"} and (token_file or saved.token):
                 raise
             needs_user |= error.code == "unauthenticated"
         if needs_user and not saved.user:
@@ -136,7 +161,7 @@ def list_contexts(output: str) -> None:
             "current": name == contexts.current,
             "url": saved.url,
             "namespace": saved.namespace or DEFAULT_NAMESPACE,
-            "credentials": saved.user if saved.token else saved.token_file,
+            "credentials": (saved.user or "token") if saved.token else saved.token_file,
         }
         for name, saved in sorted(contexts.contexts.items())
     ]
