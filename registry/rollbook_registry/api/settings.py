@@ -6,6 +6,7 @@ import dataclasses
 
 from rollbook_common.settings.declarations import setting
 from rollbook_registry.api.nacos_settings import NacosSettings
+from rollbook_registry.auth.oidc.settings import OidcSettings
 from rollbook_registry.configs.settings import ConfigSettings
 from rollbook_registry.discovery.checks.settings import CheckSettings
 from rollbook_registry.replication.settings import ReplicationSettings
@@ -13,7 +14,9 @@ from rollbook_registry.transport.settings import TransportSettings
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class ApiSettings(CheckSettings, ConfigSettings, ReplicationSettings, NacosSettings, TransportSettings):
+class ApiSettings(
+    CheckSettings, ConfigSettings, OidcSettings, ReplicationSettings, NacosSettings, TransportSettings
+):
     ack_timeout: float = setting(
         10.0,
         "How long a session has to acknowledge an instance list or a change. After a timeout, the registry "

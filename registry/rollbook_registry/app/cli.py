@@ -127,6 +127,7 @@ OPTION_GROUPS: Final = (
         "--anonymous-configs --nacos-auth --nacos-admin-password-file --nacos-token-ttl "
         "--nacos-login-failures --service-roles --bridge-account --bridge-config-namespaces",
     ),
+    OptionGroup("Single sign-on", advanced="--oidc-*"),
     OptionGroup(
         "High availability",
         common="--peers --peer-secret-file",

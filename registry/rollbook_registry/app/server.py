@@ -166,6 +166,7 @@ class RegistryServer:
             has_configs=lambda: self.configs.catalog.stored_bytes > 0,
             is_store_local=not settings.etcd_endpoints,
         )
+        self.logins.external_series = settings.oidc_series
         self.revocations = Revocations(self.logins.check_identity)
         self.record_service.listeners.append(self.revocations.note_changes)
         self.long_polls = LongPolls(settings.max_long_polls, self.revocations)

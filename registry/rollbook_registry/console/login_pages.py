@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import urlencode
 
@@ -12,12 +13,14 @@ from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.forms import read_form
 from rollbook_registry.console.page_types import Page
+from rollbook_registry.console.rendering import REGISTRY_URL
 from rollbook_registry.console.sessions_and_csrf import (
     COOKIE_PATH,
     ENDED_SESSION_KEY,
     FORM_TOKEN_FIELD,
     SESSION_COOKIE,
     LoginKinds,
+    can_issue_token,
     get_local_path,
 )
 
@@ -52,12 +55,19 @@ class LoginView(NamedTuple):
 
 
 class AccountView(NamedTuple):
-    """The data for the account page. ``grants`` lists the viewer's configuration permissions."""
+    """The data for the account page.
+
+    Attributes:
+        grants: The viewer's configuration permissions.
+        login_command: The ``rollbook login`` command, if the viewer has just asked for one.
+    """
 
     grants: list[dict[str, Any]]
     service_grants: list[dict[str, Any]]
     services_enforced: bool
-    is_user: bool
+    can_issue_token: bool
+    login_command: str
+    token_ttl: int
     needs_no_login: bool
     form_token: str
 
@@ -78,6 +88,7 @@ class LoginPages:
             Page("POST", FIRST_ADMINISTRATOR_PATH, self.create_first_administrator, open_to_all=True),
             Page("POST", "/console/logout", self.log_out, open_to_all=True),
             Page("GET", ACCOUNT_PATH, self.show_account),
+            Page("POST", ACCOUNT_PATH, self.create_login_command),
         ]
 
     async def show_login(self, request: PageRequest) -> web.Response:
@@ -86,10 +97,8 @@ class LoginPages:
         if not self._sessions.login_kinds.any:
             raise web.HTTPSeeOther(path)
         if http.headers.get("Sec-Fetch-Site") == "cross-site" and SESSION_COOKIE not in http.cookies:
-            # Browsers withhold SameSite=Strict cookies after a cross-site link, so the viewer may already be
-            # logged in. Navigating again from one of our own pages makes the browser send the cookie.
-            return self._renderer.render_page("continue.html", path, viewer=request.viewer, path=LOGIN_PATH)
-        return self._render_login(request, path)
+            return self.render_same_site_redirect(request, path)  # the viewer may already be logged in
+        return self.render_login(request, path)
 
     async def log_in(self, request: PageRequest) -> web.Response:
         form = await read_form(request.http)
@@ -104,7 +113,7 @@ class LoginPages:
                     request.http, response, form.get_text("username"), form.get_raw("password")
                 )
         except Problem as problem:
-            return self._render_login(request, path, username=form.get_text("username"), problem=problem)
+            return self.render_login(request, path, username=form.get_text("username"), problem=problem)
         return response
 
     async def create_first_administrator(self, request: PageRequest) -> web.Response:
@@ -113,14 +122,23 @@ class LoginPages:
             self._sessions.check_form_token(request.http, form.get_text(FORM_TOKEN_FIELD))
             return await self._sessions.create_first_administrator(request.http, form.get_raw("password"))
         except Problem as problem:
-            return self._render_login(request, COOKIE_PATH, problem=problem)
+            return self.render_login(request, COOKIE_PATH, problem=problem)
 
     async def log_out(self, request: PageRequest) -> web.Response:
         form = await read_form(request.http)
         self._sessions.check_form_token(request.http, form.get_text(FORM_TOKEN_FIELD))
         return await self._sessions.log_out(request.http)
 
-    async def show_account(self, request: PageRequest) -> web.Response:
+    async def create_login_command(self, request: PageRequest) -> web.Response:
+        form = await read_form(request.http)
+        self._sessions.check_form_token(request.http, form.get_text(FORM_TOKEN_FIELD))
+        login = await self._sessions.issue_command_line_token(request.http, request.viewer)
+        command = shlex.join(["rollbook", "login", REGISTRY_URL.get(), "--token", login.access_token])
+        return await self.show_account(request, login_command=command, token_ttl=login.token_ttl)
+
+    async def show_account(
+        self, request: PageRequest, *, login_command: str = "", token_ttl: int = 0
+    ) -> web.Response:
         viewer = request.viewer
         if viewer.role is Role.ANONYMOUS:
             raise web.HTTPSeeOther(make_login_url(ACCOUNT_PATH))
@@ -129,13 +147,23 @@ class LoginPages:
             grants=permissions.value["configs"],
             service_grants=permissions.value["services"],
             services_enforced=permissions.value["services_enforced"],
-            is_user=viewer.role in {Role.USER, Role.ADMINISTRATOR} and "/" not in viewer.name,
+            can_issue_token=can_issue_token(viewer),
+            login_command=login_command,
+            token_ttl=token_ttl,
             needs_no_login=viewer.role is Role.UNRESTRICTED,
             form_token=self._sessions.make_form_token(request.http),
         )
         return self._renderer.render_page("account.html", view, viewer=viewer, path=ACCOUNT_PATH)
 
-    def _render_login(
+    def render_same_site_redirect(self, request: PageRequest, path: str) -> web.Response:
+        """Return a page that navigates to ``path``.
+
+        After a cross-site link, browsers withhold ``SameSite=Strict`` cookies even across HTTP redirects.
+        Navigating again from one of our own pages makes the browser send them.
+        """
+        return self._renderer.render_page("continue.html", path, viewer=request.viewer, path=LOGIN_PATH)
+
+    def render_login(
         self, request: PageRequest, path: str, *, username: str = "", problem: Problem | None = None
     ) -> web.Response:
         view = LoginView(

@@ -76,6 +76,7 @@ class Console:
         api = ApiCaller(context.api_routes)
         actions = ActionPages(renderer, sessions, api)
         config_import = ConfigImport(context.configs, renderer, sessions, api)
+        login_pages = LoginPages(renderer, sessions, api, audience=context.settings.audience)
         self._pages = [
             *ServicePages(context, renderer).pages(),
             *ClientPages(context, renderer).make_pages(),
@@ -85,7 +86,7 @@ class Console:
             *ConfigSelection(context.configs, config_import).make_pages(actions),
             *ConfigActions(context.configs).make_pages(actions),
             *LiveUpdates(context).pages(),
-            *LoginPages(renderer, sessions, api, audience=context.settings.audience).make_pages(),
+            *login_pages.make_pages(),
             *InstanceActions(registry, self._access).make_pages(actions),
             *SettingsActions(registry, self._access).make_pages(actions),
             *make_outage_pages(registry.outages, self._access, actions),
@@ -94,6 +95,10 @@ class Console:
             *RolePages(context.roles, renderer, is_enforced=self._access.is_enforced).make_pages(actions),
             Page("GET", "/console/static/{name}", self._send_static_file, open_to_all=True),
         ]
+        if sessions.login_kinds.single_sign_on:
+            from rollbook_registry.console.single_sign_on import SingleSignOnPages  # noqa: PLC0415  # optional
+
+            self._pages += SingleSignOnPages(context.settings, sessions, login_pages).make_pages()
 
     def compile_shared_templates(self) -> None:
         self._renderer.compile_templates("base.html", "macros.html", "health_chart.html", "overview.html")

@@ -1,11 +1,11 @@
 """Browser sessions, CSRF protection, and one-time notices, all based on cookies.
 
-The session cookie holds the same signed token that the API accepts: either a user's access token or a service
+The session cookie holds the same signed token that the API accepts: either a login token or a service
 account token. As a result, a session works on every replica, has the same permissions as in the API, and is
-revoked when the user's password changes.
+revoked for the same reasons.
 
 The only session state that the registry keeps is a durable list of the sessions that were ended by logging
-out. A user's token contains the session ID, so the API rejects it after a logout too. A service account token
+out. A login token contains the session ID, so the API rejects it after a logout too. A service account token
 was issued by Kubernetes and stays valid until it expires, so only the cookie that wraps it can be revoked.
 
 Cookies are ``HttpOnly`` and ``SameSite=Strict``. In addition, every POST must include a CSRF token that is
@@ -14,6 +14,8 @@ derived from a cookie.
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import hashlib
 import hmac
 import re
@@ -27,15 +29,18 @@ from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.api.http.middleware import AUTHENTICATOR_KEY
+from rollbook_registry.auth.audit import audit, classify_status
 from rollbook_registry.auth.core import password_rules
-from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Login
 from rollbook_registry.auth.core.logout_records import SESSION_ID
 from rollbook_registry.auth.first_administrator import FIRST_ADMINISTRATOR
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.core.settings import AuthSettings
-    from rollbook_registry.auth.users_and_logins import LoginService
+    from rollbook_registry.auth.oidc.settings import OidcSettings
+    from rollbook_registry.auth.users_and_logins import LoginResult, LoginService
 
 SESSION_COOKIE: Final = "rollbook-login"
 FORM_COOKIE: Final = "rollbook-form"
@@ -49,6 +54,8 @@ COOKIE_PATH: Final = "/console"
 
 MAX_SESSION_AGE: Final = 12 * 3600
 """Maximum lifetime of a cookie in seconds, even if the token in it remains valid for longer."""
+
+COMMAND_LINE_TOKEN_TTL: Final = 3600
 
 FORM_TOKEN_FIELD: Final = "form_token"  # noqa: S105  # a field name, not a secret
 
@@ -74,62 +81,58 @@ class LoginKinds(NamedTuple):
 
     password: bool
     token: bool
+    single_sign_on: bool
 
     @property
     def any(self) -> bool:
-        return self.password or self.token
-
-
-class _Session(NamedTuple):
-    viewer: ClientIdentity
-    subject: str
-    id: str
+        return self.password or self.token or self.single_sign_on
 
 
 class BrowserSessions:
-    def __init__(self, logins: LoginService, settings: AuthSettings) -> None:
+    def __init__(self, logins: LoginService, settings: OidcSettings) -> None:
         self._logins = logins
         self._settings = settings
         # With --auth none, all clients have the same permissions, so the console offers no login.
         self.login_kinds = LoginKinds(
             password=settings.needs_identity and logins.login_required,
             token=settings.needs_identity and settings.auth != "users",
+            single_sign_on=bool(settings.oidc_issuer),
         )
 
     async def identify_viewer(self, request: web.Request) -> ClientIdentity | None:
         """Return the identity in the session cookie, or ``None`` if the cookie is missing or invalid."""
         try:
-            session = await self._find_session(request)
+            return await self._find_viewer(request)
         except Problem as problem:
             request[ENDED_SESSION_KEY] = problem.detail
             return None
-        return session.viewer if session is not None else None
 
-    async def _find_session(self, request: web.Request) -> _Session | None:
-        """Return the cookie's session, or ``None`` without a cookie. Raises `Problem` if it is invalid."""
+    async def _find_viewer(self, request: web.Request) -> ClientIdentity | None:
+        """Return the cookie's identity, or ``None`` without a cookie. Raises `Problem` if it is invalid."""
         kind, _, value = request.cookies.get(SESSION_COOKIE, "").partition(":")
         if not value:
             return None
-        if kind == _USER and self.login_kinds.password:
-            user = self._logins.authenticate_token(value)
-            session = _Session(user.identity, user.username, user.session)
+        if kind == _USER and (self.login_kinds.password or self.login_kinds.single_sign_on):
+            viewer = self._logins.verify_token(value)
         elif kind == _ACCOUNT:
-            token, _, id_ = value.partition(":")
-            viewer = await self._authenticate_account(request, token)
-            session = _Session(viewer, viewer.service_account or viewer.name, id_)
-            self._logins.check_session(session.subject, id_)
+            token, _, session = value.partition(":")
+            viewer = (await self._authenticate_account(request, token))._replace(login=Login(session=session))
+            self._logins.check_identity(viewer)
         else:
             raise Problem("unauthenticated", _METHOD_DISABLED)
         # Logging out could not revoke a cookie without a session ID.
-        if not SESSION_ID.fullmatch(session.id):
+        if not SESSION_ID.fullmatch(viewer.login.session):
             raise Problem("unauthenticated", "this session is no longer valid; log in again")
-        return session
+        return viewer
 
     async def _authenticate_account(self, request: web.Request, token: str) -> ClientIdentity:
         authenticator = request.app[AUTHENTICATOR_KEY]
         if not self.login_kinds.token or authenticator is None:
             raise Problem("unauthenticated", _METHOD_DISABLED)
-        return await authenticator.authenticate(f"Bearer {token}", request.remote or "")
+        identity = await authenticator.authenticate(f"Bearer {token}", request.remote or "")
+        if identity.login.key is not None:
+            raise Problem("unauthenticated", "this is a login token, but a service account token is required")
+        return identity
 
     async def log_in_with_password(
         self, request: web.Request, response: web.Response, username: str, password: str
@@ -137,24 +140,51 @@ class BrowserSessions:
         """Start a user session. Raises `Problem` for invalid credentials or too many failed attempts."""
         session = self._logins.make_session_id()
         login = await self._logins.log_in(username, password, peer=request.remote or "", session=session)
+        self._set_login_cookie(request, response, login)
+
+    async def start_session(
+        self, request: web.Request, response: web.Response, identity: ClientIdentity
+    ) -> None:
+        """Start a session for someone whom the identity provider has authenticated."""
+        ttl = min(int(self._settings.nacos_token_ttl), MAX_SESSION_AGE)
+        login = await self._logins.issue_token(identity, ttl=ttl, session=self._logins.make_session_id())
+        if len(login.access_token) > MAX_TOKEN_LENGTH:
+            raise Problem(
+                "too_large", "your groups map to more roles than fit in a cookie (--oidc-group-roles)"
+            )
+        self._set_login_cookie(request, response, login)
+
+    def _set_login_cookie(self, request: web.Request, response: web.Response, login: LoginResult) -> None:
         self._set_cookie(request, response, SESSION_COOKIE, f"{_USER}:{login.access_token}", login.token_ttl)
 
     async def log_in_with_token(self, request: web.Request, response: web.Response, token: str) -> None:
-        if len(token) > MAX_TOKEN_LENGTH or not _TOKEN.fullmatch(token):
-            raise bad_value("token", f"{len(token)} characters", "a service account token")
-        identity = await self._authenticate_account(request, token)
+        with audit_attempt("login", request, method="token") as event:
+            if len(token) > MAX_TOKEN_LENGTH or not _TOKEN.fullmatch(token):
+                raise bad_value("token", f"{len(token)} characters", "a service account token")
+            identity = await self._authenticate_account(request, token)
+            event.identity, event.target = identity, identity.name
         remaining = identity.expires - time.time() if identity.expires else MAX_SESSION_AGE
         cookie = f"{_ACCOUNT}:{token}:{self._logins.make_session_id()}"
         self._set_cookie(request, response, SESSION_COOKIE, cookie, remaining)
+
+    async def issue_command_line_token(self, request: web.Request, viewer: ClientIdentity) -> LoginResult:
+        """Issue a token that ends with the viewer's session at the latest, so it cannot prolong a login."""
+        with audit_attempt("token.create", request) as event:
+            event.identity, event.target = viewer, viewer.name
+            if not can_issue_token(viewer):
+                raise Problem("forbidden", "log in with a password or single sign-on to create a token")
+            return await self._logins.issue_token(viewer, ttl=COMMAND_LINE_TOKEN_TTL)
 
     def lacks_users(self) -> bool:
         return self._logins.has_no_users()
 
     async def create_first_administrator(self, request: web.Request, password: str) -> web.Response:
         """Create the first user as an administrator and start a session. Raises `Problem` on failure."""
-        # Validate here, because the login service would replace an empty password with a random one.
-        password_rules.check_new_password(password)
-        await self._logins.first_administrator.claim(password, peer=request.remote or "")
+        with audit_attempt("user.write", request) as event:
+            event.target = FIRST_ADMINISTRATOR
+            # Validate here, because the login service would replace an empty password with a random one.
+            password_rules.check_new_password(password)
+            await self._logins.first_administrator.claim(password, peer=request.remote or "")
         response = self.redirect_with_notice(
             request,
             COOKIE_PATH,
@@ -170,8 +200,10 @@ class BrowserSessions:
         """Revoke the session, delete its cookie, and redirect to the overview."""
         notice = "You have been logged out."
         try:
-            if (session := await self._find_session(request)) is not None:
-                await self._logins.end_session(session.subject, session.id)
+            if (viewer := await self._find_viewer(request)) is not None:
+                with audit_attempt("logout", request) as event:
+                    event.identity, event.target = viewer, viewer.name
+                    await self._logins.end_session(viewer.subject, viewer.login.session)
         except Problem as problem:
             # An invalid session needs no revocation. In any other case, the viewer must know that it failed.
             if problem.status != web.HTTPUnauthorized.status_code:
@@ -219,10 +251,12 @@ class BrowserSessions:
         """
         if not self.login_kinds.any:
             return ""
-        if not self.login_kinds.token:
-            return "-u " + (viewer.name if viewer.role in {Role.USER, Role.ADMINISTRATOR} else "USER")
+        if viewer.is_local_user:
+            return f"-u {viewer.name}"
+        if not self.login_kinds.token and not viewer.is_external:
+            return "-u USER"
         account = viewer.service_account or viewer.name
-        if "/" not in account:
+        if viewer.is_external or "/" not in account:
             return '-H "Authorization: Bearer $TOKEN"'
         namespace, _, name = account.partition("/")
         command = (
@@ -256,6 +290,39 @@ class BrowserSessions:
                 ),
                 field=FORM_TOKEN_FIELD,
             )
+
+
+def can_issue_token(viewer: ClientIdentity) -> bool:
+    return viewer.login.key is not None and bool(viewer.login.session)
+
+
+@dataclasses.dataclass
+class AuditEvent:
+    identity: ClientIdentity = ANONYMOUS_CLIENT
+    target: str = "unknown user"
+    details: dict[str, str] = dataclasses.field(default_factory=dict)
+
+
+@contextlib.contextmanager
+def audit_attempt(action: str, request: web.Request, **details: str) -> Iterator[AuditEvent]:
+    """Audit the outcome of a block, which fills in the event as it learns who the client is."""
+    event, status = AuditEvent(details=details), web.HTTPInternalServerError.status_code
+    try:
+        yield event
+        status = web.HTTPOk.status_code
+    except Problem as problem:
+        status = problem.status
+        raise
+    finally:
+        audit(
+            action,
+            identity=event.identity,
+            address=request.remote or "",
+            target=event.target,
+            result=classify_status(status),
+            api="console",
+            **event.details,
+        )
 
 
 def _get_form_secret(request: web.Request) -> str:

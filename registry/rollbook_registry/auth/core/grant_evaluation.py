@@ -162,7 +162,7 @@ class _RoleIndex:
                     index[subject].append(name)
 
     def find_names(self, identity: ClientIdentity) -> list[str]:
-        found = set(self._anonymous)
+        found = {*self._anonymous, *identity.provider_roles}
         if identity.role in {Role.USER, Role.ADMINISTRATOR}:
             found.update(self._users.get(identity.name, ()))
         found.update(self._service_accounts.get(identity.service_account, ()))
@@ -188,9 +188,9 @@ class RoleBasedAccess(Generic[Key]):
         self._roles: dict[str, role_records.RoleRecord] = {}
         self._index: _RoleIndex | None = None
         self._is_administrator: dict[str, bool] = {}
-        # Keyed by role and name, since an identity's expiry can differ between requests. Pods with the same
-        # service account share one value.
-        self._rights: dict[tuple[Role, str], _Rights] = {}
+        # Not keyed by the whole identity, whose expiry can differ between requests. Pods with the same
+        # service account share one value, but external logins with one name may have different roles.
+        self._rights: dict[tuple[Role, str, tuple[str, ...]], _Rights] = {}
         # Fast path for consecutive checks of one client, which may watch thousands of configurations.
         self._last: tuple[ClientIdentity, _Rights] | None = None
 
@@ -216,7 +216,8 @@ class RoleBasedAccess(Generic[Key]):
         """Return whether a client has `READ` or `WRITE` access to a resource."""
         last = self._last
         if last is None or last[0] is not identity:
-            rights = self._rights.get(identity[:2]) or self._find_rights(identity)
+            cache_key = identity.role, identity.name, identity.provider_roles
+            rights = self._rights.get(cache_key) or self._find_rights(identity)
             last = self._last = identity, rights
         return last[1].allow(key, access)
 
@@ -239,11 +240,11 @@ class RoleBasedAccess(Generic[Key]):
     def _find_rights(self, identity: ClientIdentity) -> _Rights:
         if len(self._rights) >= MAX_CACHED_IDENTITIES:
             self._rights.clear()
-        shared_key = identity.role, identity.service_account or identity.name
+        shared_key = identity.role, identity.subject, identity.provider_roles
         rights = self._rights.get(shared_key)
         if rights is None:
             rights = self._rights[shared_key] = _Rights(tuple(self._find_grants(identity)))
-        self._rights[identity[:2]] = rights
+        self._rights[identity.role, identity.name, identity.provider_roles] = rights
         return rights
 
     def _find_grants(self, identity: ClientIdentity) -> Iterable[EffectiveGrant]:
@@ -263,7 +264,9 @@ class RoleBasedAccess(Generic[Key]):
             self._index = _RoleIndex(self._roles)
         own = identity.kubernetes_namespace
         for name in self._index.find_names(identity):
-            for grant in self._select_grants(self._roles[name]):
+            # A group mapping can name a built-in role that was never stored, or a role that does not exist.
+            role = self._roles.get(name) or role_records.BUILT_IN_ROLES.get(name)
+            for grant in () if role is None else self._select_grants(role):
                 if grant.namespace != SAME_NAMESPACE:
                     yield EffectiveGrant(grant, f"role {name}")
                 elif own:

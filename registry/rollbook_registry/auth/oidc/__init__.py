@@ -1,0 +1,1 @@
+"""Single sign-on with OpenID Connect. Only `settings` is imported unless ``--oidc-issuer`` is set."""

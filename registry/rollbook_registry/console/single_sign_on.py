@@ -1,0 +1,121 @@
+"""The pages that start and finish a login with OpenID Connect. This module is loaded only if it is enabled.
+
+A login starts with a link rather than a form, because the Content-Security-Policy forbids forms that redirect
+to another site.
+"""
+
+from __future__ import annotations
+
+import hmac
+import secrets
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote, unquote
+
+import structlog
+from aiohttp import web
+
+from rollbook.errors import Problem
+from rollbook_registry.auth.core.identity import EXTERNAL_PREFIX, make_external_identity
+from rollbook_registry.auth.oidc.provider import LoginAttempt, OidcProvider, describe_error
+from rollbook_registry.auth.oidc.settings import CALLBACK_PATH
+from rollbook_registry.console.login_pages import LOGIN_PATH
+from rollbook_registry.console.page_types import Page
+from rollbook_registry.console.rendering import REGISTRY_URL
+from rollbook_registry.console.sessions_and_csrf import audit_attempt, get_local_path, get_scheme
+
+if TYPE_CHECKING:
+    from rollbook_registry.auth.oidc.claims import Person
+    from rollbook_registry.auth.oidc.settings import OidcSettings
+    from rollbook_registry.console.login_pages import LoginPages
+    from rollbook_registry.console.page_types import PageRequest
+    from rollbook_registry.console.sessions_and_csrf import BrowserSessions
+
+log = structlog.get_logger("rollbook.logins")
+
+ATTEMPT_COOKIE: Final = "rollbook-sso"
+"""Holds the secret of the login in progress, and the path to open afterward."""
+
+MAX_ATTEMPT_AGE: Final = 900
+MAX_PATH_LENGTH: Final = 1000
+
+
+class SingleSignOnPages:
+    def __init__(self, settings: OidcSettings, sessions: BrowserSessions, login_pages: LoginPages) -> None:
+        self._settings = settings
+        self._sessions = sessions
+        self._login_pages = login_pages
+        self._provider = OidcProvider(settings)
+
+    def make_pages(self) -> list[Page]:
+        return [
+            Page("GET", f"{LOGIN_PATH}/sso", self.start_login, open_to_all=True),
+            Page("GET", CALLBACK_PATH, self.finish_login, open_to_all=True),
+        ]
+
+    async def start_login(self, request: PageRequest) -> web.Response:
+        path = request.get_text("next")
+        path = get_local_path(path if len(path) <= MAX_PATH_LENGTH else "")
+        attempt = self._make_attempt(secrets.token_urlsafe(32))
+        try:
+            location = await self._provider.start_login(attempt)
+        except Problem as problem:
+            return self._show_failure(request, path, problem)
+        response = web.Response(
+            status=web.HTTPSeeOther.status_code, headers={"Location": location, "Cache-Control": "no-store"}
+        )
+        response.set_cookie(
+            ATTEMPT_COOKIE,
+            f"{attempt.secret}:{quote(path)}",
+            max_age=MAX_ATTEMPT_AGE,
+            path=CALLBACK_PATH,
+            secure=get_scheme(request.http) == "https",
+            httponly=True,
+            samesite="Lax",  # a Strict cookie would be withheld when the provider redirects back
+        )
+        return response
+
+    async def finish_login(self, request: PageRequest) -> web.Response:
+        secret, _, path = request.http.cookies.get(ATTEMPT_COOKIE, "").partition(":")
+        path = get_local_path(unquote(path))
+        response = self._login_pages.render_same_site_redirect(request, path)
+        try:
+            with audit_attempt("login", request.http, method="oidc") as event:
+                try:
+                    person = await self._identify(request, self._make_attempt(secret))
+                except Problem as problem:
+                    if problem.subject:
+                        event.target = EXTERNAL_PREFIX + problem.subject
+                    raise
+                identity = make_external_identity(
+                    person.name, admin=person.is_administrator, roles=person.roles
+                )
+                event.target, event.details["subject"] = identity.name, person.subject
+                await self._sessions.start_session(request.http, response, identity)
+                event.identity = identity
+        except Problem as problem:
+            return self._show_failure(request, path, problem)
+        response.del_cookie(ATTEMPT_COOKIE, path=CALLBACK_PATH)
+        return response
+
+    async def _identify(self, request: PageRequest, attempt: LoginAttempt) -> Person:
+        state = request.get_text("state").encode(errors="replace")
+        if not attempt.secret or not hmac.compare_digest(state, attempt.derive("state").encode()):
+            raise Problem(
+                "forbidden",
+                "this login has expired, or it was started in another browser or at another address. Make "
+                "sure that cookies are enabled, and try again",
+            )
+        if not (code := request.get_text("code")):
+            reason = describe_error(
+                request.get_text("error", "no code"), request.get_text("error_description")
+            )
+            raise Problem("forbidden", f"the identity provider did not log you in: {reason}")
+        return await self._provider.finish_login(attempt, code)
+
+    def _make_attempt(self, secret: str) -> LoginAttempt:
+        return LoginAttempt(secret, self._settings.oidc_redirect_url or REGISTRY_URL.get() + CALLBACK_PATH)
+
+    def _show_failure(self, request: PageRequest, path: str, problem: Problem) -> web.Response:
+        if problem.status != web.HTTPForbidden.status_code:
+            log.warning("single_sign_on_failed", error=problem.detail)
+        return self._login_pages.render_login(request, path, problem=problem)
