@@ -125,6 +125,28 @@ registry:
       key: password
   # -- Apply roles to services as well as configurations, so that users and anonymous clients can look up and change only the services that their roles cover. Pods, the operator, and administrators keep their access. Assign the roles before you enable this. See `docs/guides/access-control.md`.
   serviceRoles: false
+  oidc:
+    # -- Issuer URL of an OpenID Connect provider. Setting it adds single sign-on to the console. See `docs/guides/single-sign-on.md`.
+    issuer: ""
+    # -- Client ID of the registry at the provider.
+    clientId: ""
+    clientSecret:
+      # -- Name of a Secret in the release namespace that contains the client secret.
+      existingSecret: ""
+      # -- Key of the client secret in the Secret.
+      key: client-secret
+      # -- Key in the same Secret that contains the CA certificates of the provider. If empty, the system's CAs are trusted.
+      caKey: ""
+    # -- Roles for the members of the provider's groups, as a list of role names for each group. People who are in none of these groups or `administratorGroups` cannot log in.
+    groupRoles: {}
+    # -- Groups whose members are administrators.
+    administratorGroups: []
+    # -- Claim that lists a person's groups. Use dots to select a nested claim.
+    groupsClaim: groups
+    # -- Scopes to request in addition to `openid`. If empty, the registry requests `profile` and `email`, and also `groups` if the provider advertises it.
+    scopes: []
+    # -- URL to which the provider returns after a login, as `https://HOST/console/login/callback`. If empty, it is derived from the `Host` and `X-Forwarded-Proto` headers.
+    redirectUrl: ""
   # -- Interval at which sidecars and the operator send heartbeats.
   beatInterval: 5s
   # -- Time without a heartbeat after which an instance becomes unhealthy and stops receiving traffic. The recommended value is three times `beatInterval`.

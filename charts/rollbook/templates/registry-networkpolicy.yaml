@@ -59,6 +59,12 @@ spec:
           protocol: TCP
         {{- end }}
     {{- end }}
+    {{- with (.Values.registry.oidc | default dict).issuer }}
+    # The identity provider can be anywhere, so this rule restricts only the port.
+    - ports:
+        - port: {{ regexFind ":[0-9]+$" (urlParse .).host | trimPrefix ":" | default "443" }}
+          protocol: TCP
+    {{- end }}
     {{- with .Values.networkPolicy.checks }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

@@ -2,6 +2,7 @@
 {{- $replicated := include "rollbook.replicated" . -}}
 {{- $store := include "rollbook.etcdEndpoints" . | fromJsonArray -}}
 {{- $moves := include "rollbook.recordMoves" . | fromJsonArray -}}
+{{- $oidc := .Values.registry.oidc | default dict -}}
 {{- $peers := printf "%s-registry-peers" (include "rollbook.fullname" .) -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -111,6 +112,9 @@ spec:
             {{- end }}
             {{- if .Values.registry.serviceRoles }}
             - --service-roles=true
+            {{- end }}
+            {{- range include "rollbook.oidcArgs" . | fromJsonArray }}
+            - {{ . | quote }}
             {{- end }}
             - --configs={{ eq (include "rollbook.configs" .) "true" }}
             {{- if include "rollbook.configs" . }}
@@ -228,6 +232,11 @@ spec:
               mountPath: /etc/rollbook/nacos
               readOnly: true
             {{- end }}
+            {{- if $oidc.issuer }}
+            - name: oidc
+              mountPath: /etc/rollbook/oidc
+              readOnly: true
+            {{- end }}
             {{- if $replicated }}
             - name: peers
               mountPath: /etc/rollbook/peers
@@ -241,7 +250,7 @@ spec:
             {{- with .Values.registry.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-      {{- if or (not .Values.registry.persistence.enabled) (include "rollbook.tlsSecret" .) .Values.registry.nacos.adminPassword.existingSecret $replicated .Values.registry.extraVolumes }}
+      {{- if or (not .Values.registry.persistence.enabled) (include "rollbook.tlsSecret" .) .Values.registry.nacos.adminPassword.existingSecret $oidc.issuer $replicated .Values.registry.extraVolumes }}
       volumes:
         {{- if not .Values.registry.persistence.enabled }}
         - name: data
@@ -260,6 +269,18 @@ spec:
               - key: {{ .key | quote }}
                 path: password
         {{- end }}
+        {{- end }}
+        {{- if $oidc.issuer }}
+        - name: oidc
+          secret:
+            secretName: {{ $oidc.clientSecret.existingSecret | quote }}
+            items:
+              - key: {{ $oidc.clientSecret.key | default "client-secret" | quote }}
+                path: client-secret
+              {{- with $oidc.clientSecret.caKey }}
+              - key: {{ . | quote }}
+                path: ca.crt
+              {{- end }}
         {{- end }}
         {{- if $replicated }}
         {{- include "rollbook.peerSecretVolume" . | nindent 8 }}
