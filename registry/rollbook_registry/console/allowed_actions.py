@@ -12,7 +12,6 @@ from rollbook.errors import Problem
 from rollbook.model import EntryRef
 from rollbook.model.identifiers import parse_instance_key
 from rollbook_registry.auth.core import permissions
-from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.auth.core.role_records import WRITE
 
 if TYPE_CHECKING:
@@ -40,13 +39,14 @@ class Abilities:
         return not find_refusal(lambda: self.check_change_settings(viewer, service))
 
     def dismiss(self, viewer: ClientIdentity, service: ServiceKey) -> bool:
-        return not find_refusal(
-            lambda: self._access.check_can_write_record(viewer, service, "dismiss an outage")
-        )
+        return not find_refusal(lambda: self._access.check_can_dismiss_outage(viewer, service))
 
     def override(self, viewer: ClientIdentity, service: ServiceKey, instance_key: str) -> bool:
         ref = make_ref(service, instance_key)
         return not find_refusal(lambda: self.check_override(viewer, ref, "override an instance"))
+
+    def take_offline(self, viewer: ClientIdentity, service: ServiceKey, instance_key: str) -> bool:
+        return not find_refusal(lambda: self.check_offline(viewer, make_ref(service, instance_key)))
 
     def remove(self, viewer: ClientIdentity, service: ServiceKey, instance: Instance) -> bool:
         return not find_refusal(lambda: self.check_remove(viewer, service, instance))
@@ -56,11 +56,11 @@ class Abilities:
         action = "register a persistent instance"
         if service is not None:
             self._access.check_can_write_record(viewer, service, action)
-        elif not (
-            self._access.is_enforced
-            and viewer.role is Role.USER
-            and any(grant.allows(WRITE) for grant, _ in self._access.list_grants(viewer))
+        elif not self._access.is_enforced or any(
+            grant.allows(WRITE) for grant, _ in self._access.list_grants(viewer)
         ):
+            permissions.check_can_write_record(viewer, action)
+        else:
             permissions.check_is_administrator(viewer, action)
 
     def check_change_settings(self, viewer: ClientIdentity, service: ServiceKey) -> None:
@@ -69,14 +69,23 @@ class Abilities:
 
     def check_override(self, viewer: ClientIdentity, ref: EntryRef, action: str) -> None:
         self._access.check_can_write_record(viewer, ref.service_key, action, ref.owner)
-        permissions.check_can_change_record(viewer, self._records.persistent_instances.get(ref))
+        self._check_stored_records(viewer, ref)
+
+    def check_offline(self, viewer: ClientIdentity, ref: EntryRef) -> None:
+        self._access.check_can_remove(viewer, ref.service_key, ref.owner)
+        self._check_stored_records(viewer, ref)
 
     def check_remove(self, viewer: ClientIdentity, service: ServiceKey, instance: Instance) -> None:
         ref = make_ref(service, instance.key)
-        permissions.check_can_act_for_owner(viewer, ref.owner)
-        self._access.check_access(viewer, service, WRITE)
+        self._access.check_can_remove(viewer, service, ref.owner)
         if not instance.ephemeral:
-            self.check_override(viewer, ref, "delete a persistent instance")
+            permissions.check_can_change_record(viewer, self._records.persistent_instances.get(ref))
+
+    def _check_stored_records(self, viewer: ClientIdentity, ref: EntryRef) -> None:
+        permissions.check_can_change_record(viewer, self._records.persistent_instances.get(ref))
+        permissions.check_can_change_override(
+            viewer, ref, self._records.overrides.get(ref), service_roles=self._access.is_enforced
+        )
 
 
 def find_refusal(check: Callable[[], None]) -> Problem | None:

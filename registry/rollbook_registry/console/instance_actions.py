@@ -82,7 +82,7 @@ class InstanceActions:
             button="Take offline",
             fields=(_REASON,),
             make_call=make_call,
-            check_permission=lambda viewer: self._can.check_override(viewer, ref, "take an instance offline"),
+            check_permission=lambda viewer: self._can.check_offline(viewer, ref),
             result=f"{_format_address(ref)} is now offline in {service.name} and receives no new requests.",
             back=make_instance_url(service, ref.key),
         )
@@ -101,7 +101,7 @@ class InstanceActions:
             ),
             button="Bring online",
             make_call=lambda _: make_service_call("online", service, instance=ref.key),
-            check_permission=lambda viewer: self._can.check_override(viewer, ref, "bring an instance online"),
+            check_permission=lambda viewer: self._can.check_offline(viewer, ref),
             result=f"{_format_address(ref)} is back online in {service.name}.",
             back=make_instance_url(service, ref.key),
         )

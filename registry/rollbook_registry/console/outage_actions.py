@@ -31,7 +31,7 @@ def make_outage_pages(outages: OutageTracker, access: ServiceAccess, actions: Ac
             ),
             button="Dismiss",
             make_call=lambda _: make_service_call("dismiss_outage", key),
-            check_permission=lambda viewer: access.check_can_write_record(viewer, key, "dismiss an outage"),
+            check_permission=lambda viewer: access.check_can_dismiss_outage(viewer, key),
             result=f"Dismissed the outage of {key.name}.",
             back="/console",
         )

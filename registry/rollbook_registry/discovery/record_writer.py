@@ -1,7 +1,7 @@
 """The write path for service discovery records, shared by all APIs.
 
 The APIs authorize the caller before calling into this module, which adds the checks that depend on the record
-itself. It enforces quotas, and it prevents Nacos clients from changing records that an administrator or the
+itself. It enforces quotas, and it prevents other clients from changing records that an administrator or the
 operator created.
 
 Each write returns once the store has committed the record and the catalog has applied it.
@@ -25,7 +25,7 @@ from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role, format_record_creator
 from rollbook_registry.naming.explanations import find_listed_instance
 from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID
-from rollbook_registry.naming.record_creators import anonymous_creator_address
+from rollbook_registry.naming.record_creators import POD_CREATOR, anonymous_creator_address
 from rollbook_registry.naming.record_kinds import (
     NamespaceChange,
     Override,
@@ -54,7 +54,14 @@ _SETTINGS_LIMIT: Final = (
 
 
 class RecordWriter:
-    def __init__(self, registry: Registry, record_service: RecordService, *, checks_creators: bool) -> None:
+    def __init__(
+        self,
+        registry: Registry,
+        record_service: RecordService,
+        *,
+        checks_creators: bool,
+        service_roles: bool = False,
+    ) -> None:
         self._catalog = registry.catalog
         self._records = registry.catalog.durable_records
         self._record_service = record_service
@@ -64,6 +71,7 @@ class RecordWriter:
         # Ownership checks are pointless if the native API is open, since anyone could change any record
         # through it.
         self._checks_creators = checks_creators
+        self._service_roles = service_roles
 
     def _check_may_change(self, record: CreatedRecord | None) -> None:
         if self._checks_creators:
@@ -147,24 +155,43 @@ class RecordWriter:
 
     # --- overrides -------------------------------------------------------------------------------------
 
-    async def write_override(self, ref: EntryRef, override: Override) -> None:
-        self._check_pod_not_ended(ref)
-        await self._record_service.write_records(
-            OverrideChange(ref, msgspec.structs.replace(override, at=time.time()))
+    def check_may_override(self, ref: EntryRef, stored: Override | None) -> None:
+        self._check_may_change(self.find_persistent_instance(ref))
+        permissions.check_can_change_override(
+            CURRENT_IDENTITY.get(), ref, stored, service_roles=self._service_roles
         )
 
-    def check_may_override(self, ref: EntryRef) -> None:
-        self._check_may_change(self.find_persistent_instance(ref))
+    async def write_override(self, ref: EntryRef, override: Override) -> None:
+        self.check_may_override(ref, self._records.overrides.get(ref))
         self._check_pod_not_ended(ref)
+        await self._record_service.write_records(OverrideChange(ref, _stamp_override(override)))
 
     async def update_override(self, ref: EntryRef, update: Callable[[Override], Override]) -> None:
-        self.check_may_override(ref)
+        self._check_pod_not_ended(ref)
 
         def update_stored(stored: OverrideChange) -> OverrideChange:
-            override = update(stored.override or Override())
-            return OverrideChange(ref, msgspec.structs.replace(override, at=time.time()))
+            self.check_may_override(ref, stored.override)
+            return OverrideChange(ref, _stamp_override(update(stored.override or Override())))
 
         await self._record_service.update_record(OverrideChange(ref, None), update_stored)
+
+    async def bring_online(self, ref: EntryRef) -> None:
+        """Stop overriding ``enabled``, and keep the rest of the override."""
+
+        def update_stored(stored: OverrideChange) -> OverrideChange | None:
+            override = stored.override
+            self.check_may_override(ref, override)
+            if override is None or override.enabled is None:
+                return None
+            if override.weight is None and not override.metadata:
+                return OverrideChange(ref, None)
+            return OverrideChange(ref, msgspec.structs.replace(override, enabled=None))
+
+        await self._record_service.update_record(OverrideChange(ref, None), update_stored)
+
+    async def delete_override(self, ref: EntryRef) -> None:
+        self.check_may_override(ref, self._records.overrides.get(ref))
+        await self._record_service.write_records(OverrideChange(ref, None))
 
     async def delete_override_if(self, ref: EntryRef, *, condition: Callable[[Override], bool]) -> bool:
         """Delete the stored override if it satisfies ``condition``. Return whether it was deleted."""
@@ -261,6 +288,14 @@ class RecordWriter:
         if record is not None:
             record = msgspec.structs.replace(record, made_by=self._current_creator())
         await self._record_service.write_records(NamespaceChange(namespace, record))
+
+
+def _stamp_override(override: Override) -> Override:
+    identity = CURRENT_IDENTITY.get()
+    author = (
+        f"{POD_CREATOR}:{identity.name}" if identity.role is Role.POD else format_record_creator(identity)
+    )
+    return msgspec.structs.replace(override, at=time.time(), made_by=author)
 
 
 def _may_use_reserved_quota() -> bool:

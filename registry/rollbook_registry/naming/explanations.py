@@ -40,7 +40,7 @@ def explain_instance(
     catalog: Catalog, ref: EntryRef, now: float, events: Iterable[PastEvent] = ()
 ) -> InstanceExplanation:
     """Explain an instance's state. ``events`` are the past events at its address, newest first."""
-    ref = _complete_ref(catalog, ref)
+    ref = complete_ref(catalog, ref)
     group = catalog.groups.get(group_key(ref))
     decisions = list(apply_merge_rules(group.entries)) if group is not None else []
     override = catalog.durable_records.overrides.get(ref)
@@ -67,7 +67,7 @@ def find_listed_instance(catalog: Catalog, ref: EntryRef) -> Instance | None:
     return next((i for i in instances if i.key == ref.key), instances[0] if instances else None)
 
 
-def _complete_ref(catalog: Catalog, ref: EntryRef) -> EntryRef:
+def complete_ref(catalog: Catalog, ref: EntryRef) -> EntryRef:
     """Fill in the pod UID for a bare address.
 
     Callers cannot look up the full key of a pod that is missing from the instance list.
@@ -158,7 +158,7 @@ def _summarize_explanation(
         parts.append("it is disabled")
     if override is not None:
         parts.append(
-            f"an override set by {describe_override_creator(override.reason)} takes precedence over its "
+            f"an override set by {describe_override_creator(override)} takes precedence over its "
             "registered settings"
         )
     if origin := get_origin(listed):

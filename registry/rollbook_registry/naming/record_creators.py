@@ -13,6 +13,7 @@ import structlog
 from rollbook.model.records import (
     NACOS_OVERRIDE_REASON,
     RESOURCE_METADATA_KEY,
+    Override,
     PersistentInstance,
     ServiceSettings,
 )
@@ -26,6 +27,13 @@ log = structlog.get_logger("rollbook.registry")
 ANONYMOUS_CREATOR: Final = "anonymous"
 ADMINISTRATOR_CREATOR: Final = "administrator"
 OPERATOR_CREATOR: Final = "operator"
+POD_CREATOR: Final = "pod"
+
+_CREATOR_DESCRIPTIONS: Final = {
+    ANONYMOUS_CREATOR: "a Nacos client",
+    ADMINISTRATOR_CREATOR: "an administrator",
+    OPERATOR_CREATOR: "an administrator",  # who used the CLI in the operator's pod
+}
 
 CreatedRecord = PersistentInstance | ServiceSettings | Namespace
 
@@ -50,9 +58,17 @@ def is_administrator_record(record: CreatedRecord) -> bool:
             return record.max_services is not None or record.max_instances is not None
 
 
-def describe_override_creator(reason: str) -> str:
-    """Describe the creator of an override, based on its ``reason``."""
-    return "a Nacos client" if reason == NACOS_OVERRIDE_REASON else "an administrator"
+def override_creator_role(override: Override) -> str:
+    """Return the role in ``made_by``. If the author is unknown, infer it from the API that was used."""
+    if override.made_by:
+        return override.made_by.partition(":")[0]
+    return ANONYMOUS_CREATOR if override.reason == NACOS_OVERRIDE_REASON else ADMINISTRATOR_CREATOR
+
+
+def describe_override_creator(override: Override) -> str:
+    """Describe the kind of author. The name is omitted, because anonymous clients can read the result."""
+    role = override_creator_role(override)
+    return _CREATOR_DESCRIPTIONS.get(role, f"a {role}")
 
 
 def anonymous_creator_address(record: CreatedRecord) -> str:

@@ -184,12 +184,13 @@ def check_service_settings(settings: ServiceSettings) -> None:
 
 
 class Override(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
-    """An administrator's changes to an instance, which take precedence over the registered values.
+    """Changes to an instance that take precedence over the registered values.
 
     Attributes:
         metadata: metadata to merge into the instance's own metadata.
         reason: a human-readable explanation of the override.
         at: the time of the last change, in Unix seconds.
+        made_by: the role and name of the author, such as ``user:alice``, if known.
     """
 
     enabled: bool | None = None
@@ -197,6 +198,7 @@ class Override(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
     metadata: dict[str, str] = {}
     reason: str = ""
     at: float = 0.0
+    made_by: str = ""
 
 
 def check_override(override: Override, prefix: str = "") -> None:

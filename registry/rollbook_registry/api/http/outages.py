@@ -70,7 +70,7 @@ class OutagesApi:
         The service is reported as down again if a new outage begins.
         """
         identity, key = await request.authenticate(), parameters.build_service_key(values)
-        self._access.check_can_write_record(identity, key, "dismiss outages")
+        self._access.check_can_dismiss_outage(identity, key)
         registry = self._registry
         if registry.outages.dismiss_outage(key):
             log.info("outage_dismissed", service=str(key), by=identity.name)

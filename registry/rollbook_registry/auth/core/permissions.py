@@ -1,9 +1,10 @@
 """Authorization rules for service discovery and administration.
 
-The rules depend on the client's `Role`. A pod can change only its own instances, Nacos clients can change
-only instances that do not belong to a pod, the bridge can change only the copies in its own session, and only
-the operator can report Kubernetes state. Each check raises a 401 or 403 `Problem` that explains the denial.
-Configurations have separate rules, in `config_access`.
+The rules depend on the client's `Role`, and never on the API that it uses. A pod can change only its own
+instances, users and anonymous Nacos clients can change only instances that do not belong to a pod, the bridge
+can change only the copies in its own session, and only the operator can report Kubernetes state. Each check
+raises a 401 or 403 `Problem` that explains the denial. Configurations have separate rules, in
+`config_access`.
 """
 
 from __future__ import annotations
@@ -11,15 +12,25 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
+from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_registry.auth.core.identity import Role
-from rollbook_registry.naming.record_creators import is_administrator_record
+from rollbook_registry.naming.record_creators import (
+    ADMINISTRATOR_CREATOR,
+    ANONYMOUS_CREATOR,
+    OPERATOR_CREATOR,
+    POD_CREATOR,
+    describe_override_creator,
+    is_administrator_record,
+    override_creator_role,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from rollbook.model import Entry
+    from rollbook.model import Entry, EntryRef
     from rollbook.model.identifiers import ServiceKey
+    from rollbook.model.records import Override
     from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.naming.record_creators import CreatedRecord
@@ -31,8 +42,8 @@ _ADMINISTRATOR_ROLES = {*_UNRESTRICTED_ROLES, Role.ADMINISTRATOR}
 _OPERATOR_FIELDS = {"ready": None, "beats_required": False, "probed": False, "kubernetes": ""}
 """The entry fields that only the operator can set, with their default values."""
 
-_NACOS_ROLES = {Role.USER, Role.NACOS_ANONYMOUS}
-"""The roles of Nacos clients. They cannot prove a pod's identity, so they cannot change pod instances."""
+_OWNERLESS_ROLES = {Role.USER, Role.NACOS_ANONYMOUS}
+"""The roles that cannot prove a pod's identity, and so can change only what does not belong to a pod."""
 
 
 def check_can_open_session(identity: ClientIdentity) -> None:
@@ -42,8 +53,8 @@ def check_can_open_session(identity: ClientIdentity) -> None:
             "authentication is required",
             field="Authorization",
             accepted=(
-                "'Bearer' followed by a service account token for this registry's audience; or, with "
-                "--auth users, 'Basic' followed by NAME:PASSWORD in Base64, or 'Bearer' followed by the "
+                "'Bearer' followed by a service account token for this registry's audience; or, if logins "
+                "are on, 'Basic' followed by NAME:PASSWORD in Base64, or 'Bearer' followed by the "
                 "accessToken from a login"
             ),
         )
@@ -100,18 +111,59 @@ def check_can_bridge(identity: ClientIdentity, action: str) -> None:
 
 
 def check_can_write_record(identity: ClientIdentity, action: str, owner: str = "") -> None:
-    if identity.role in _NACOS_ROLES:
+    """Authorize a change to a persistent instance, an override, or a service's settings."""
+    if identity.role in _OWNERLESS_ROLES:
         _check_has_no_owner(identity, owner)
     else:
         check_is_administrator(identity, action)
 
 
 def check_can_change_record(identity: ClientIdentity, record: CreatedRecord | None) -> None:
-    if identity.role in _NACOS_ROLES and record is not None and is_administrator_record(record):
+    if identity.role in _OWNERLESS_ROLES and record is not None and is_administrator_record(record):
         raise Problem(
             "forbidden",
             "this record was created by an administrator or the operator, and only they can change it",
             accepted="a request to the native API with an administrator token",
+        )
+
+
+def check_can_change_override(
+    identity: ClientIdentity, ref: EntryRef, override: Override | None, *, service_roles: bool
+) -> None:
+    """Check that a client that may override an instance may also replace or undo the existing override.
+
+    Pods and anonymous clients can undo only what their own kind has done. A user can undo an administrator's
+    override only if an enforced role entrusts the service to that user, or if the override is a Nacos
+    instance update, which applications expect to be able to replace.
+    """
+    if override is None or identity.role in _ADMINISTRATOR_ROLES:
+        return
+    creator = override_creator_role(override)
+    if identity.role is Role.USER:
+        is_protected = creator in {ADMINISTRATOR_CREATOR, OPERATOR_CREATOR}
+        allowed = service_roles or not is_protected or override.reason == NACOS_OVERRIDE_REASON
+    else:
+        allowed = (identity.role, creator) in {
+            (Role.POD, POD_CREATOR),
+            (Role.NACOS_ANONYMOUS, ANONYMOUS_CREATOR),
+        }
+    if not allowed:
+        raise Problem(
+            "forbidden",
+            f"instance {ref.ip}:{ref.port} of {ref.group}@@{ref.service} has "
+            f"{describe_override_creator(override)}'s override; ask an administrator to change it",
+        )
+
+
+def check_can_dismiss_outage(identity: ClientIdentity, *, service_roles: bool) -> None:
+    if not (service_roles and identity.role is Role.USER):
+        check_is_administrator(identity, "dismiss outages")
+
+
+def check_can_manage_namespaces(identity: ClientIdentity, *, changes_quotas: bool = False) -> None:
+    if changes_quotas or identity.role is not Role.NACOS_ANONYMOUS:
+        check_is_administrator(
+            identity, "change a namespace that has quotas" if changes_quotas else "change a namespace"
         )
 
 
@@ -131,7 +183,7 @@ def check_has_administrators(identity: ClientIdentity, managed: str) -> None:
 
 
 def check_can_set_password(identity: ClientIdentity, username: str) -> None:
-    if identity.role is not Role.USER or identity.name != username:
+    if not identity.is_local_user or identity.name != username:
         check_can_manage_users(identity)
 
 
@@ -140,6 +192,7 @@ def can_remove_operator_entries(identity: ClientIdentity) -> bool:
 
 
 def check_can_act_for_owner(identity: ClientIdentity, owner: str) -> None:
+    """Authorize registering or removing an instance, taking it offline, or bringing it back online."""
     if identity.role in _UNRESTRICTED_ROLES:
         return
     check_can_write(identity)
@@ -156,7 +209,7 @@ def check_can_act_for_owner(identity: ClientIdentity, owner: str) -> None:
             field="owner",
             accepted=f"the UID of the client's own pod, {identity.pod_uid}",
         )
-    if identity.role in _NACOS_ROLES:
+    if identity.role in _OWNERLESS_ROLES:
         _check_has_no_owner(identity, owner)
 
 

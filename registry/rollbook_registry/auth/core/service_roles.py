@@ -64,15 +64,18 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
     def check_can_write_record(
         self, identity: ClientIdentity, key: ServiceKey, action: str, owner: str = ""
     ) -> None:
-        """Authorize a native API write to a service's settings, persistent instances, or overrides.
+        """Authorize a write to a service's settings, persistent instances, or overrides."""
+        permissions.check_can_write_record(identity, action, owner)
+        self.check_access(identity, key, WRITE)
 
-        This takes an administrator, unless an enforced role grants a user write access to the service.
-        """
-        if self.is_enforced and identity.role is Role.USER:
-            self.check_access(identity, key, WRITE)
-            permissions.check_can_write_record(identity, action, owner)
-        else:
-            permissions.check_is_administrator(identity, action)
+    def check_can_remove(self, identity: ClientIdentity, key: ServiceKey, owner: str) -> None:
+        """Authorize removing an instance, taking it offline, or bringing it back online."""
+        permissions.check_can_act_for_owner(identity, owner)
+        self.check_access(identity, key, WRITE)
+
+    def check_can_dismiss_outage(self, identity: ClientIdentity, key: ServiceKey) -> None:
+        permissions.check_can_dismiss_outage(identity, service_roles=self.is_enforced)
+        self.check_access(identity, key, WRITE)
 
     def make_live_filter(self, identity: ClientIdentity) -> ServiceFilter:
         """Return a filter for a subscription, which follows later changes to the client's roles."""

@@ -8,7 +8,7 @@ from rollbook.model.identifiers import format_url_host
 from rollbook_registry.console.views.event_texts import group_events
 from rollbook_registry.console.views.publishers import describe_publisher
 from rollbook_registry.naming.event_history import REMOVAL_REASONS
-from rollbook_registry.naming.explanations import explain_instance
+from rollbook_registry.naming.explanations import complete_ref, explain_instance
 from rollbook_registry.naming.merge import group_key
 from rollbook_registry.naming.record_creators import describe_override_creator
 
@@ -45,9 +45,10 @@ def build_instance_view(registry: Registry, ref: EntryRef, now: float) -> Instan
     # Pods can reuse an address, so the events of this exact instance take precedence.
     own_events = [e for e in events if e.key == ref.key] or events
     explanation = explain_instance(registry.catalog, ref, now, own_events)
-    instance, override = explanation.instance, explanation.override
+    instance = explanation.instance
+    override = registry.catalog.durable_records.overrides.get(complete_ref(registry.catalog, ref))
     removals = (e for e in own_events if e.reason in REMOVAL_REASONS and instance is None)
-    overridden_by = describe_override_creator(override.reason) if override is not None else ""
+    overridden_by = describe_override_creator(override) if override is not None else ""
     return InstanceView(
         service=ref.service_key,
         address=address,

@@ -266,10 +266,6 @@ async def test_a_person_without_the_right_sees_why(registry, person):
         "POST", "/services/orders/instances", json={"ip": "10.0.0.7", "port": 8080}, headers=root
     )
     for path, typed in (
-        (f"{SERVICE}/instances/{key}/offline", {}),
-        (f"{SERVICE}/instances/{key}/online", {}),
-        (f"{SERVICE}/instances/{key}/override", {"weight": "2"}),
-        (f"{SERVICE}/settings", {}),
         ("/console/new-namespace", {"namespace": "a"}),
         ("/console/new-user", {"username": "eve", "password": PASSWORD}),
         ("/console/users/bob/password", {"password": PASSWORD}),

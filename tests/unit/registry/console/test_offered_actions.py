@@ -84,7 +84,7 @@ async def use_everything(person):
     ("user", "access", "service_roles", "expected"),
     [
         ("root", "", True, ("/new-role", "/new-namespace", "/db/settings", "/offline", "/promote")),
-        ("ann", "", False, ("/remove", "/ann/password")),
+        ("ann", "", False, ("/remove", "/register", "/orders/settings", "/ann/password")),
         ("ann", "read", True, ("/orders", "/app.yaml")),
         ("ann", "write", True, ("/register", "/orders/settings", "/online", "/remove", "/promote")),
     ],
@@ -102,7 +102,7 @@ async def test_users_are_offered_only_what_they_can_do(start, user, access, serv
         await person.log_in(user, SECRET)
         offered = await use_everything(person)
     assert [path for path in expected if path not in offered] == []
-    assert bool(FIRST_STEPS.search(offered)) == (user == "root" or access == "write")
+    assert bool(FIRST_STEPS.search(offered)) == (access != "read")
 
 
 @pytest.mark.parametrize("account", ["", "shop/orders", "ops/admin"])

@@ -8,6 +8,7 @@ from rollbook.model.records import EPOCH_HEADER, KUBERNETES_NAMESPACE_HEADER
 from rollbook_registry.auth.core import permissions
 
 if TYPE_CHECKING:
+    from rollbook.model import EntryRef
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.api_request import ApiRequest
@@ -23,14 +24,21 @@ class RecordAuthorizer:
     async def authorize_administrator(self, request: ApiRequest, action: str) -> None:
         permissions.check_is_administrator(await request.authenticate(), action)
 
+    async def authorize_namespace(self, request: ApiRequest) -> None:
+        permissions.check_can_manage_namespaces(await request.authenticate())
+
+    async def authorize_offline(self, request: ApiRequest, ref: EntryRef) -> ClientIdentity:
+        identity = await request.authenticate()
+        self._access.check_can_remove(identity, ref.service_key, ref.owner)
+        return identity
+
     async def authorize_service(
         self, request: ApiRequest, action: str, key: ServiceKey, owner: str = ""
-    ) -> ClientIdentity:
+    ) -> None:
         identity = await request.authenticate()
         if is_operator_request(request):
             permissions.check_is_administrator(identity, action)  # such a write can replace anyone's record
         self._access.check_can_write_record(identity, key, action, owner)
-        return identity
 
     def check_namespace_rules(self, request: ApiRequest, key: ServiceKey) -> None:
         """Apply the same namespace rules to a custom resource as to pods in its Kubernetes namespace."""

@@ -110,7 +110,7 @@ class NamespacesApi:
 
     async def set_namespace(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Set a namespace's description and quotas."""
-        await self._authorizer.authorize_administrator(request, "change a namespace")
+        await self._authorizer.authorize_namespace(request)
         namespace = values[parameters.NAMESPACE_IN_PATH]
         wanted = await request.read_json(NamespaceBody)
         record = Namespace(**msgspec.structs.asdict(wanted) | {"made_by": ""})
@@ -123,7 +123,7 @@ class NamespacesApi:
 
         The services and configurations in the namespace are not affected.
         """
-        await self._authorizer.authorize_administrator(request, "change a namespace")
+        await self._authorizer.authorize_namespace(request)
         namespace = values[parameters.NAMESPACE_IN_PATH]
         self._record_service.check_records_known()
         if namespace not in self._records.namespaces:

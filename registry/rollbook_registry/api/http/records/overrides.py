@@ -20,7 +20,7 @@ from rollbook_registry.api.http.route_types import RequestBody, Route
 from rollbook_registry.api.http.service_access import find_service_filter
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.explanations import find_listed_instance
-from rollbook_registry.naming.record_kinds import Override, OverrideChange
+from rollbook_registry.naming.record_kinds import Override
 
 if TYPE_CHECKING:
     from rollbook.model import EntryRef, Instance
@@ -108,16 +108,11 @@ class OverridesApi:
                         "not_found"),
             write_route("POST", f"{instance}/offline", "offline", self.take_offline,
                         OverrideShown, "The instance is offline.", "pod_gone", "conflict",
-                        body=reason_body),
+                        "unknown_instance", body=reason_body),
             write_route("POST", f"{instance}/online", "online", self.take_online,
                         None, "The instance's `enabled` flag is no longer overridden.", "conflict"),
         ]
         # fmt: on
-
-    async def _authorize_override(self, request: ApiRequest, action: str, ref: EntryRef) -> None:
-        identity = await self._authorizer.authorize_service(request, action, ref.service_key, ref.owner)
-        if identity.role is Role.USER:
-            self._record_writer.check_may_override(ref)
 
     async def list_overrides(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the overrides in one namespace or in all namespaces."""
@@ -158,7 +153,7 @@ class OverridesApi:
         replacement pod has a different key, so it does not inherit the override.
         """
         ref = parameters.build_instance_ref(values)
-        await self._authorize_override(request, "override an instance", ref)
+        await self._authorizer.authorize_service(request, "override an instance", ref.service_key, ref.owner)
         wanted = await request.read_json(OverrideBody)
         override = Override(**msgspec.structs.asdict(wanted))
         check_override(override)
@@ -168,20 +163,23 @@ class OverridesApi:
     async def delete_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete an instance's override."""
         ref = parameters.build_instance_ref(values)
-        await self._authorize_override(request, "delete an override", ref)
+        await self._authorizer.authorize_service(request, "delete an override", ref.service_key, ref.owner)
         self._record_service.check_records_known()
         self._check_override_exists(ref)
-        await self._record_service.write_records(OverrideChange(ref, None))
+        await self._record_writer.delete_override(ref)
         return web.Response(status=204)
 
     async def take_offline(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Take an instance offline.
 
         Load balancers skip the instance until it is brought back online, even if it restarts or registers
-        again.
+        again. Any client that can deregister the instance can take it offline.
         """
         ref = parameters.build_instance_ref(values)
-        await self._authorize_override(request, "take an instance offline", ref)
+        identity = await self._authorizer.authorize_offline(request, ref)
+        if identity.role is Role.POD and self._find_instance(ref) is None:
+            # Otherwise, a pod could fill the store with overrides for instances that it makes up.
+            raise Problem("unknown_instance", f"instance {ref.key} not found in service {ref.service}")
         body = await request.read_limited(MAX_BODY_BYTES, describe_limits(ReasonBody))
         reason = decode_json_body(body, ReasonBody).reason if body else ""
         check_length(reason, "reason")
@@ -197,17 +195,8 @@ class OverridesApi:
         weight and metadata are kept.
         """
         ref = parameters.build_instance_ref(values)
-        await self._authorize_override(request, "bring an instance online", ref)
-
-        def remove_enabled(stored: OverrideChange) -> OverrideChange | None:
-            override = stored.override
-            if override is None or override.enabled is None:
-                return None
-            if override.weight is None and not override.metadata:
-                return OverrideChange(ref, None)
-            return OverrideChange(ref, msgspec.structs.replace(override, enabled=None))
-
-        await self._record_service.update_record(OverrideChange(ref, None), remove_enabled)
+        await self._authorizer.authorize_offline(request, ref)
+        await self._record_writer.bring_online(ref)
         return web.Response(status=204)
 
     def _find_instance(self, ref: EntryRef) -> Instance | None:

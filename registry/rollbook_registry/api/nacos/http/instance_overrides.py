@@ -1,7 +1,8 @@
 """Storage of Nacos instance updates as overrides, so that they survive re-registration.
 
 Any client can update an instance, so the number of these overrides is limited. As in Nacos, an override is
-deleted shortly after its instance disappears. Overrides created by administrators are never modified here.
+deleted shortly after its instance disappears. An override from the native API keeps its reason, so it never
+expires in this way.
 """
 
 from __future__ import annotations
@@ -16,7 +17,6 @@ from rollbook.errors import Problem, over_limit
 from rollbook.model import check_metadata
 from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook_common.program.pacing import paced
-from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.instance_normalization import normalize_timings
 from rollbook_registry.naming.merge import group_key
 from rollbook_registry.naming.record_kinds import Override
@@ -58,7 +58,7 @@ class InstanceOverrides:
         self._count += known is None
         try:
             await self._record_writer.update_override(
-                ref, lambda known: self.apply_override_change(ref, known, change)
+                ref, lambda known: self.apply_override_change(known, change)
             )
         except Problem:
             self._count -= known is None
@@ -70,23 +70,14 @@ class InstanceOverrides:
         """Validate a batch of changes before any of them is written."""
         overrides = self._registry.catalog.durable_records.overrides
         async for ref in paced(refs):
-            self._record_writer.check_may_override(ref)
-            self.apply_override_change(ref, overrides.get(ref, Override()), change)
+            self._record_writer.check_may_override(ref, overrides.get(ref))
+            self.apply_override_change(overrides.get(ref, Override()), change)
 
     @staticmethod
-    def apply_override_change(
-        ref: EntryRef, known: Override, change: Callable[[Override], Override]
-    ) -> Override:
-        if known != Override() and known.reason != NACOS_OVERRIDE_REASON:
-            raise Problem(
-                "forbidden",
-                f"instance {ref.ip}:{ref.port} of {service_names.grouped_service_name(ref.service_key)} "
-                "has an administrator's override, which only an administrator can change",
-            )
+    def apply_override_change(known: Override, change: Callable[[Override], Override]) -> Override:
         wanted = change(known)
-        override = msgspec.structs.replace(
-            wanted, metadata=normalize_timings(wanted.metadata), reason=NACOS_OVERRIDE_REASON
-        )
+        reason = NACOS_OVERRIDE_REASON if known == Override() else known.reason
+        override = msgspec.structs.replace(wanted, metadata=normalize_timings(wanted.metadata), reason=reason)
         check_metadata(override.metadata)
         return override
 

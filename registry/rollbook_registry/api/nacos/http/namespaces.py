@@ -37,8 +37,6 @@ CONFIG_QUOTA: Final = 200
 The real limits are ``--max-configs`` and ``--max-config-bytes``, which apply across all namespaces.
 """
 
-_MANAGE_ACTION: Final = "manage namespaces"
-
 
 class NamespaceHandlers:
     def __init__(self, context: NacosContext) -> None:
@@ -130,7 +128,7 @@ class NamespaceHandlers:
         description = request.parameters.get_text("namespaceDesc")
         try:
             self._check_namespace_id(id_, is_new=is_new)
-            permissions.check_can_write_record(request.identity, _MANAGE_ACTION)
+            permissions.check_can_manage_namespaces(request.identity)
             _check_texts(title, description)
         except NacosError:
             if request.codec is not V1:
@@ -160,12 +158,11 @@ class NamespaceHandlers:
     async def delete_nacos_namespace(self, request: RequestContext) -> bool:
         """Delete a namespace record, but not its contents. Succeeds even if there is no record."""
         id_ = request.codec.require(request.parameters, "namespaceId")
-        permissions.check_can_write_record(request.identity, _MANAGE_ACTION)
+        permissions.check_can_manage_namespaces(request.identity)
         known = self._catalog.durable_records.namespaces.get(id_)
         if known is not None:
-            if known.max_services is not None or known.max_instances is not None:
-                text = f"namespace {id_} has quotas; an administrator must delete it through the native API"
-                raise NacosError(text, status=403, code=NacosErrorCode.DENIED)
+            has_quotas = known.max_services is not None or known.max_instances is not None
+            permissions.check_can_manage_namespaces(request.identity, changes_quotas=has_quotas)
             await self._record_writer.write_namespace_record(id_, None)
         return True
 

@@ -884,7 +884,7 @@ async def test_only_administrators_and_the_operator_write_and_everybody_reads(gu
         "administrator": key.token(uid="", account="ops/admin"),
         "operator": key.token(uid="op", account="rollbook/operator"),
     }
-    may_not = {"pod": key.token(uid="u"), "account": key.token(uid=""), "nobody": None}
+    may_not = {"pod": key.token(uid="other"), "account": key.token(uid=""), "nobody": None}
     for who, token in may.items():
         await guarded.request("POST", INSTANCES, json=INSTANCE, token=token)
         await guarded.request("PUT", f"{ONE}/override", json={"weight": 1}, token=token)
