@@ -34,6 +34,8 @@ LONG_POLL_SECONDS = 30
 REPLICA_TIMEOUT = 2
 """Timeout in seconds for a registry whose address came from a peer or sidecar and may be unreachable."""
 
+_PLACEHOLDER_TOKEN = "AUTH_DISABLED"  # noqa: S105  # what a login returns while logins are off
+
 _UNAVAILABLE_STATUSES = (502, 503, 504)
 
 
@@ -71,6 +73,10 @@ class RefusedError(click.ClickException):
 
 class _Login(msgspec.Struct, rename="camel"):
     access_token: str
+
+
+class _Permissions(msgspec.Struct):
+    client: str
 
 
 class ApiClient(HttpClient):
@@ -151,11 +157,31 @@ class ApiClient(HttpClient):
         except (aiohttp.ClientError, OSError) as error:
             raise self._make_unreachable_error(request, "", error) from None
         if response.status == HTTPStatus.OK:
-            return self.decode(response, _Login).access_token
-        reason = f"HTTP status {response.status}, {response.body.decode(errors='replace').strip()[:200]!r}"
-        if response.status == HTTPStatus.FORBIDDEN:
+            token = self.decode(response, _Login).access_token
+            if not (reason := await self._find_token_problem(username, token)):
+                return token
+        elif response.status == HTTPStatus.FORBIDDEN:
             reason = "incorrect username or password"
+        else:
+            text = response.body.decode(errors="replace").strip()[:200]
+            reason = f"HTTP status {response.status}, {text!r}"
         raise click.ClickException(f"cannot log in to {self._base} as {username}: {reason}")
+
+    async def _find_token_problem(self, username: str, token: str) -> str:
+        """Return the reason why later commands would fail with a new token, or an empty string."""
+        headers = {"Authorization": make_authorization_header(token)}
+        is_placeholder = token == _PLACEHOLDER_TOKEN
+        try:
+            found = await self.send_json("GET", "/permissions", _Permissions, headers=headers, scoped=False)
+        except RefusedError as error:
+            if error.code != "unauthenticated":
+                return ""
+            if is_placeholder:
+                return "password logins are off (--nacos-auth); use --token-file with a service account token"
+            return "the registry accepts this login only on the Nacos API; upgrade it or use --token-file"
+        if found.client == username or is_placeholder:
+            return ""
+        return "with --auth none, only the Nacos API accepts logins; start the registry with --auth users"
 
     @property
     def is_stale(self) -> bool:

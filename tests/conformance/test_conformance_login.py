@@ -107,26 +107,35 @@ async def test_users_get_the_configurations_that_their_role_grants(guarded):
             await reader.get_config("closed")
 
 
-async def test_java_clients_log_in_again_when_their_token_has_become_invalid(
-    start_registry, tmp_path, service
-):
+async def test_clients_with_the_right_password_are_never_locked_out(start_registry, tmp_path, service):
+    """The steps share one set of clients, because starting the clients takes most of the time."""
     secret = tmp_path / "password"
     secret.write_text(ADMIN["password"])
-    registry, client_pool = await start_registry(
-        "--nacos-auth", "true", "--nacos-admin-password-file", str(secret)
-    )
-    clients = [await client_pool.fresh(kind, **ADMIN) for kind in ("java", "java3")]
+    logins_on = ("--nacos-auth", "true", "--nacos-admin-password-file", str(secret))
+    registry, client_pool = await start_registry()
+    clients = await asyncio.gather(*(client_pool.fresh(kind, **ADMIN) for kind in KINDS))
+
+    async def register_all(step, call=insist):
+        name = f"{service}-{step}"
+        await asyncio.gather(
+            *(call(client.register, name, entry(port)) for port, client in enumerate(clients, 1))
+        )
+        assert sorted(i["port"] for i in await registry.native(name)) == list(range(1, len(clients) + 1))
+
+    await register_all("logins-off")
+
+    await registry.stop()
+    await registry.start(*logins_on)
+    await register_all("logins-on")
+
     _, login = await registry.ask("POST", "/nacos/v1/auth/login", **ADMIN)
-    # Setting a password ends all tokens, even if it is the same one.
-    await registry.ask(
-        "PUT",
-        "/nacos/v1/auth/users",
-        accessToken=login["accessToken"],
-        username=ADMIN["username"],
-        newPassword=ADMIN["password"],
-    )
-    later = f"{service}-later"
-    await asyncio.gather(
-        *(insist(client.register, later, entry(port)) for port, client in enumerate(clients, 1))
-    )
-    assert sorted(i["port"] for i in await registry.native(later)) == [1, 2]
+    same = {"username": ADMIN["username"], "newPassword": ADMIN["password"]}
+    status, _ = await registry.ask("PUT", "/nacos/v1/auth/users", accessToken=login["accessToken"], **same)
+    assert status == 200
+    await register_all("same-password", call=lambda register, *arguments: register(*arguments))
+
+    await registry.stop()
+    await registry.start(*logins_on, "--data-dir", str(tmp_path / "empty"))
+    status, _ = await registry.ask("GET", "/nacos/v1/auth/users", accessToken=login["accessToken"])
+    assert status == 403
+    await register_all("no-volume")

@@ -48,9 +48,9 @@ class Registry:
         session_port = session_port or free_port()
         self.address = f"127.0.0.1:{session_port}"
         """The address for sessions."""
-        self._make = lambda: RegistryProcess(
+        self._make = lambda *more: RegistryProcess(
             directory, "--http-port", str(self.http_port), "--grpc-port", str(self.http_port + OFFSET),
-            "--session-port", str(session_port), "--nacos-grpc", "true", *flags,
+            "--session-port", str(session_port), "--nacos-grpc", "true", *flags, *more,
             authority=authority,
         )  # fmt: skip
         self._process: RegistryProcess | None = None
@@ -68,9 +68,9 @@ class Registry:
         if self._process is not None:
             await self.stop()
 
-    async def start(self) -> None:
+    async def start(self, *more_flags: str) -> None:
         """Start it, with the data that the last run left."""
-        process = self._make()
+        process = self._make(*more_flags)
         await process.__aenter__()
         self._process = process
 

@@ -26,6 +26,7 @@ from rollbook_registry.auth.core.identity import (
     UNRESTRICTED_CLIENT,
     ClientIdentity,
     Role,
+    make_external_identity,
     make_user_identity,
 )
 from rollbook_registry.auth.core.login_throttle import FAILURE_WINDOW
@@ -851,6 +852,42 @@ async def test_a_user_may_change_its_own_password(rig):
 async def test_unrestricted_clients_may_manage_users(rig):
     await rig.logins.create_user("bob", SECRET, by=UNRESTRICTED_CLIENT)
     await rig.logins.delete_user("bob", by=ClientIdentity(Role.ADMINISTRATOR, "team/admin"))
+
+
+# --- external identities ---------------------------------------------------------------------------------
+
+
+async def issue_external_token(rig, **options):
+    rig.logins.external_series = "provider"
+    identity = make_external_identity("root", admin=False, roles=["editor"])
+    return (await rig.logins.issue_token(identity, ttl=60, **options)).access_token
+
+
+async def test_an_external_identity_is_not_the_local_user_of_the_same_name(rig):
+    token = await issue_external_token(rig)
+    identity = rig.logins.verify_token(token)
+    assert (identity.role, identity.name, identity.provider_roles) == (Role.USER, "sso:root", ("editor",))
+    assert not identity.is_local_user
+    assert (await refusal(rig.logins.update_user("root", by=identity, password=SECRET))).code == "forbidden"
+    # Older replicas accept only this issuer.
+    assert jwt.decode(token, options={"verify_signature": False})["iss"] != "rollbook/nacos"
+
+
+async def test_an_external_token_is_revoked_by_new_settings_and_by_a_logout(start):
+    rig = await start(login_required=False)
+    session = rig.logins.make_session_id()
+    token = await issue_external_token(rig, session=session)
+    for series in ("", "another provider"):
+        rig.logins.external_series = series
+        assert no(rig, token).code == "unauthenticated"
+    rig.logins.external_series = "provider"
+    await rig.logins.end_session(rig.logins.verify_token(token).subject, session)
+    assert no(rig, token).code == "unauthenticated"
+
+
+async def test_a_token_cannot_be_exchanged_for_one_that_expires_later(rig):
+    identity = rig.logins.verify_token(await issue_external_token(rig))
+    assert (await rig.logins.issue_token(identity, ttl=3600)).token_ttl == 60
 
 
 # --- without logins --------------------------------------------------------------------------------------

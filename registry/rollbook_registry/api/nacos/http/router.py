@@ -105,11 +105,11 @@ class NacosHttpApi:
         logins: LoginService,
         roles: RoleService,
         is_healthy: Callable[[], bool],
-        authenticator: NacosAuthenticator | None = None,
+        authenticator: NacosAuthenticator,
     ) -> None:
         settings = context.settings
         self._refusals = context.metrics.refusals
-        self._authenticator = authenticator or NacosAuthenticator(logins, None)
+        self._authenticator = authenticator
         self._namespace_rules = settings.namespace_rules if settings.needs_identity else NO_NAMESPACE_RULES
         self._access = context.configs.access.services
         self._is_open = not (logins.login_required or self._namespace_rules.rules or self._access.is_enforced)
@@ -323,7 +323,7 @@ class NacosHttpApi:
                 entry, common = instance
                 identity = (
                     ANONYMOUS_NACOS_CLIENT
-                    if self._is_open
+                    if self._is_open and not request.head.authorization
                     else self._admit_change(call, entry.service_key, common, request.head)
                 )
                 return identity and call.handle_entry(entry, codec, name_http_client(identity, request.peer))
@@ -382,7 +382,11 @@ class NacosHttpApi:
                     return None
                 else:
                     parameters, act = parsed, prepared
-                identity = ANONYMOUS_NACOS_CLIENT if is_open else admit(call, method, parameters, head)
+                identity = (
+                    ANONYMOUS_NACOS_CLIENT
+                    if is_open and not head.authorization
+                    else admit(call, method, parameters, head)
+                )
                 return act(request.peer, head.user_agent, identity)
             except (NacosError, AccessDenied):
                 return None

@@ -1,0 +1,41 @@
+"""``rollbook login`` succeeds only if later commands can use the login."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.kubernetes.fake_token_api import ApiServer
+
+from rollbook_cli.context_file import get_contexts_path
+from rollbook_registry.auth.api_server_client import ApiServerClient
+
+PASSWORD = "correct horse"
+
+
+@pytest.fixture
+async def log_in(cli, start, tmp_path):
+    """Start a registry with the given settings and log in to it as the first administrator."""
+    (tmp_path / "password").write_text(PASSWORD)
+    async with ApiServer().server as server:
+
+        async def run(status, **settings):
+            api = ApiServerClient(str(server.make_url("")).rstrip("/"), ssl_context=None, token="own")
+            if settings.get("nacos_auth"):
+                settings["nacos_admin_password_file"] = tmp_path / "password"
+            registry = await start(api if settings["auth"] == "kubernetes" else None, **settings)
+            arguments = registry.url, "-u", "nacos", "--password-file", "-"
+            return await cli("login", *arguments, input=PASSWORD, status=status)
+
+        yield run
+
+
+async def test_a_user_can_log_in_to_a_registry_in_kubernetes_mode(cli, log_in):
+    assert "Logged in" in (await log_in(0, auth="kubernetes", nacos_auth=True)).stdout
+    assert (await cli("get", "users", "-o", "name")).stdout == "nacos\n"
+
+
+@pytest.mark.parametrize(
+    ("auth", "nacos_auth", "advice"), [("kubernetes", False, "--token-file"), ("none", True, "--auth users")]
+)
+async def test_login_fails_if_the_native_api_does_not_accept_users(log_in, auth, nacos_auth, advice):
+    assert advice in (await log_in(1, auth=auth, nacos_auth=nacos_auth)).stderr
+    assert not get_contexts_path().exists()
