@@ -151,7 +151,10 @@ class RegistryServer:
         self.instance_checks = InstanceChecks(self.registry)
         self.record_service.listeners.append(self.instance_checks.on_records_changed)
         self.record_writer = RecordWriter(
-            self.registry, self.record_service, checks_creators=settings.needs_identity
+            self.registry,
+            self.record_service,
+            checks_creators=settings.needs_identity,
+            service_roles=settings.service_roles,
         )
         self.logins = LoginService(
             self.auth_records,
