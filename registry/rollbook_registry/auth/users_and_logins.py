@@ -20,7 +20,6 @@ from rollbook_registry.auth.audit import audit, classify_status
 from rollbook_registry.auth.core import password_rules, permissions
 from rollbook_registry.auth.core.identity import (
     ANONYMOUS_CLIENT,
-    ANONYMOUS_NACOS_CLIENT,
     ClientIdentity,
     Login,
     Role,
@@ -36,7 +35,6 @@ from rollbook_registry.auth.core.nacos_token_extraction import (
     ACCEPTED_LOGIN_TOKEN,
     TOKEN_FIELD,
     make_invalid_token_error,
-    make_missing_token_error,
 )
 from rollbook_registry.auth.core.user_records import (
     SigningKey,
@@ -88,16 +86,6 @@ class LoginResult(NamedTuple):
     token_ttl: int
     global_admin: bool
     username: str
-
-
-class NacosUser(NamedTuple):
-    username: str
-    global_admin: bool
-    identity: ClientIdentity
-    session: str = ""
-
-
-ANONYMOUS_NACOS_USER: Final = NacosUser("", global_admin=False, identity=ANONYMOUS_NACOS_CLIENT)
 
 
 class ListedUser(NamedTuple):
@@ -292,14 +280,6 @@ class LoginService:
                 accepted="a service account token",
                 setting="--nacos-auth",
             )
-
-    def authenticate_token(self, token: str) -> NacosUser:
-        if not self.login_required:
-            return ANONYMOUS_NACOS_USER
-        if not token:
-            raise make_missing_token_error()
-        identity = self.verify_token(token)
-        return NacosUser(identity.name, identity.role is Role.ADMINISTRATOR, identity, identity.login.session)
 
     # --- console sessions --------------------------------------------------------------------------------
 
