@@ -99,6 +99,7 @@ def _format_description(found: dict[str, Any]) -> str:
         lines.append(f"Last known: {', '.join(outage.instances)}")
     overrides = [
         f"{key}: {format_override(each)}{each.reason and f' ({each.reason})'}"
+        + (each.made_by and f", set by {each.made_by.partition(':')[2]}")
         for key, each in found["overrides"].items()
     ]
     settings = {k: v for k, v in msgspec.to_builtins(found["settings"] or {}).items() if v not in (None, {})}

@@ -111,7 +111,7 @@ def _format_explanation(answer: ExplainedInstance) -> str:
     if explanation.override is not None:
         override = explanation.override
         summary = format_override(Override(enabled=override.enabled, weight=override.weight))
-        parts.append(f"override: {summary}{f' ({override.reason})' if override.reason else ''}")
+        parts.append(make_visible(f"override: {summary}{f' ({override.reason})' if override.reason else ''}"))
     if answer.events:
         parts.append(format_events(answer.events))
     return "\n\n".join(parts)

@@ -208,7 +208,9 @@ class ServicePages:
             cluster=instance.cluster,
             owner=instance.owner,
         )
-        view = build_instance_view(self._registry, ref, self._registry.now())
+        view = build_instance_view(
+            self._registry, ref, self._registry.now(), with_authors=can_see_authors(request.viewer)
+        )
         return self._renderer.render_page(
             "instance.html", view, viewer=request.viewer, path=request.http.path
         )

@@ -31,13 +31,17 @@ if TYPE_CHECKING:
 
     from rollbook.model import EntryRef, Instance
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.record_kinds import Override
 
 _UNHEALTHY_AT_ORIGIN: Final = "the registry that it was imported from reports it as unhealthy"
 
 
 def explain_instance(
-    catalog: Catalog, ref: EntryRef, now: float, events: Iterable[PastEvent] = ()
+    catalog: Catalog,
+    ref: EntryRef,
+    now: float,
+    events: Iterable[PastEvent] = (),
+    *,
+    with_authors: bool = False,
 ) -> InstanceExplanation:
     """Explain an instance's state. ``events`` are the past events at its address, newest first."""
     ref = complete_ref(catalog, ref)
@@ -46,10 +50,11 @@ def explain_instance(
     override = catalog.durable_records.overrides.get(ref)
     listed = find_listed_instance(catalog, ref)
     pod = catalog.pods.pod_state(ref.owner) if ref.owner else ""
+    overridden_by = "" if override is None else describe_override_creator(override, with_name=with_authors)
     listed_first = sorted(decisions, key=lambda d: d.instance is None)
     return InstanceExplanation(
         instance=listed,
-        because=_summarize_explanation(ref, listed, decisions, pod, override, events),
+        because=_summarize_explanation(ref, listed, decisions, pod, overridden_by, events),
         pod=pod,
         entries=[_explain_entry(catalog, d, now) for d in listed_first],
         override=None
@@ -122,7 +127,7 @@ def _summarize_explanation(
     listed: Instance | None,
     decisions: list[MergeDecision],
     pod: str,
-    override: Override | None,
+    overridden_by: str,
     events: Iterable[PastEvent],
 ) -> str:
     """Summarize an instance's state in the form ``it is STATE: REASON; REASON``.
@@ -156,11 +161,8 @@ def _summarize_explanation(
         parts.append("its pod is not ready")
     if not listed.enabled:
         parts.append("it is disabled")
-    if override is not None:
-        parts.append(
-            f"an override set by {describe_override_creator(override)} takes precedence over its "
-            "registered settings"
-        )
+    if overridden_by:
+        parts.append(f"an override set by {overridden_by} takes precedence over its registered settings")
     if origin := get_origin(listed):
         parts.append(f"it was imported from {origin}")
     return "; ".join(parts)
@@ -173,7 +175,7 @@ def _is_imported(instance: Instance) -> bool:
 def _explain_absence(events: Iterable[PastEvent]) -> str:
     for event in events:
         if event.reason in REMOVAL_REASONS:
-            return f"it was removed because {REMOVAL_REASONS[event.reason]}"
+            return f"it was removed because {event.describe_removal()}"
     # The history is bounded and does not survive a restart, so it cannot prove that there never was one.
     return "it is not registered now, and the registry has no recent record of its removal"
 

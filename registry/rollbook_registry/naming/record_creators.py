@@ -65,9 +65,11 @@ def override_creator_role(override: Override) -> str:
     return ANONYMOUS_CREATOR if override.reason == NACOS_OVERRIDE_REASON else ADMINISTRATOR_CREATOR
 
 
-def describe_override_creator(override: Override) -> str:
-    """Describe the kind of author. The name is omitted, because anonymous clients can read the result."""
+def describe_override_creator(override: Override, *, with_name: bool = False) -> str:
+    """Describe the author. Anonymous readers must learn only the kind of author, and not the name."""
     role = override_creator_role(override)
+    if with_name and override.made_by and role != ANONYMOUS_CREATOR:
+        return override.made_by.partition(":")[2]
     return _CREATOR_DESCRIPTIONS.get(role, f"a {role}")
 
 

@@ -27,7 +27,6 @@ from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collec
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import ParameterValues
@@ -134,7 +133,8 @@ class DiagnosticsApi:
         Only authenticated clients receive the names of the authors.
         """
         key = parameters.build_service_key(values)
-        past_events = (await self._find_events(request, key))[: values[EVENT_LIMIT]]
+        events = self._registry.history.service_events(key, with_authors=await request.can_see_authors())
+        past_events = list(events)[: values[EVENT_LIMIT]]
         namespace, group, name = key
         return make_json_response(
             ServiceEvents(
@@ -149,10 +149,12 @@ class DiagnosticsApi:
         """Explain an instance's state, or why it is missing from the instance list."""
         ref = parameters.build_instance_ref(values)
         address = f"{format_url_host(ref.ip)}:{ref.port}:"
-        past_events = [
-            p for p in await self._find_events(request, ref.service_key) if p.key.startswith(address)
-        ]
-        explanation = explain_instance(self._registry.catalog, ref, self._registry.now(), past_events)
+        with_authors = await request.can_see_authors()
+        events = self._registry.history.service_events(ref.service_key, with_authors=with_authors)
+        past_events = [p for p in events if p.key.startswith(address)]
+        explanation = explain_instance(
+            self._registry.catalog, ref, self._registry.now(), past_events, with_authors=with_authors
+        )
         return make_json_response(
             ExplainedInstance(
                 key=ref.key,
@@ -214,9 +216,6 @@ class DiagnosticsApi:
         view.store_copy_failure = self._store.copy_failure or ""
         view.etcd_space = self._store.etcd_space
         return make_json_response(view)
-
-    async def _find_events(self, request: ApiRequest, key: ServiceKey) -> list[PastEvent]:
-        return list(self._registry.history.service_events(key, with_authors=await request.can_see_authors()))
 
     def _make_service_event(self, past: PastEvent) -> ServiceEvent:
         return ServiceEvent(

@@ -37,18 +37,23 @@ class InstanceView(NamedTuple):
     removal: PastEvent | None
 
 
-def build_instance_view(registry: Registry, ref: EntryRef, now: float) -> InstanceView:
+def build_instance_view(
+    registry: Registry, ref: EntryRef, now: float, *, with_authors: bool = False
+) -> InstanceView:
     """Build the data for an instance page. ``now`` is the current time on the catalog's clock."""
     address = f"{format_url_host(ref.ip)}:{ref.port}"
     group = registry.catalog.groups.get(group_key(ref))
-    events = [e for e in registry.history.service_events(ref.service_key) if e.key.startswith(f"{address}:")]
+    history = registry.history.service_events(ref.service_key, with_authors=with_authors)
+    events = [e for e in history if e.key.startswith(f"{address}:")]
     # Pods can reuse an address, so the events of this exact instance take precedence.
     own_events = [e for e in events if e.key == ref.key] or events
-    explanation = explain_instance(registry.catalog, ref, now, own_events)
+    explanation = explain_instance(registry.catalog, ref, now, own_events, with_authors=with_authors)
     instance = explanation.instance
     override = registry.catalog.durable_records.overrides.get(complete_ref(registry.catalog, ref))
     removals = (e for e in own_events if e.reason in REMOVAL_REASONS and instance is None)
-    overridden_by = describe_override_creator(override) if override is not None else ""
+    overridden_by = (
+        describe_override_creator(override, with_name=with_authors) if override is not None else ""
+    )
     return InstanceView(
         service=ref.service_key,
         address=address,

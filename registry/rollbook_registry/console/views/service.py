@@ -127,7 +127,10 @@ def build_service_view(
     found.sort(key=lambda i: (i.healthy, i.ip, i.port))
     pages = paginate(len(found), page=page, size=INSTANCES_PER_PAGE)
     registered_at = _find_registration_times(events)
-    rows = [_make_instance_row(catalog, key, i, now, registered_at, shares) for i in found[pages.slice()]]
+    rows = [
+        _make_instance_row(catalog, key, i, now, registered_at, shares, with_authors=with_authors)
+        for i in found[pages.slice()]
+    ]
     missing = _find_missing(catalog, events, now)
     healthy = service.healthy if service is not None else 0
     stored = catalog.durable_records.service_settings.get(key)
@@ -205,13 +208,16 @@ def _make_instance_row(
     now: float,
     registered_at: dict[InstanceKey, float],
     shares: RequestShares,
+    *,
+    with_authors: bool,
 ) -> InstanceRow:
     ref = instance_ref(key, instance)
     group = catalog.groups.get(group_key(ref))
     return InstanceRow(
         instance=instance,
         why=put_decisive_reason_first(
-            instance, explain_instance(catalog, ref, now).because.partition(": ")[2]
+            instance,
+            explain_instance(catalog, ref, now, with_authors=with_authors).because.partition(": ")[2],
         ),
         publisher=describe_publisher(instance, group.entries if group is not None else ()),
         since=registered_at.get(ref.key),

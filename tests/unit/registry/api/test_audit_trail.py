@@ -185,7 +185,7 @@ async def test_nacos_changes_have_the_same_names_as_native_ones(registry, trail)
     assert trail.take() == [
         *[
             ("root", f"instance.{a}", INSTANCE, "success")
-            for a in ("offline", "override", "override", "remove")
+            for a in ("offline", "online", "override", "remove")
         ],
         ("root", "config.publish", CONFIG, "success"),
         ("root", "namespace.write", "public", "failed"),

@@ -119,6 +119,7 @@ class OverridesApi:
         self._record_service.check_records_known()
         namespace = None if values[ALL_NAMESPACES] else values[parameters.NAMESPACE]
         wanted, can_read = values[ONLY_PRESENT], await find_service_filter(request)
+        with_author = await request.can_see_authors()
         overrides = self._records.overrides
         found = (
             OverrideListed(
@@ -127,7 +128,7 @@ class OverridesApi:
                 service=ref.service,
                 key=ref.key,
                 present=present,
-                override=override,
+                override=override if with_author else _hide_author(override),
             )
             if namespace in {None, ref.namespace}
             and can_read(ref.service_key)
@@ -137,12 +138,13 @@ class OverridesApi:
         )
         return await make_list_response("overrides", found)
 
-    async def get_override(self, _: ApiRequest, values: ParameterValues) -> web.Response:
+    async def get_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get an instance's override."""
         self._record_service.check_records_known()
         ref = parameters.build_instance_ref(values)
+        with_author = await request.can_see_authors()
         self._check_override_exists(ref)
-        return self._make_override_response(ref)
+        return self._make_override_response(ref, with_author=with_author)
 
     async def set_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Create or replace an instance's override.
@@ -208,10 +210,15 @@ class OverridesApi:
                 "not_found", f"instance {ref.key} of service {ref.service} has no override", field="key"
             )
 
-    def _make_override_response(self, ref: EntryRef) -> web.Response:
+    def _make_override_response(self, ref: EntryRef, *, with_author: bool = True) -> web.Response:
         override = self._records.overrides.get(ref)
         if override is None:
             raise Problem("conflict", "the override was saved, but a concurrent request has since deleted it")
+        shown = override if with_author else _hide_author(override)
         return make_json_response(
-            OverrideShown(key=ref.key, override=override, instance=self._find_instance(ref))
+            OverrideShown(key=ref.key, override=shown, instance=self._find_instance(ref))
         )
+
+
+def _hide_author(override: Override) -> Override:
+    return msgspec.structs.replace(override, made_by="")

@@ -18,6 +18,7 @@ from rollbook.model import check_metadata
 from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.nacos.instance_normalization import normalize_timings
+from rollbook_registry.auth.audit import audit_as
 from rollbook_registry.naming.merge import group_key
 from rollbook_registry.naming.record_kinds import Override
 
@@ -55,6 +56,8 @@ class InstanceOverrides:
                 "--max-nacos-updates",
                 self._max_overrides,
             )
+        if known is not None and known.enabled is False and change(known).enabled:
+            audit_as("instance.online")
         self._count += known is None
         try:
             await self._record_writer.update_override(

@@ -17,6 +17,7 @@ from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_registry.api.http.service_access import prepare_filter
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.response_formats import V1
+from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.naming.namespaces import find_namespaces
 from rollbook_registry.naming.record_kinds import Namespace
@@ -126,13 +127,15 @@ class NamespaceHandlers:
     async def _write_namespace(self, request: RequestContext, id_: str, title: str, *, is_new: bool) -> bool:
         """Create or update a namespace record. In v1, a rejected request returns ``false``."""
         description = request.parameters.get_text("namespaceDesc")
+        get_audited_request().target = id_  # the ID may have been generated
         try:
             self._check_namespace_id(id_, is_new=is_new)
             permissions.check_can_manage_namespaces(request.identity)
             _check_texts(title, description)
-        except NacosError:
+        except NacosError as error:
             if request.codec is not V1:
                 raise
+            get_audited_request().status = error.status
             return False
         known = self._catalog.durable_records.namespaces.get(id_) or Namespace()
         await self._record_writer.write_namespace_record(

@@ -1,0 +1,111 @@
+"""The console and the CLI name the author of a change on every replica, but not to anonymous readers."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+
+from click.testing import CliRunner
+from tests.support.console.html_client import visitor
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.registry.logins import SECRET, start_with_users
+from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import until
+from tests.support.storage.fake_etcd import serve_scripted_etcd
+
+from rollbook.model import Entry
+from rollbook_cli.commands import main
+from rollbook_registry.auth.api_server_client import ApiServerClient
+from rollbook_registry.naming.event_history import NOTICE_INTERVAL, ChangeNotice, EventHistory
+from rollbook_registry.naming.events import EntryEvent, EventReason
+
+REF = Entry(service="orders", ip="10.0.0.1", port=80).ref
+INSTANCE = f"/services/orders/instances/{REF.key}"
+SERVICE_PAGE = "/console/services/public/DEFAULT_GROUP/orders"
+INSTANCE_PAGE = f"{SERVICE_PAGE}/instances/{REF.key}"
+
+
+async def change(registry, token, method, path, body=None):
+    status, answer, _ = await registry.request(method, path, json=body, token=token)
+    assert status < 300, answer
+
+
+async def test_every_replica_names_the_authors(tmp_path):
+    async with (
+        serve_scripted_etcd() as (_, url),
+        replicas(tmp_path, 3, auth="users", etcd_endpoints=(url,), etcd_look_interval=0.1) as cluster,
+    ):
+        owner, entrance, bystander = await cluster.ready()
+        await start_with_users(lambda **_: asyncio.sleep(0, entrance))
+        root, ann = [
+            (await entrance.server.logins.log_in(name, SECRET, peer="::1")).access_token
+            for name in ("root", "ann")
+        ]
+        await until(lambda: all(r.server.auth_records.signing_keys for r in cluster.running.values()))
+        await change(owner, ann, "POST", "/services/orders/instances", {"ip": REF.ip, "port": REF.port})
+        await cluster.equal()
+        await change(entrance, root, "POST", f"{INSTANCE}/offline")
+        await change(entrance, root, "POST", f"{INSTANCE}/online")
+        await change(entrance, root, "PUT", "/services/orders/settings", {"protect_threshold": 0.5})
+        await change(entrance, root, "DELETE", INSTANCE)
+        reasons = {"overridden", "override_lifted", "settings_changed", "deregistered"}
+        for replica in (owner, entrance, bystander):
+            history = replica.core.history
+            await until(
+                lambda history=history: (
+                    {(e.reason, e.by) for e in history.service_events(REF.service_key, with_authors=True)}
+                    == {("registered", ""), *((reason, "root") for reason in reasons)}
+                )
+            )
+        credentials = tmp_path / "credentials"
+        credentials.write_text(f"root:{SECRET}")
+        for command in ("events", "describe"):
+            arguments = [command, "orders", "--at", bystander.url, "--token-file", str(credentials)]
+            output = (await asyncio.to_thread(CliRunner().invoke, main, arguments)).output
+            assert set(re.findall(r"(\w+) +root$", output, re.MULTILINE)) == reasons, output
+
+
+async def test_anonymous_readers_see_no_names(start):
+    key = Key("k1")
+    server = ApiServer(key)
+    async with server.server:
+        api = ApiServerClient(server.url, ssl_context=None, token="own")
+        registry = await start(api, auth="kubernetes", administrator_accounts=("ops/carol",))
+        token = key.token(account="ops/carol")
+        await change(registry, token, "POST", "/services/orders/instances", {"ip": REF.ip, "port": REF.port})
+
+        async def check(*paths):
+            async with visitor(registry) as person:
+                for path in paths:
+                    assert "carol" not in await person.open(path), path
+                    assert person.status == 200, path
+                    page = await person.open(path, Authorization=f"Bearer {token}")
+                    assert re.search(r'(by |because |:"|:)ops/carol', page), path
+
+        everywhere = "/console", SERVICE_PAGE, INSTANCE_PAGE, "/services/orders/events", f"{INSTANCE}/explain"
+        await change(registry, token, "POST", f"{INSTANCE}/offline")
+        await check(*everywhere, "/overrides", f"{INSTANCE}/override")
+        await change(registry, token, "DELETE", f"{INSTANCE}?force=true")
+        await check(*everywhere)
+
+
+def test_a_notice_names_only_the_event_that_it_belongs_to():
+    history = EventHistory(100)
+
+    def add_event(reason, at):
+        history.add_event(EntryEvent(REF.service_key, REF, "lease", reason), at=at, version=0)
+
+    def add_notice(by, at):
+        history.add_notice(ChangeNotice(REF.service_key, REF.key, "deregistered", by), at=at, version=0)
+
+    add_event(EventReason.DEREGISTERED, 0)
+    add_event(EventReason.REGISTERED, 1)
+    add_notice("early", 2)
+    add_event(EventReason.DEREGISTERED, 3)
+    add_event(EventReason.REGISTERED, 4)
+    add_event(EventReason.DEREGISTERED, 5)
+    add_notice("late", 6)
+    add_notice("expired", 7)
+    add_event(EventReason.DEREGISTERED, 7 + NOTICE_INTERVAL)
+    authors = [e.by for e in history.service_events(REF.service_key, with_authors=True)]
+    assert authors[::-1] == ["", "", "early", "", "late", ""]
