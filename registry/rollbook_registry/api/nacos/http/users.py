@@ -15,6 +15,7 @@ from rollbook.errors import Problem
 from rollbook_registry.api.http.route_types import JSON, HttpReply
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.response_formats import V1, encode_json
+from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core.nacos_token_extraction import format_nacos_auth_error
 
 if TYPE_CHECKING:
@@ -58,6 +59,7 @@ class UserHandlers:
                 raise
             if not self._logins.login_required:
                 raise NacosError(problem.detail, status=409) from None
+            get_audited_request().status = problem.status
             # Use the same response in v3, because scripts check for this code there too.
             return HttpReply(200, encode_json({"code": 409, "message": _HAS_ADMIN, "data": _HAS_ADMIN}))
         return {"username": "nacos", "password": password}
