@@ -74,8 +74,7 @@ async def set_user(
 async def delete_user(api: ApiClient, name: str) -> None:
     """Delete a user.
 
-    This also revokes the user's tokens and removes the user from all roles. Sessions that the user has
-    already opened can remain open for up to an hour.
+    This also revokes the user's tokens, closes the user's connections, and removes the user from all roles.
     """
     await api.send_json("DELETE", _user_url_path(name), type(None), scoped=False)
     click.echo(f"User {name} deleted")

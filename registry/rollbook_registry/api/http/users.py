@@ -157,8 +157,8 @@ class UsersApi:
     async def delete_user(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete a user.
 
-        This revokes the user's logins and removes the user from all roles. Sessions that the user has
-        already opened can remain open for up to an hour. Requires an administrator.
+        This revokes the user's logins, closes the user's connections, and removes the user from all roles.
+        Requires an administrator.
         """
         username, identity = values[USERNAME], await self._authenticate(request)
         if not await self._logins.delete_user(username, by=identity):
