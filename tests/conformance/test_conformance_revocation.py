@@ -1,0 +1,153 @@
+"""Official clients outlive their tokens while their password is valid, and lose access when it changes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import pytest
+
+from rollbook import Client
+from rollbook.model import Entry
+from sdks import GRPC, entry, until
+
+ADMIN = {"username": "nacos", "password": "correct horse"}
+ALICE = {"username": "alice", "password": "another horse"}
+TOKEN_SECONDS = 20
+
+
+@pytest.fixture
+def login_flags(tmp_path):
+    secret = tmp_path / "password"
+    secret.write_text(ADMIN["password"])
+    return "--nacos-auth", "true", "--nacos-admin-password-file", str(secret)
+
+
+async def log_in(registry):
+    # A replica may not have received the first administrator yet.
+    _, login = await until(
+        lambda: registry.ask("POST", "/nacos/v1/auth/login", **ADMIN), lambda response: response[0] == 200
+    )
+    return login["accessToken"]
+
+
+async def call_as_administrator(registry, method, path, **query):
+    status, body = await registry.ask(method, f"/nacos/{path}", accessToken=await log_in(registry), **query)
+    assert status == 200, body
+    return body
+
+
+async def list_subscribed_connections(registries):
+    found = set()
+    for registry in registries:
+        token = await log_in(registry)
+        for id_ in (await call_as_administrator(registry, "GET", "v2/ns/client/list"))["data"]:
+            status, body = await registry.ask(
+                "GET", "/nacos/v2/ns/client/subscribe/list", clientId=id_, accessToken=token
+            )
+            if status == 200 and body["data"]:
+                found.add(id_)
+    await asyncio.sleep(1)  # limits the load of polling
+    return found
+
+
+async def wait_for_reconnections(list_connections):
+    """Wait until every client's first token has expired, and the client has subscribed again."""
+    first = await list_connections()
+    await until(list_connections, lambda now: len(now - first) >= len(GRPC), timeout=5 * TOKEN_SECONDS)
+
+
+async def start_clients(client_pool, service, servers, login):
+    """Start one client of each gRPC SDK, and let each of them subscribe and register."""
+
+    async def start(port, kind, server):
+        client = await client_pool.fresh(kind, server=server, request_timeout_ms=30_000, **login)
+        await client.subscribe(service)
+        await client.register(service, entry(port))
+        return client
+
+    clients = await asyncio.gather(
+        *(start(port, kind, servers[port % len(servers)]) for port, kind in enumerate(GRPC, 1))
+    )
+    await asyncio.gather(*(client.sees_ports(service, *range(1, len(GRPC) + 1)) for client in clients))
+    return clients
+
+
+async def test_idle_clients_keep_their_instances_and_pushes_after_their_tokens_expire(
+    start_registry, login_flags, service
+):
+    registry, client_pool = await start_registry(*login_flags, "--nacos-token-ttl", f"{TOKEN_SECONDS}s")
+    clients = await start_clients(client_pool, service, [registry.server], ADMIN)
+    ports = range(1, len(clients) + 1)
+    for client in clients:
+        await client.listen_config("app.yaml")
+
+    async def check_and_list_connections():
+        instances = await registry.native(service)
+        assert {i["port"]: i["healthy"] for i in instances} == dict.fromkeys(ports, True)
+        return await list_subscribed_connections([registry])
+
+    await wait_for_reconnections(check_and_list_connections)
+    async with (
+        Client(registry.address) as other,
+        other.register(Entry(service=service, ip="10.0.0.9", port=100)),
+    ):
+        await asyncio.gather(*(client.sees_ports(service, *ports, 100) for client in clients))
+    await call_as_administrator(
+        registry, "POST", "v1/cs/configs", dataId="app.yaml", group="DEFAULT_GROUP", content="a: 1"
+    )
+    await asyncio.gather(*(client.sees_text("app.yaml", "a: 1") for client in clients))
+
+
+async def test_clients_on_every_replica_survive_a_store_outage_but_not_a_password_change(
+    etcd, replicas, login_flags, service
+):
+    three, client_pool = await replicas(
+        *login_flags, "--auth", "users", "--etcd-endpoints", ",".join(etcd.urls),
+        "--nacos-token-ttl", f"{TOKEN_SECONDS}s",
+    )  # fmt: skip
+    await call_as_administrator(three.all[0], "POST", "v1/auth/users", **ALICE)
+    clients = await start_clients(client_pool, service, [one.server for one in three.all], ALICE)
+    async with contextlib.AsyncExitStack() as stack:
+
+        async def open_session(registry, login, port):
+            client = await stack.enter_async_context(
+                Client(registry.address, token=lambda: f"{login['username']}:{login['password']}")
+            )
+            await stack.enter_async_context(client.register(Entry(service=service, ip="10.0.0.9", port=port)))
+            return client
+
+        sessions = [await open_session(one, ALICE, port) for port, one in enumerate(three.all, 11)]
+        ports = [*range(1, len(clients) + 1), 11, 12, 13]
+
+        async def list_ports():
+            found = await call_as_administrator(
+                three.all[1], "GET", "v1/ns/instance/list", serviceName=service
+            )
+            return sorted(host["port"] for host in found["hosts"] if host["healthy"])
+
+        async def check_and_list_connections():
+            assert await list_ports() == ports
+            assert all(session.connected for session in sessions)
+            return await list_subscribed_connections(three.all)
+
+        await until(list_ports, ports.__eq__)
+        await etcd.members[0].kill()
+        await wait_for_reconnections(check_and_list_connections)
+        await open_session(three.all[2], ADMIN, 100)
+        await asyncio.gather(*(client.sees_ports(service, *ports, 100) for client in clients))
+
+        await etcd.start()
+        token = await log_in(three.all[0])
+        change = {"accessToken": token, "username": "alice", "newPassword": "a third horse"}
+        await until(
+            lambda: three.all[0].ask("PUT", "/nacos/v1/auth/users", **change),
+            lambda response: response[0] == 200,
+        )
+        async with asyncio.timeout(20):
+            await asyncio.gather(*(session.wait_disconnected() for session in sessions))
+        await until(lambda: list_subscribed_connections(three.all), lambda found: not found, timeout=20)
+        await open_session(three.all[2], ADMIN, 101)
+        await until(list_ports, [100, 101].__eq__)
+        for client in clients:
+            assert all(host["port"] != 101 for seen in client.seen(service) for host in seen.hosts)
