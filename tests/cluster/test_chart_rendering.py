@@ -23,6 +23,8 @@ from tests.support.network.certificates import Authority
 from rollbook_bridge.cli import main as bridge_command
 from rollbook_bridge.settings import BridgeSettings
 from rollbook_operator.core.sidecar_settings import TUNABLE_SETTINGS, parse_sidecar_settings
+from rollbook_registry.app.cli import main as registry_command
+from rollbook_registry.auth.oidc.settings import OidcSettings
 from rollbook_registry.tools.etcd.cli import main as etcd
 from scenes import third_party_kinds
 
@@ -1611,3 +1613,48 @@ def test_the_schema_accepts_exactly_the_tunable_sidecar_settings(render):
 def test_the_operator_expects_no_sidecars_without_the_webhook(objects):
     pod = objects({"webhook": {"enabled": False}})["Deployment/rollbook-operator"]["spec"]["template"]["spec"]
     assert variables(pod["containers"][0])["ROLLBOOK_EXPECT_SIDECARS"] == "false"
+
+
+OIDC = {
+    "issuer": "https://login.example.com:8443/realms/company",
+    "clientId": "rollbook",
+    "clientSecret": {"existingSecret": "rollbook-oidc", "caKey": "ca.pem"},
+    "groupRoles": {"cn=shop,dc=example": ["editor", "viewer"], "100%2C": ["viewer"]},
+    "administratorGroups": ["platform"],
+}
+
+
+def test_single_sign_on_values_reach_the_registry(objects, tmp_path):
+    found = objects({"registry": {"oidc": OIDC}, "networkPolicy": {"enabled": True}})
+    pod = found["StatefulSet/rollbook-registry"]["spec"]["template"]["spec"]
+    [volume] = [volume["secret"] for volume in pod["volumes"] if volume["name"] == "oidc"]
+    [mount] = [
+        mount["mountPath"] for mount in pod["containers"][0]["volumeMounts"] if mount["name"] == "oidc"
+    ]
+    assert volume["secretName"] == "rollbook-oidc"
+    secret = {"client-secret": "secret", "ca.pem": Authority(tmp_path).pem}
+    for item in volume["items"]:
+        (tmp_path / item["path"]).write_text(secret[item["key"]])
+    flags = [flag.replace(mount, str(tmp_path)) for flag in pod["containers"][0]["args"] if "--oidc-" in flag]
+    chosen = registry_command.make_context("test", flags).params
+    settings = OidcSettings(auth="kubernetes", **{k: v for k, v in chosen.items() if k.startswith("oidc_")})
+    assert settings.oidc_roles_by_group == {group: set(roles) for group, roles in OIDC["groupRoles"].items()}
+    assert settings.oidc_administrator_groups == ("platform",)
+    assert settings.load_oidc_tls_context() is not None
+    egress = found["NetworkPolicy/rollbook-registry"]["spec"]["egress"]
+    assert {"ports": [{"port": 8443, "protocol": "TCP"}]} in egress
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"issuer": ""}, "registry.oidc.issuer is required"),
+        ({"issuer": "login.example.com"}, "issuer"),
+        ({"clientSecret": {}}, "registry.oidc.clientSecret.existingSecret"),
+        ({"groupRoles": {}, "administratorGroups": []}, "nobody can log in"),
+    ],
+)
+def test_incomplete_single_sign_on_values_are_rejected(render, changes, message):
+    done = render({"registry": {"oidc": OIDC | changes}})
+    assert done.returncode != 0
+    assert message in done.stderr

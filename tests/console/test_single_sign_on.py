@@ -15,11 +15,15 @@ import pytest
 from playwright.async_api import expect
 from tests.support.console.page_checks import find_faults
 from tests.support.console.single_sign_on import CLIENT_ID, CLIENT_SECRET, Provider, run_ingress
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.network.certificates import Authority
 from tests.support.programs.processes import RegistryProcess
 from tests.support.registry.logins import SECRET
 from tests.support.registry.replicas import replicas
 from tests.support.registry.servers import until
 from tests.support.storage.etcd_cluster import Etcd
+
+from rollbook_registry.auth.api_server_client import ApiServerClient
 
 GROUPS = {
     "ann": ["cn=shop,dc=example", "other"],
@@ -259,15 +263,30 @@ async def test_a_login_can_be_finished_only_by_the_browser_that_started_it(regis
     await expect_failure(other, "invalid_grant")
 
 
-async def test_errors_from_the_provider_are_explained(registry, provider, new_page):
+async def test_errors_from_the_provider_are_explained(registry, provider, new_page, tmp_path):
     await provider.start(registry.url, groups=GROUPS)
     page = await new_page()
     await expect_failure(await sign_in(page, registry.url, ""), "the <b>login</b> was canceled")
     provider.secret_file.write_text("an outdated secret")
     await expect_failure(await sign_in(page, registry.url, "ann"), "--oidc-client-secret-file")
-    provider.authority.file.write_text(type(provider.authority)(provider.secret_file.parent, "other").pem)
+    provider.authority.file.write_text(Authority(tmp_path, "other").pem)
     await page.get_by_role("link", name="Log in with single sign-on").click()
     await expect_failure(page, "--oidc-ca-file")
+
+
+async def test_kubernetes_mode_needs_no_password_logins(start, provider, new_page, tmp_path):
+    server = ApiServer(Key("k1"))
+    async with server.server:
+        api = ApiServerClient(server.url, ssl_context=None, token="own")
+        registry = await start(api, auth="kubernetes", **provider.settings, **MAPPING)
+        await provider.start(registry.url, groups=GROUPS)
+        page = await sign_in(await new_page(), registry.url, "root")
+        command = await create_command(page)
+        for arguments in command, ["rollbook", "namespace", "create", "shop"]:
+            status, output = await run_cli(tmp_path, *arguments)
+            assert status == 0, output
+        assert registry.catalog.durable_records.namespaces["shop"].made_by == "administrator:sso:root"
+        assert (await page.goto(f"{registry.url}/console/roles")).status == 200
 
 
 async def test_two_replicas_behind_an_ingress(provider, new_page, tmp_path):
