@@ -103,7 +103,10 @@ def log_in(
 
 
 def _read_token(option: str) -> str:
-    token = (decode_text(sys.stdin.buffer.read()) if option == "-" else option).strip()
+    try:
+        token = (decode_text(sys.stdin.buffer.read()) if option == "-" else option).strip()
+    except ValueError:
+        token = ""
     if not re.fullmatch(r"[0-9A-Za-z._~+/=-]+", token):
         raise click.UsageError("invalid --token: must be a token from the console's account page")
     return token

@@ -1640,7 +1640,7 @@ def test_single_sign_on_values_reach_the_registry(objects, tmp_path):
     settings = OidcSettings(auth="kubernetes", **{k: v for k, v in chosen.items() if k.startswith("oidc_")})
     assert settings.oidc_roles_by_group == {group: set(roles) for group, roles in OIDC["groupRoles"].items()}
     assert settings.oidc_administrator_groups == ("platform",)
-    assert settings.load_oidc_tls_context() is not None
+    assert settings.make_oidc_tls_factory() is not None
     egress = found["NetworkPolicy/rollbook-registry"]["spec"]["egress"]
     assert {"ports": [{"port": 8443, "protocol": "TCP"}]} in egress
 

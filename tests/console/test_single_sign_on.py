@@ -21,7 +21,7 @@ from tests.support.programs.processes import RegistryProcess
 from tests.support.registry.logins import SECRET
 from tests.support.registry.replicas import replicas
 from tests.support.registry.servers import until
-from tests.support.storage.etcd_cluster import Etcd
+from tests.support.storage.fake_etcd import serve_scripted_etcd
 
 from rollbook_registry.auth.api_server_client import ApiServerClient
 
@@ -282,7 +282,7 @@ async def test_kubernetes_mode_needs_no_password_logins(start, provider, new_pag
         await provider.start(registry.url, groups=GROUPS)
         page = await sign_in(await new_page(), registry.url, "root")
         command = await create_command(page)
-        for arguments in command, ["rollbook", "namespace", "create", "shop"]:
+        for arguments in command, ["rollbook", "namespace", "set", "shop", "--title", "Shop"]:
             status, output = await run_cli(tmp_path, *arguments)
             assert status == 0, output
         assert registry.catalog.durable_records.namespaces["shop"].made_by == "administrator:sso:root"
@@ -291,8 +291,8 @@ async def test_kubernetes_mode_needs_no_password_logins(start, provider, new_pag
 
 async def test_two_replicas_behind_an_ingress(provider, new_page, tmp_path):
     async with contextlib.AsyncExitStack() as stack:
-        etcd = await stack.enter_async_context(Etcd(tmp_path / "etcd"))
-        settings = provider.settings | MAPPING | {"auth": "users", "etcd_endpoints": etcd.urls}
+        _, etcd_url = await stack.enter_async_context(serve_scripted_etcd())
+        settings = provider.settings | MAPPING | {"auth": "users", "etcd_endpoints": (etcd_url,)}
         first, second = await (await stack.enter_async_context(replicas(tmp_path, 2, **settings))).ready()
         url = await stack.enter_async_context(run_ingress(tmp_path, [first.url, second.url]))
         await provider.start(url, groups=GROUPS)

@@ -113,7 +113,7 @@ def find_groups(claims: Claims, name: str) -> set[str] | None:
 def map_to_person(claims: Claims, settings: OidcSettings) -> Person:
     """Apply the group mapping. Raises a 403 `Problem` for someone who is in no mapped group."""
     name, claim = find_name(claims) or claims["sub"], settings.oidc_groups_claim
-    if not _is_name(name):
+    if not _is_name(claims["sub"]):
         raise _make_token_error(f"its subject must consist of 1 to {MAX_NAME_LENGTH} printable characters")
     groups = find_groups(claims, claim)
     if groups is None:

@@ -80,6 +80,7 @@ class OidcProvider:
 
     def __init__(self, settings: OidcSettings) -> None:
         self._settings = settings
+        self._make_tls_context = settings.make_oidc_tls_factory()
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_LOGINS)
 
     async def start_login(self, attempt: LoginAttempt) -> str:
@@ -120,7 +121,7 @@ class OidcProvider:
                 userinfo = await _fetch(http, metadata.userinfo_endpoint, Claims, headers=headers)
                 if userinfo.get("sub") != claims["sub"]:
                     raise _make_provider_error("its userinfo response describes someone else")
-                claims = userinfo | claims
+                claims = userinfo | {name: value for name, value in claims.items() if value is not None}
         return map_to_person(claims, settings)
 
     def _make_token_request(self, metadata: _Metadata, attempt: LoginAttempt, code: str) -> dict[str, Any]:
@@ -157,7 +158,7 @@ class OidcProvider:
 
     @contextlib.asynccontextmanager
     async def _connect(self) -> AsyncIterator[aiohttp.ClientSession]:
-        tls = self._settings.load_oidc_tls_context() or True
+        tls = True if self._make_tls_context is None else self._make_tls_context()
         try:
             async with (
                 asyncio.timeout(TIMEOUT),

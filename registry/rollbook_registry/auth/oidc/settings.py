@@ -20,6 +20,7 @@ from rollbook_registry.auth.core.settings import AuthSettings
 
 if TYPE_CHECKING:
     import ssl
+    from collections.abc import Callable
 
 CALLBACK_PATH: Final = "/console/login/callback"
 
@@ -92,7 +93,7 @@ class OidcSettings(AuthSettings):
         if url and not re.fullmatch(rf"https?://[^/?#\s]+{CALLBACK_PATH}", url):
             raise bad_value("--oidc-redirect-url", url, f"a URL of the form https://HOST{CALLBACK_PATH}")
         self.read_oidc_client_secret()
-        self.load_oidc_tls_context()
+        self.make_oidc_tls_factory()
 
     def _check_oidc_groups(self) -> None:
         if not self.oidc_groups_claim:
@@ -139,9 +140,8 @@ class OidcSettings(AuthSettings):
             raise bad_value(flag, str(path), f"{accepted} (the file is empty)")
         return secret
 
-    def load_oidc_tls_context(self) -> ssl.SSLContext | None:
-        load = make_tls_context_factory(str(self.oidc_ca_file or ""), "--oidc-ca-file")
-        return None if load is None else load()
+    def make_oidc_tls_factory(self) -> Callable[[], ssl.SSLContext] | None:
+        return make_tls_context_factory(str(self.oidc_ca_file or ""), "--oidc-ca-file")
 
 
 def is_secure_url(url: str) -> bool:
