@@ -102,6 +102,7 @@ nav:
       - guides/access-control.md
       - guides/users-and-roles.md
       - guides/passwords.md
+      - guides/single-sign-on.md
       - guides/audit-trail.md
       - guides/tls.md
   - Operations:
