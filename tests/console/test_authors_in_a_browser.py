@@ -7,7 +7,7 @@ from tests.support.registry.logins import SECRET, start_with_users
 
 
 async def test_an_open_page_shows_who_took_an_instance_offline(start, page):
-    registry = await start_with_users(start)
+    registry = await start_with_users(lambda **more: start(unhealthy_after=300, remove_after=600, **more))
     token = (await registry.server.logins.log_in("root", SECRET, peer="::1")).access_token
     await registry.request(
         "POST", "/services/orders/instances", json={"ip": "10.0.0.1", "port": 80}, token=token

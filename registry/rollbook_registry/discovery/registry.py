@@ -199,6 +199,7 @@ class Registry:
             EntryEvent: [self._record_entry_event],
             LeaseChanged: [self.expiry.cancel_lease_check, self._log_lease_change],
             LeaseWritten: [],
+            ChangeNotice: [],
             PodsEnded: [self.initial_sync.remember_ended_pods],
         }
         self.other_replicas: OtherReplicas | None = None
@@ -263,6 +264,8 @@ class Registry:
     def record_notice(self, notice: ChangeNotice) -> None:
         service = self.catalog.services.get(notice.service)
         self.history.add_notice(notice, at=self._wall(), version=service.version if service else 0)
+        for listener in self.listeners[ChangeNotice]:
+            listener(notice)
 
     def deregister_http_instance(self, lease: LeaseId, ref: EntryRef, reply: T) -> Awaitable[T] | None:
         """Call :meth:`.SingleEntryCommands.deregister_single_entry`, returning ``None`` if it does not apply.

@@ -112,8 +112,8 @@ NATIVE_WRITES = [
     ("DELETE /roles/{role}", None, "role.delete", "team"),
     ("DELETE /users/{username}", None, "user.delete", "bob"),
     ("PUT /configs/{dataId}", CONTENT, "config.publish", CONFIG),
-    ("POST /configs", {"configs": [{"data_id": "app.yaml", "content": "a: 1"}]}, "config.batch", ""),
-    ("POST /configs/{dataId}/rollback", {"version": 1}, "config.rollback", CONFIG),
+    ("POST /configs", {"configs": [{"data_id": "app.yaml", "text": CONTENT + "2"}]}, "config.batch", ""),
+    ("POST /configs/{dataId}/rollback?version=1", None, "config.rollback", CONFIG),
     ("PUT /configs/{dataId}/gray/beta?ips=127.0.0.1", CONTENT, "config.publish", CONFIG),
     ("PATCH /configs/{dataId}/gray/beta?ips=127.0.0.2", None, "config.retarget", CONFIG),
     ("DELETE /configs/{dataId}/gray/beta", None, "config.delete", CONFIG),
@@ -154,6 +154,7 @@ NACOS_PARAMETERS = {
 
 async def test_every_nacos_http_write_is_audited(registry, trail, monkeypatch):
     monkeypatch.setattr(audit, "MAX_REPEATS", 100)
+    assert all(pattern.pattern.startswith("GET ") for pattern, _ in registry.server.nacos_http._patterns)
     for line in registry.server.nacos_http._calls:
         if line.startswith("GET ") or line.endswith(("/login", "/beat", "/listener")):
             continue
