@@ -18,6 +18,7 @@ from rollbook.model.configs import make_config_key
 from rollbook.model.identifiers import check_group, check_namespace, check_service, intern_service_key
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.console.page_types import Page
+from rollbook_registry.naming.event_history import ChangeNotice
 from rollbook_registry.naming.events import EntryEvent, ServiceChanged, ServiceRemoved
 
 if TYPE_CHECKING:
@@ -45,7 +46,7 @@ CONFIRMATION_SECONDS: Final = 1.0
 
 _CHANGE_EVENT: Final = b"event: change\ndata:\n\n"
 
-_WATCHED_EVENTS: Final = (ServiceChanged, ServiceRemoved, EntryEvent)
+_WATCHED_EVENTS: Final = (ServiceChanged, ServiceRemoved, EntryEvent, ChangeNotice)
 
 
 class _Watcher:
@@ -182,7 +183,7 @@ class LiveUpdates:
                 # time to acknowledge the new content.
                 asyncio.get_running_loop().call_later(CONFIRMATION_SECONDS, watcher.changed.set)
 
-    def _notify_watchers(self, event: ServiceChanged | ServiceRemoved | EntryEvent) -> None:
+    def _notify_watchers(self, event: ServiceChanged | ServiceRemoved | EntryEvent | ChangeNotice) -> None:
         for watcher in self._watchers:
             if not watcher.can_read(event.service):
                 continue
