@@ -8,7 +8,7 @@ import click
 
 from rollbook.errors import Problem
 from rollbook.model.config_details import check_config_details
-from rollbook.model.configs import CONFIG_TYPES
+from rollbook.model.configs import CONFIG_TYPES, guess_config_type
 from rollbook_cli.configs.content import (
     STANDARD_INPUT,
     data_id_argument,
@@ -64,5 +64,5 @@ async def put_config(
     with note_query(note) as query:
         query |= {name: value for name, value in details.items() if value is not None}
         published = await publish_text(api, data_id, text, expected_md5=expected_md5, details=query)
-    warn_of_syntax_error(data_id, text, published.type)
+    warn_of_syntax_error(data_id, text, published.type or guess_config_type(data_id))
     click.echo(f"{data_id} published (version {published.version})")

@@ -135,14 +135,24 @@ def require_cas_md5(md5: str) -> Callable[[StoredConfig | None], None] | None:
 
     def check(current: StoredConfig | None) -> None:
         if current is not None and current.record.md5 != md5.strip():
-            raise Problem("precondition_failed", CAS_CONFLICT, field="casMd5", accepted=current.record.md5)
+            raise Problem(
+                "precondition_failed",
+                CAS_CONFLICT,
+                field="casMd5",
+                accepted="the MD5 hash of the current content",
+            )
 
     return check
 
 
-def make_author(identity: ClientIdentity, ip: str, claimed_name: str = "") -> Author:
-    """Return the author of a write. The claimed name is used only if the client is not logged in."""
-    return Author(get_client_name(identity, claimed_name), unmap_ipv4(ip))
+def make_author(
+    identity: ClientIdentity, ip: str, claimed_name: str = "", *, can_read: bool = False
+) -> Author:
+    """Return the author of a write. The claimed name is used only if the client is not logged in.
+
+    Errors reveal the configuration's stored fields only if ``can_read`` is true.
+    """
+    return Author(get_client_name(identity, claimed_name), unmap_ipv4(ip), is_write_only=not can_read)
 
 
 def get_client_name(identity: ClientIdentity, claimed_name: str) -> str:

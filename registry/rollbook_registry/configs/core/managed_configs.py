@@ -18,9 +18,10 @@ FORCED: Final = "an administrator"
 def check_managing_source(current: StoredConfig | None, author: Author) -> None:
     """Raise a 403 `Problem` if the configuration is managed and the author cannot change or delete it."""
     if current is not None and current.record.source and not _can_replace(author, current.record.source):
+        source = "a ConfigMap or a bridge" if author.is_write_only else current.record.source
         raise Problem(
             "forbidden",
-            f"{current.key.config} is managed by {current.record.source}; make the change there instead",
+            f"{current.key.config} is managed by {source}; make the change there instead",
             field="dataId",
         )
 

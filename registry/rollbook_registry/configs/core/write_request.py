@@ -23,7 +23,7 @@ class Author(NamedTuple):
     Attributes:
         name: A user, service account, or pod.
         source: The object that manages the configuration, if any, such as ``configmap shop/orders``.
-        is_write_only: Whether the author lacks read access, so that responses must not describe content.
+        is_write_only: Whether the author lacks read access, so responses must not reveal stored fields.
         detaches_copy: Whether the write turns a bridge's read-only copy into an ordinary configuration.
         note: The author's description of the change, which is shown in the history.
         restored_version: The version that the change rolls back to, if any.

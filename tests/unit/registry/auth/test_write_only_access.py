@@ -1,13 +1,17 @@
-"""A client with ``write-only`` access learns nothing about the content that it did not write itself."""
+"""A client with ``write-only`` access learns nothing about a configuration that it did not send itself."""
 
 from __future__ import annotations
 
 import base64
 import hashlib
 import json
+from urllib.parse import urlencode
 
 import pytest
 from tests.support.registry.logins import SECRET, start_with_users
+
+from rollbook.model.configs import make_config_key
+from rollbook_registry.configs.core.write_request import Author
 
 CONTENTS = {name: f"password={name}".encode() for name in ("first", "second", "gray")}
 HASHES = [hashlib.md5(content, usedforsecurity=False).hexdigest() for content in CONTENTS.values()]
@@ -76,3 +80,60 @@ async def test_nacos_conflict_does_not_contain_the_hash(registry):
 async def test_conditional_write_still_works_without_read_access(registry):
     headers = log_in("ann") | {"If-Match": f'"{HASHES[1]}"'}
     assert (await registry.exchange("PUT", CONFIG, data="a=1", headers=headers))[0] == 200
+
+
+STORED = {
+    "description": "stored-description",
+    "tags": "stored-tag",
+    "app": "stored-app",
+    "note": "stored-note",
+}
+BATCH = json.dumps({"configs": [{"data_id": "db.properties", "text": "a=1"}]})
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "data"),
+    [
+        ("PUT", CONFIG, "a=1"),
+        ("PUT", CONFIG, "fourth"),  # Unchanged content returns the version that someone else published.
+        ("POST", "/configs", BATCH),
+        ("POST", f"{CONFIG}/rollback", None),
+        ("PUT", f"{CONFIG}/gray/beta?ips=10.0.0.2", "a=1"),
+        ("PATCH", f"{CONFIG}/gray/beta?ips=10.0.0.2", None),
+        ("POST", f"{CONFIG}/gray/beta/promote", None),
+    ],
+)
+@pytest.mark.parametrize("headers", [{}, {"If-Match": "*"}], ids=["plain", "conditional"])
+async def test_only_readers_are_told_stored_fields(registry, method, path, data, headers):
+    for user in ("ann", "root"):
+        for target, content in (
+            (f"{CONFIG}?{urlencode(STORED)}", "third"),
+            (f"{CONFIG}?note=stored-note", "fourth"),
+            (f"{CONFIG}/gray/beta?ips=10.0.0.1&note=stored-note", "gray-2"),
+        ):
+            assert (await registry.exchange("PUT", target, data=content, headers=log_in("root")))[0] == 200
+        status, body, _ = await registry.exchange(method, path, data=data, headers=log_in(user) | headers)
+        assert status == 200, body
+        assert (b"stored-" in body or b"root" in body) is (user == "root")
+
+
+async def test_response_repeats_what_a_write_only_client_sent(registry):
+    _, info, _ = await registry.request("PUT", f"{CONFIG}?app=orders", data="a=1", headers=log_in("ann"))
+    assert (info["version"], info["size"], info["app"], info["changed_by"]) == (3, 3, "orders", "user:ann")
+
+
+@pytest.mark.parametrize("user", ["ann", "root"])
+async def test_only_readers_are_told_what_manages_a_configuration(registry, user):
+    author = Author(source="configmap shop/stored")
+    await registry.server.configs.writer.publish(make_config_key("db.properties"), b"a=2", author=author)
+    form = {"dataId": "db.properties", "group": "DEFAULT_GROUP", "content": "a=1"}
+    for method, path, data in (
+        ("PUT", CONFIG, "a=1"),
+        ("PUT", f"{CONFIG}?dry_run=true", "a=1"),
+        ("POST", "/configs", BATCH),
+        ("POST", f"{CONFIG}/rollback", None),
+        ("POST", "/nacos/v1/cs/configs", form | {"username": user, "password": SECRET}),
+    ):
+        _, body, _ = await registry.exchange(method, path, data=data, headers=log_in(user))
+        assert b"is managed by" in body
+        assert (b"shop/stored" in body) is (user == "root")

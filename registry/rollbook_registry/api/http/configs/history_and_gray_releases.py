@@ -38,7 +38,7 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
     WRITE_ERRORS,
     authorize_author,
     build_config_key,
-    describe_republished,
+    describe_written,
     make_config_info,
     make_config_reply,
     make_write_condition,
@@ -385,7 +385,7 @@ class ConfigVersionsApi:
         config = await self._center.writer.roll_back(
             key, number, author=author, condition=make_write_condition(request, author)
         )
-        info = describe_republished(config, author)
+        info = describe_written(config, author._replace(restored_version=number))
         return make_json_response(info, headers={"ETag": f'"{info.md5}"'} if info.md5 else None)
 
     async def find_sides(
@@ -458,7 +458,9 @@ class ConfigVersionsApi:
             gray=gray,
             rule=_make_rule(gray, values[IPS]),
         )
-        return make_json_response(_describe_gray_version(config))
+        return make_json_response(
+            _describe_gray_version(config, describe_written(config, author, ConfigDetails()))
+        )
 
     async def change_gray_rule(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Change which clients receive a gray release, without changing its content."""
@@ -466,10 +468,7 @@ class ConfigVersionsApi:
         author = await authorize_author(self._center, request, key)
         rule = _make_rule(gray, values[IPS])
         config = await self._center.writer.change_rule(key, gray, rule, author=author)
-        described = msgspec.structs.replace(
-            _describe_gray_version(config), version=describe_republished(config, author)
-        )
-        return make_json_response(described)
+        return make_json_response(_describe_gray_version(config, describe_written(config, author)))
 
     async def delete_gray_version(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Stop a gray release.
@@ -501,7 +500,7 @@ class ConfigVersionsApi:
             if replaced is None
             else require_md5(replaced, is_write_only=author.is_write_only),
         )
-        return make_json_response(describe_republished(config, author))
+        return make_json_response(describe_written(config, author))
 
 
 def _make_rule(gray: str, ips: tuple[str, ...]) -> GrayRule:
@@ -514,13 +513,13 @@ def _make_rule(gray: str, ips: tuple[str, ...]) -> GrayRule:
     return GrayRule(ips=ips)
 
 
-def _describe_gray_version(config: StoredConfig) -> GrayVersion:
+def _describe_gray_version(config: StoredConfig, version: ConfigInfo | None = None) -> GrayVersion:
     rule = config.record.rule or GrayRule()
     return GrayVersion(
         gray=config.key.gray,
         ips=rule.ips,
         tag=rule.tag,
-        version=make_config_info(config.key.config, config.record),
+        version=version or make_config_info(config.key.config, config.record),
     )
 
 

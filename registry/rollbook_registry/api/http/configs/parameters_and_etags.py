@@ -37,7 +37,7 @@ from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.route_types import TEXT, HttpReply, RequestBody, ResponseSpec, RouteParameter
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import WRITE
-from rollbook_registry.configs.core.records import FORMAL
+from rollbook_registry.configs.core.records import FORMAL, ConfigRecord
 from rollbook_registry.configs.core.write_preconditions import make_blind_conflict
 from rollbook_registry.configs.core.write_request import Author, ConfigDetails
 from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, check_note
@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.configs.core.records import ConfigRecord
 
 
 def make_config_info(key: ConfigKey, record: ConfigRecord) -> ConfigInfo:
@@ -80,13 +79,27 @@ def make_config_info(key: ConfigKey, record: ConfigRecord) -> ConfigInfo:
     )
 
 
-def describe_republished(config: StoredConfig, author: Author) -> ConfigInfo:
-    """Describe a version whose content came from the registry, as in a rollback, to the client that made it.
+def describe_written(config: StoredConfig, author: Author, sent: ConfigDetails | None = None) -> ConfigInfo:
+    """Describe a version to the client that wrote it.
 
-    A write-only client is not told the content's hash or size.
+    A write-only client is told only the version number and what it sent itself.
+
+    Args:
+        config: The version that the write produced or left unchanged.
+        author: The client.
+        sent: The attributes that the client sent with the content, or ``None`` if the content came from the
+            registry, as in a rollback.
     """
-    info = make_config_info(config.key.config, config.record)
-    return msgspec.structs.replace(info, md5="", size=0) if author.is_write_only else info
+    record = config.record
+    if author.is_write_only:
+        known: dict[str, Any] = {"type": "", "annotation": author.annotate(record.version)}
+        if sent is not None:
+            known |= {
+                name: value for name, value in msgspec.structs.asdict(sent).items() if value is not None
+            }
+            known |= {"md5": record.md5, "size": record.size}
+        record = ConfigRecord(version=record.version, changed_by=author.name, changed_ip=author.ip, **known)
+    return make_config_info(config.key.config, record)
 
 
 TEXT_HEADERS: Final = {

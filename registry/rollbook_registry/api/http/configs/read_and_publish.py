@@ -51,6 +51,7 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
     authorize_author,
     build_config_key,
     build_details,
+    describe_written,
     make_config_info,
     make_config_reply,
     make_write_condition,
@@ -451,8 +452,8 @@ class ConfigsApi:
             if detaches:
                 return None
             author = Author.from_identity(identity, request.peer)
-            if note:
-                author = author._replace(note=note)
+            if note or not can_access(identity, key, READ):
+                author = author._replace(note=note, is_write_only=not can_access(identity, key, READ))
             return self._publish(key, request.body, author, details, None)
 
         return handle
@@ -476,8 +477,8 @@ class ConfigsApi:
         config = await self._center.writer.publish(
             key, content, author=author, details=details, condition=check
         )
-        record = config.record
-        return HttpReply(200 if existed else 201, dump_json(make_config_info(key, record)), f'"{record.md5}"')
+        info = describe_written(config, author, details)
+        return HttpReply(200 if existed else 201, dump_json(info), f'"{info.md5}"')
 
     async def put_config(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Publish a configuration.
@@ -523,13 +524,19 @@ class ConfigsApi:
             raise bad_value(
                 "configs", len(body.configs), f"a list of at most {MAX_WRITES} distinct configurations"
             )
-        writes = []
+        writes, authors = [], []
         for config in body.configs:
             key = make_config_key(config.data_id, namespace=config.namespace, group=config.group)
             author = await authorize_author(self._center, request, key, values[NOTE])
             writes.append(config.make_write(key, author))
+            authors.append(author)
+        author = author._replace(is_write_only=any(each.is_write_only for each in authors))
         written = await self._center.writer.write_all(writes, author=author)
-        published = [make_config_info(c.key.config, c.record) for c in written if c is not None]
+        published = [
+            describe_written(stored, its_author, write.details)
+            for stored, its_author, write in zip(written, authors, writes, strict=True)
+            if stored is not None
+        ]
         return make_json_response(WrittenConfigs(configs=published))
 
     async def delete_config(self, request: ApiRequest, values: ParameterValues) -> web.Response:

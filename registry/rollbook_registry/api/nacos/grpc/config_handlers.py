@@ -88,7 +88,10 @@ class ConfigRequestHandlers:
             key,
             (request.content or "").encode(),
             author=config_parameters.make_author(
-                identity, connection.peer.ip, parameters.get("src_user") or ""
+                identity,
+                connection.peer.ip,
+                parameters.get("src_user") or "",
+                can_read=self._center.access.can_read(identity, key),
             ),
             details=config_parameters.parse_config_details(parameters),
             condition=config_parameters.require_cas_md5(request.cas_md5 or ""),
@@ -106,7 +109,9 @@ class ConfigRequestHandlers:
         tag = (request.tag or "").strip()
         await self._center.writer.delete(
             key,
-            author=config_parameters.make_author(identity, connection.peer.ip),
+            author=config_parameters.make_author(
+                identity, connection.peer.ip, can_read=self._center.access.can_read(identity, key)
+            ),
             gray=config_parameters.find_gray_version(self._center.catalog, key, tag) if tag else None,
         )
         return messages.ConfigRemoveResponse()

@@ -76,9 +76,11 @@ def _parse_key(parameters: Parameters, codec: V1Codec) -> ConfigKey:
     return config_parameters.parse_config_key(data_id, group, get_tenant(parameters))
 
 
-def _make_author(parameters: Parameters, client_ip: str, identity: ClientIdentity) -> Author:
+def _make_author(
+    parameters: Parameters, client_ip: str, identity: ClientIdentity, *, can_read: bool
+) -> Author:
     claimed_name = parameters.get_text("src_user") or parameters.get_text("srcUser")
-    return config_parameters.make_author(identity, client_ip, claimed_name)
+    return config_parameters.make_author(identity, client_ip, claimed_name, can_read=can_read)
 
 
 def _read_details(request: RequestContext) -> ConfigDetails:
@@ -221,9 +223,8 @@ class ConfigHandlers:
             parameters.values, ignore_empty=False, ignore_text=False
         ):
             return None  # the meaning depends on the client, which only the headers identify
-        return self._publish(
-            key, parameters, details, codec, _make_author(parameters, client_ip, identity), {}
-        )
+        author = _make_author(parameters, client_ip, identity, can_read=center.access.can_read(identity, key))
+        return self._publish(key, parameters, details, codec, author, {})
 
     async def _publish(
         self,
@@ -251,7 +252,8 @@ class ConfigHandlers:
     async def authorize_author(self, request: RequestContext, key: ConfigKey) -> Author:
         """Check that the client can write a configuration, and return the author to record."""
         await self._center.authorize(request.identity, key, WRITE)
-        return _make_author(request.parameters, request.client_ip, request.identity)
+        can_read = self._center.access.can_read(request.identity, key)
+        return _make_author(request.parameters, request.client_ip, request.identity, can_read=can_read)
 
     async def delete_config(self, request: RequestContext) -> Any:
         """Delete a configuration or one of its gray releases. A missing configuration is not an error."""
