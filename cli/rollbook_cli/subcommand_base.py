@@ -21,6 +21,7 @@ from click.core import ParameterSource
 from rollbook_cli import exit_codes, server_choice
 from rollbook_cli.api_client import ApiClient, UnreachableError, open_http
 from rollbook_cli.server_choice import choose_server, load_client_settings
+from rollbook_common.program.terminal_output import sanitize_output
 from rollbook_common.settings.command_group import CommandGroup
 
 if TYPE_CHECKING:
@@ -61,6 +62,10 @@ class CommandWithGlobalOptions(_TakesGlobalOptions):
 
 class GroupWithGlobalOptions(_TakesGlobalOptions, CommandGroup):
     """A command group that accepts the global options, and its subgroups' names in singular or plural."""
+
+    def main(self, *args: Any, **kwargs: Any) -> Any:
+        with sanitize_output():
+            return super().main(*args, **kwargs)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

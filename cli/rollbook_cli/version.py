@@ -13,7 +13,6 @@ from rollbook_cli.api_client import RefusedError
 from rollbook_cli.output.formats import JSON, TABLE, YAML, print_result
 from rollbook_cli.server_choice import load_client_settings
 from rollbook_cli.subcommand_base import LocalCommand, run_with_api_client
-from rollbook_common.program.tables import make_visible
 
 if TYPE_CHECKING:
     from rollbook_cli.api_client import ApiClient
@@ -50,7 +49,7 @@ def show_version(context: click.Context, output: str, *, client: bool) -> None:
             found = (await api.get("/openapi.json", _OpenApi)).info
         versions["server"] = {"version": found.version, "url": api.url}
         if output == TABLE:
-            click.echo(make_visible(f"Server version: {found.version} ({api.url})"))
+            click.echo(f"Server version: {found.version} ({api.url})")
 
     if output == TABLE:
         click.echo(f"Client version: {__version__}")

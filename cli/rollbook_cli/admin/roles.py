@@ -20,7 +20,7 @@ from rollbook_cli import exit_codes
 from rollbook_cli.api_client import RefusedError
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, handle_interrupts
-from rollbook_common.program.tables import format_table, make_visible
+from rollbook_common.program.tables import format_table
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -269,7 +269,7 @@ async def set_role(api: ApiClient, role: str, *, yes: bool, **options: Any) -> N
     removed = [entry for entry in current.list_entries() if entry not in kept]
     if current.description and not wanted.description:
         removed.append(f"description {current.description!r}")
-    summary = "".join(f"\n  {make_visible(entry)}" for entry in removed)
+    summary = "".join(f"\n  {entry}" for entry in removed)
     asks = bool(removed) and not yes and sys.stdin.isatty() and sys.stdout.isatty()
     if asks:
         click.echo(

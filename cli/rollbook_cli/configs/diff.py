@@ -6,7 +6,6 @@ Terminal output is colored, while redirected output remains a valid patch.
 from __future__ import annotations
 
 import io
-import re
 import sys
 from typing import TYPE_CHECKING, Final
 
@@ -17,11 +16,11 @@ from rollbook_cli import exit_codes
 from rollbook_cli.configs.content import data_id_argument, fetch_formal_text, read_text_argument
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.configs.text_diff import make_unified_diff
+from rollbook_common.program.terminal_output import style
 
 if TYPE_CHECKING:
     from rollbook_cli.api_client import ApiClient
 
-_INVISIBLE: Final = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u200b-\u200f\u2028-\u202e\u2066-\u2069\ufeff]")
 _COLORS: Final = {"-": "red", "+": "green", "@": "cyan"}
 
 
@@ -31,7 +30,7 @@ def format_text_diff(old: bytes, new: bytes, *, old_name: str, new_name: str) ->
 
 
 def format_diff(diff: str) -> str:
-    """Add color and reveal invisible characters if standard output is a terminal."""
+    """Add color if standard output is a terminal."""
     if not sys.stdout.isatty():
         return diff
     formatted = io.StringIO()
@@ -40,10 +39,7 @@ def format_diff(diff: str) -> str:
 
 
 def _format_line(line: str) -> str:
-    # Escape invisible characters. Otherwise, lines that differ only in their line ending or a byte order mark
-    # would look identical.
-    visible = _INVISIBLE.sub(lambda found: f"<{ord(found[0]):02X}>", line)
-    return click.style(visible, fg=_COLORS.get(line[:1])) + "\n"
+    return style(line, fg=_COLORS.get(line[:1])) + "\n"
 
 
 @api_command("diff")

@@ -308,6 +308,4 @@ def _report_file_errors(path: Path) -> Iterator[None]:
 
 
 def _warn(message: str) -> None:
-    # File names can contain control characters, which a terminal would interpret.
-    shown = "".join(char if char.isprintable() else repr(char)[1:-1] for char in message)
-    click.echo(f"Warning: {shown}", err=True)
+    click.echo(f"Warning: {message}", err=True)

@@ -41,6 +41,7 @@ from rollbook_common.api.bridge_report import BridgeReport
 from rollbook_common.api.outages import OutageReport
 from rollbook_common.api.rejections import PROBE_HEADER, PROBE_SERVICE, RejectionReport
 from rollbook_common.api.store_failures import EtcdSpace, get_store_advice
+from rollbook_common.program.terminal_output import style
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.declarations import option_type
 
@@ -87,7 +88,7 @@ class Finding(msgspec.Struct):
 
     def __str__(self) -> str:
         color = {"ok": "green", "warning": "yellow", "error": "red"}[self.level]
-        text = f"{click.style(self.level.ljust(7), fg=color)}  {self.subject}: {self.detail}"
+        text = f"{style(self.level.ljust(7), fg=color)}  {self.subject}: {self.detail}"
         return f"{text}\n         {self.advice}" if self.advice else text
 
 

@@ -6,7 +6,6 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from rollbook_common.api.bridge_report import NOT_ATTEMPTED
-from rollbook_common.program.tables import make_visible
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:
@@ -64,17 +63,17 @@ def check_bridge(subject: str, report: BridgeReport) -> Iterator[ClusterFinding]
             yield "ok" if link.connected else "warning", about, link.error or "connected", ""
             continue
         local, remote = next(advice for pattern, *advice in _LINK_ADVICE if re.search(pattern, link.error))
-        detail = f"down for {format_count(round(link.seconds), 'second')}: {make_visible(link.error)}"
+        detail = f"down for {format_count(round(link.seconds), 'second')}: {link.error}"
         yield "error", about, detail, local if name == "registry" else remote
     for warning in report.warnings:
-        yield "warning", subject, make_visible(warning), ""
+        yield "warning", subject, warning, ""
     if report.pending_seconds > MAX_PENDING_SECONDS:
         detail = f"a change has been waiting for {report.pending_seconds:.0f} seconds"
         advice = "If all links are connected, check the bridge's log for rate limits or server errors."
         yield "warning", f"{subject}, lag", detail, advice
     if report.skipped_count:
         items = "".join(
-            "\n         " + make_visible("{direction} of {name} ({reason}): {detail}".format_map(item))
+            "\n         " + "{direction} of {name} ({reason}): {detail}".format_map(item)
             for item in report.skipped[:MAX_NAMED_ITEMS]
         )
         advice = (

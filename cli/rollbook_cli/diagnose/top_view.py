@@ -15,6 +15,7 @@ import click
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_cli.services.tables_and_states import format_service_state
 from rollbook_common.program.tables import format_table
+from rollbook_common.program.terminal_output import style
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:
@@ -239,11 +240,11 @@ class TopState:
             lines.append(f"filter: {self.search}_" if self.is_typing else HELP)
         lines = [line[:width] if width else line for line in lines]
         if has_colors and rows:
-            lines[_HEADER_LINES - 1] = click.style(lines[_HEADER_LINES - 1], bold=True)
+            lines[_HEADER_LINES - 1] = style(lines[_HEADER_LINES - 1], bold=True)
             for n, row in enumerate(shown, _HEADER_LINES):
                 if row.unhealthy or row.down_because:
                     is_serving = row.healthy and not row.down_because
-                    lines[n] = click.style(lines[n], fg="yellow" if is_serving else "red")
+                    lines[n] = style(lines[n], fg="yellow" if is_serving else "red")
         return lines
 
     def _describe_selection(self, count: int, shown: int) -> str:

@@ -14,7 +14,6 @@ import click
 import msgspec
 
 from rollbook_cli.api_client import RefusedError
-from rollbook_cli.manifests.file_loading import escape_unprintable
 from rollbook_cli.manifests.registry_requests import (
     StoredRecord,
     delete_record,
@@ -72,7 +71,7 @@ async def validate_changes(
                 click.echo(f"{change.identity} would be {change.result}")
     for identity, reason in refusals.items():
         place = f" (defined at {places[identity]})" if identity in places else ""
-        click.echo(escape_unprintable(f"cannot {verb} {identity}: {reason}{place}"), err=True)
+        click.echo(f"cannot {verb} {identity}: {reason}{place}", err=True)
     if refusals:
         raise click.ClickException(
             f"validation failed, so nothing was {'written' if verb == 'apply' else 'deleted'}"

@@ -10,7 +10,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import click
-import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import check_namespace
@@ -37,7 +36,7 @@ from rollbook_cli.manifests.schema import (
     record_id,
 )
 from rollbook_cli.manifests.validation import check_record
-from rollbook_cli.output.formats import JSON, YAML
+from rollbook_cli.output.formats import JSON, YAML, print_json
 from rollbook_cli.output.yaml_output import format_yaml
 from rollbook_cli.subcommand_base import api_command
 
@@ -157,7 +156,7 @@ def _print_manifests(records: list[Record], output: str) -> None:
     # Write bytes, so that the output is UTF-8 whatever the locale.
     if output == JSON:
         whole = {"apiVersion": "v1", "kind": "List", "items": manifests}
-        click.echo(msgspec.json.format(msgspec.json.encode(whole)))
+        print_json(whole)
         return
     for n, manifest in enumerate(manifests):
         click.echo((("---\n" if n else "") + format_yaml(manifest)).encode(), nl=False)

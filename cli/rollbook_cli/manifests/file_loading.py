@@ -42,14 +42,7 @@ class Manifests(NamedTuple):
 
 
 class ManifestError(click.ClickException):
-    """An error that may quote the contents of a file, and so must not pass control characters through."""
-
-    def __init__(self, message: str) -> None:
-        super().__init__(escape_unprintable(message))
-
-
-def escape_unprintable(text: str) -> str:
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+    """An error in a manifest."""
 
 
 def read_manifests(paths: Sequence[str], *, namespace: str, group: str) -> Manifests:

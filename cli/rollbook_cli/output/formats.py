@@ -13,6 +13,7 @@ import msgspec
 
 from rollbook_cli.output.yaml_output import format_yaml
 from rollbook_common.program.tables import shows_headers, use_colors
+from rollbook_common.program.terminal_output import escape_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -66,7 +67,7 @@ def print_result(
     """
     match output:
         case "json":
-            click.echo(msgspec.json.format(msgspec.json.encode(result)))
+            print_json(result)
         case "yaml":
             click.echo(format_yaml(msgspec.to_builtins(result)), nl=False)
         case "name":
@@ -80,6 +81,11 @@ def print_result(
             # A script that counts rows must not mistake a message such as "No users found" for one.
             if text := format_text():
                 click.echo(text, color=use_colors(), err=not result and not shows_headers())
+
+
+def print_json(value: object, *, indent: int = 2) -> None:
+    """Print a value as JSON in UTF-8, whatever the locale. A negative ``indent`` prints a single line."""
+    click.echo(escape_json(msgspec.json.format(msgspec.json.encode(value), indent=indent)))
 
 
 def select_fields(value: object, *names: str) -> dict[str, Any]:

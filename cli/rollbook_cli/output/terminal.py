@@ -16,6 +16,8 @@ import signal
 import sys
 from typing import TYPE_CHECKING, Final, Self
 
+from rollbook_common.program.terminal_output import sanitize
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -99,7 +101,7 @@ class FullScreen:
         self._keys.put_nowait(CLOSED)
 
     def draw(self, lines: Sequence[str]) -> None:
-        text = "\r\n".join(f"{line}{_CLEAR_LINE_END}" for line in lines)
+        text = "\r\n".join(f"{sanitize(line)}{_CLEAR_LINE_END}" for line in lines)
         self._write(f"{_HOME}{text}{_CLEAR_BELOW}")
 
     def _read_input(self) -> None:
@@ -115,6 +117,6 @@ class FullScreen:
 
     @staticmethod
     def _write(text: str) -> None:
+        # Write to the original stream, because `sys.stdout` would escape the codes that draw the screen.
         with contextlib.suppress(OSError):  # the terminal may have been closed
-            sys.stdout.write(text)
-            sys.stdout.flush()
+            print(text, end="", file=sys.__stdout__, flush=True)

@@ -19,7 +19,6 @@ from rollbook_cli.services.fetching import (
     is_known_service,
 )
 from rollbook_cli.services.tables_and_states import describe_outage
-from rollbook_common.program.tables import make_visible
 
 if TYPE_CHECKING:
     from rollbook_cli.api_client import ApiClient
@@ -69,7 +68,7 @@ async def _find_hints(api: ApiClient, *services: str) -> list[str]:
                     ]
     for name in unknown:
         hints += _suggest(name, namespace, group, known - {(namespace, group, name)})
-    return [make_visible(hint) for hint in hints]
+    return hints
 
 
 def _suggest(name: str, namespace: str, group: str, known: set[tuple[str, str, str]]) -> list[str]:

@@ -15,7 +15,7 @@ import msgspec
 
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.long_poll import poll_instances
-from rollbook_cli.output.formats import JSON, TABLE, no_headers_option
+from rollbook_cli.output.formats import JSON, TABLE, no_headers_option, print_json
 from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.services.tables_and_states import format_instance_state, format_instances
 from rollbook_cli.subcommand_base import api_command
@@ -98,7 +98,7 @@ async def watch_instances(api: ApiClient, service: str, command: tuple[str, ...]
             time = datetime.now(UTC).isoformat(timespec="milliseconds")
             for change in changes:
                 line = {"time": time, "service": service, "change": change.kind, "instance": change.instance}
-                click.echo(msgspec.json.encode(line))
+                print_json(line, indent=-1)
         else:
             time = f"{datetime.now():%H:%M:%S}"  # noqa: DTZ005  # users expect local time here
             if known is None and not changes:

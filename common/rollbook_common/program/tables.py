@@ -10,6 +10,9 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from rollbook_common.program.terminal_output import make_visible as make_visible  # noqa: PLC0414  # re-exported
+from rollbook_common.program.terminal_output import style
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -64,16 +67,9 @@ def format_table(
         padding = [" " * (limit - measure_text(cell)) for cell, limit in zip(cells, widths, strict=True)]
         padding[-1] = ""
         if has_colors:
-            cells = [click.style(cell, fg=_CELL_COLORS.get(cell)) if cell else "" for cell in cells]
+            cells = [style(cell, fg=_CELL_COLORS.get(cell)) if cell else "" for cell in cells]
         lines.append(COLUMN_SEPARATOR.join(map("".join, zip(cells, padding, strict=True))).rstrip())
     return "\n".join(lines)
-
-
-def make_visible(text: str) -> str:
-    """Escape control characters, so that untrusted names and metadata cannot manipulate the terminal."""
-    if text.isprintable():
-        return text
-    return "".join(c if c.isprintable() or c == " " else f"<{ord(c):02X}>" for c in text)
 
 
 def measure_text(text: str) -> int:
