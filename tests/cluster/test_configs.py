@@ -1,18 +1,26 @@
-"""The configuration center on Kubernetes, with the chart's security context, resource limits and a volume."""
+"""The configuration center and its users on Kubernetes, installed with `values-nacos-auth.yaml`."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import os
+import re
+import socket
+import sys
 import time
 import urllib.error
 import urllib.request
+from pathlib import Path
 
 import pytest
+from tests.support.network.ports import free_port
+from tests.support.programs.doc_examples import blocks, commands
+from tests.support.programs.terminal import TerminalProcess
 
-from clusters.tools import CommandError
+from clusters.tools import CommandError, run, tool_env
 from scenes.config_center import PASSWORD, config_center, md5, yaml_of_size
-from scenes.release import RELEASE_NAMESPACE
+from scenes.release import CHART, RELEASE_NAMESPACE
 from scenes.stage import Stage, wait_until
 from sdks import Sdk
 
@@ -24,7 +32,7 @@ every_size = pytest.mark.parametrize("size", SIZES.values(), ids=SIZES)
 
 @pytest.fixture(scope="module")
 def registry(cluster, images, kubectl, helm):
-    with config_center(cluster, kubectl, helm) as registry:
+    with config_center(cluster, kubectl, helm, f"--values={CHART / 'values-nacos-auth.yaml'}") as registry:
         yield registry
 
 
@@ -262,3 +270,81 @@ def test_configurations_of_every_size_survive_a_restore_and_a_new_registry_pod(r
     for path, content in contents.items():
         assert md5(registry.call("GET", path)) == md5(content)
         registry.call("PUT", path, yaml_of_size(len(content), 3))
+
+
+# --- users on the native API -------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def environment(cluster, tmp_path):
+    """The environment of an administrator's shell, which has kubectl and Rollbook's programs."""
+    variables = tool_env(cluster)
+    return variables | {
+        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{variables['PATH']}",
+        "ROLLBOOKCONFIG": str(tmp_path / "contexts.json"),
+        "no_proxy": "*",
+    }
+
+
+async def test_the_commands_in_helms_notes_work(registry, helm, environment):
+    registry.call("PUT", "/services/from-the-notes/settings", "{}")
+    notes = helm("get", "notes", "rollbook", f"--namespace={RELEASE_NAMESPACE}")
+    # Port 8848 may be in use on this machine.
+    port = free_port()
+    notes = notes.replace("localhost:8848", f"localhost:{port}").replace(" 8848 &", f" {port}:8848")
+
+    def start(pattern):
+        [command] = re.findall(rf"^  (.*{pattern}.*)$", notes, re.MULTILINE)
+        return TerminalProcess("bash", "-c", f"exec {command}", columns=200, **environment)
+
+    async with start("port-forward") as forwarding:
+        await forwarding.shows("Forwarding from")
+        for pattern, expected in (
+            ("rollout status", "successfully rolled out"),
+            ("curl -u", "from-the-notes"),
+            ("rollbook login", "Logged in"),
+            ("rollbook get", "from-the-notes"),
+        ):
+            async with start(pattern) as terminal:
+                if pattern in {"curl -u", "rollbook login"}:
+                    await terminal.shows("assword")
+                    terminal.type(f"{PASSWORD}\n")
+                await terminal.shows(expected)
+                assert await terminal.process.wait() == 0
+
+
+async def test_a_sidecar_outside_the_cluster_can_use_only_the_services_in_its_role(
+    registry, stage, environment, tmp_path
+):
+    preparation, sidecar = (
+        "\n".join(command.text for command in commands(block))
+        for block in blocks("docs/guides/outside-kubernetes.md")
+        if "credentials" in block.text
+    )
+    login = f"echo {PASSWORD} | rollbook login {registry.address} -u nacos --password-file -"
+    run(["bash", "-ec", f"{login}\n{preparation}"], cwd=tmp_path, env=environment, timeout=120)
+    stage.orders("orders", replicas=1)
+    stage.caller("caller", "billing")
+
+    def start_sidecar(service, lookup_port):
+        command = sidecar.replace("registry.example", registry.address.partition(":")[0])
+        command = command.replace("8080", str(application.getsockname()[1])).replace("billing", service)
+        ports = {"ROLLBOOK_LOOKUP_PORT": str(lookup_port), "ROLLBOOK_HOOKS_PORT": str(free_port())}
+        return TerminalProcess("bash", "-c", f"cd {tmp_path} && exec {command}", **environment, **ports)
+
+    def look_up(service):
+        return read(f"http://127.0.0.1:{lookup_port}/services/{service}")
+
+    lookup_port = free_port()
+    with socket.create_server(("", 0)) as application:
+        async with start_sidecar("billing", lookup_port):
+            await asyncio.to_thread(
+                stage.until_listed, "caller", lambda seen: any(seen.values()), "the VM", 120
+            )
+            stage.rolled_out("orders")
+            [ip] = stage.ips("orders")
+            wait_until(lambda: f'"{ip}"' in look_up("orders")[1], what="the VM sees the pod", seconds=60)
+            assert look_up("payments") == (403, "forbidden")
+        async with start_sidecar("orders", free_port()) as impostor:
+            await impostor.shows("billing-vm is not allowed to write service")
+    assert [each["ip"] for each in json.loads(registry.call("GET", "/services/orders"))["instances"]] == [ip]
