@@ -38,6 +38,12 @@ def format_diff(diff: str) -> str:
     return formatted.getvalue()
 
 
+def print_diff(diff: str) -> None:
+    # Write redirected output as bytes. Text would be sanitized, and on Windows its encoding and line endings
+    # would change, which would corrupt the patch.
+    click.echo(diff if sys.stdout.isatty() else diff.encode(), nl=False)
+
+
 def _format_line(line: str) -> str:
     return style(line, fg=_COLORS.get(line[:1])) + "\n"
 
@@ -90,8 +96,6 @@ async def diff_config(
     except click.ClickException as error:
         error.show()
         raise click.exceptions.Exit(exit_codes.COMPARISON_FAILED) from None
-    # Write redirected output as bytes. On Windows, text mode would change the encoding and line endings,
-    # which would corrupt the patch.
-    click.echo(diff if sys.stdout.isatty() else diff.encode(), nl=False)
+    print_diff(diff)
     if diff:
         raise click.exceptions.Exit(exit_codes.DIFFERENCES_FOUND)

@@ -29,7 +29,7 @@ from rollbook_cli.configs.content import (
     publish_text,
     warn_of_syntax_error,
 )
-from rollbook_cli.configs.diff import format_text_diff
+from rollbook_cli.configs.diff import format_text_diff, print_diff
 from rollbook_cli.subcommand_base import api_command, handle_interrupts
 
 if TYPE_CHECKING:
@@ -135,6 +135,6 @@ def _ask_to_publish(data_id: str, present: PresentText, text: bytes) -> str:
     except Problem as problem:
         click.echo(problem.detail, err=True)
         return "e" if click.confirm("Reopen the editor?", default=True) else "y"
-    click.echo(format_text_diff(present.text, text, old_name=data_id, new_name="your version"), nl=False)
+    print_diff(format_text_diff(present.text, text, old_name=data_id, new_name="your version"))
     warn_of_syntax_error(data_id, text, present.type or guess_config_type(data_id))
     return str(click.prompt("Publish these changes? [y]es, [n]o, [e]dit again", type=_ANSWER, default="n"))

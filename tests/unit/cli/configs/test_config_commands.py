@@ -20,6 +20,7 @@ from rollbook import protocol
 from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_cli.commands import main
 from rollbook_cli.configs.diff import format_text_diff
+from rollbook_common.program.terminal_output import sanitize
 from rollbook_registry.configs.core.records import GrayRule
 from rollbook_registry.configs.core.write_request import Author
 from rollbook_sidecar.app import Sidecar
@@ -257,7 +258,7 @@ async def test_all_configurations_are_listed(registry, run):
 def test_invisible_differences_are_visible_on_terminals(monkeypatch):
     monkeypatch.setattr("sys.stdout.isatty", lambda: True, raising=False)
     diff = unstyle(format_text_diff(b"a\n", "\ufeffa\r\n".encode(), old_name="x", new_name="y"))
-    assert diff.endswith("-a\n+<FEFF>a<0D>\n")
+    assert sanitize(diff).endswith("-a\n+<FEFF>a<0D>\n")
 
 
 async def test_clients_are_listed_with_what_they_have(registry, run):

@@ -96,7 +96,6 @@ def find_error(path):
     try:
         read(path)
     except click.ClickException as error:
-        assert error.message.isprintable()  # noqa: PT017  # valid input is an acceptable outcome too
         return error.message
     return ""
 
