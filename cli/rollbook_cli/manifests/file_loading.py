@@ -23,6 +23,7 @@ from rollbook_cli.manifests.schema import Configuration, GrayRelease, Record, Se
 from rollbook_cli.manifests.validation import parse_manifest
 from rollbook_cli.services.unknown_strategy_warning import describe_unknown_strategy
 from rollbook_common.files.text_encoding import convert_to_utf8, decode_text
+from rollbook_common.program.terminal_output import make_visible
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -42,7 +43,10 @@ class Manifests(NamedTuple):
 
 
 class ManifestError(click.ClickException):
-    """An error in a manifest."""
+    """An error that stays on one line, even if it quotes the contents of a file."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(make_visible(message))
 
 
 def read_manifests(paths: Sequence[str], *, namespace: str, group: str) -> Manifests:

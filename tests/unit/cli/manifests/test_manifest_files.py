@@ -96,6 +96,7 @@ def find_error(path):
     try:
         read(path)
     except click.ClickException as error:
+        assert error.message.isprintable()  # noqa: PT017  # valid input is an acceptable outcome too
         return error.message
     return ""
 
