@@ -349,8 +349,7 @@ async def test_users_log_in_where_nacos_clients_have_to(start):
         await person.log_in("ann", PASSWORD)
         await person.open("/console/new-namespace")
         assert "ann is not allowed to change a namespace" in person.text
-        # The native API knows no users there.
-        assert '"Authorization: Bearer $TOKEN"' in html.unescape(person.text)
+        assert "-u ann" in person.text
         await person.log_in("root", PASSWORD)
         await person.open("/console/new-namespace")
         await person.submit(namespace="a")
