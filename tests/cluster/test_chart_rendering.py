@@ -1180,9 +1180,10 @@ CONFIGS = "registry.persistence.enabled=true,configs.enabled=true"
         ("registry.nacos.enabled=false", ["read all services"], [NACOS, "Nacos APIs"]),
         (
             "registry.nacos.auth=true,registry.persistence.enabled=true",
-            ["or a login through the Nacos APIs"],
+            ["or a user's login", "rollbook login localhost:8848 -u nacos"],
             [NACOS],
         ),
+        ("registry.serviceRoles=true", ["create token default --audience rollbook"], ["-u nacos"]),
         ("registry.auth=none", ["create, change, and delete any data"], [NACOS]),
         (CONFIGS, ["rollbook.io/publish=true"], ["all configurations"]),
         (f"{CONFIGS},configs.anonymousAccess=read", ["read all configurations"], []),

@@ -280,7 +280,10 @@ class ConfigTransferHandlers:
                 config.key,
                 config.read_content(),
                 author=config_parameters.make_author(
-                    request.identity, request.client_ip, request.parameters.get_text("src_user")
+                    request.identity,
+                    request.client_ip,
+                    request.parameters.get_text("src_user"),
+                    can_read=self._center.access.can_read(request.identity, config.key),
                 ),
                 details=config.details,
                 condition=check,
