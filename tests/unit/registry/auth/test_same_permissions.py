@@ -192,7 +192,7 @@ async def test_editor_takes_an_instance_offline_with_the_cli(start, tmp_path):
     assert await world.is_allowed("root", REGISTER)
     editor = Cli.as_user(world.registry, "editor", tmp_path)
     await editor.run("offline", "orders", KEY)
-    assert "an override set by a user" in (await editor.run("explain", "orders", KEY)).stdout
+    assert "an override set by editor" in (await editor.run("explain", "orders", KEY)).stdout
     await editor.run("online", "orders", KEY)
     assert not world.registry.catalog.durable_records.overrides
 
