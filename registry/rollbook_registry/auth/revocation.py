@@ -21,7 +21,7 @@ import structlog
 from rollbook.errors import Problem
 from rollbook_common.program.pacing import paced
 from rollbook_common.program.waiting import wait_for_event
-from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES
+from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, Role
 from rollbook_registry.auth.core.logout_records import LogoutsChange
 from rollbook_registry.auth.core.role_records import RoleChange
 from rollbook_registry.auth.core.user_records import SigningKeyChange, UserChange
@@ -83,7 +83,9 @@ class Revocations:
     def find_access_end(self, identity: ClientIdentity) -> AccessEnd | None:
         """Return why an identity that was authenticated earlier is no longer valid, or ``None`` if it is."""
         if self.is_revoked(identity):
-            return AccessEnd.REVOKED
+            is_admin = identity.role is Role.ADMINISTRATOR
+            is_demoted = is_admin and not self.is_revoked(identity._replace(role=Role.USER))
+            return AccessEnd.FORBIDDEN if is_demoted else AccessEnd.REVOKED
         if identity.expires and time.time() >= identity.expires + EXPIRY_GRACE:
             return AccessEnd.EXPIRED
         return None

@@ -216,6 +216,20 @@ async def test_the_instances_of_a_revoked_grpc_client_expire(start):
         await until(lambda: not registry.catalog.get_service(ORDERS).instances)
 
 
+async def test_a_demoted_grpc_client_has_time_to_register_again(start):
+    timings = {"heartbeat_interval": 0.2, "unhealthy_after": 1.0, "remove_after": 2.0}
+    registry = await start_with_users(lambda **auth: start(nacos_grpc=True, grpc_port=0, **timings, **auth))
+    await registry.server.logins.update_user("ann", by=ROOT, admin=True)
+    async with connected(registry.server.grpc_port) as client:
+        await register_over_grpc(client, await issue_token(registry, "ann"))
+        await revoke(registry, "demotion", "")
+        await client.over()
+    add_instance(registry, 81)  # sends no heartbeats, so its removal shows that the usual timeout has passed
+    instances = registry.catalog.get_service(ORDERS).instances
+    await until(lambda: len(instances) < 2)
+    assert [(instance.port, instance.healthy) for instance in instances.values()] == [(8080, True)]
+
+
 async def test_a_newer_token_extends_a_grpc_connection_only_for_the_same_user(registry):
     port = registry.server.grpc_port
     async with connected(port) as renewed, connected(port) as shared:
@@ -266,7 +280,7 @@ async def test_losing_write_access_ends_registrations_until_it_is_granted_again(
         await ask_grpc(consumer, token, "SubscribeServiceRequest", subscribe=True)
         await grant("read")
         assert await provider.over() == grpc.StatusCode.UNAVAILABLE
-        await until(lambda: 80 not in ports())
+        await until(lambda: not ports())
         assert (await consumer.ask("HealthCheckRequest"))[0] == "HealthCheckResponse"
         await grant("write")
         await until(lambda: 80 in ports(), timeout=30)

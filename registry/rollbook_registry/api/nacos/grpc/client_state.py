@@ -359,6 +359,10 @@ class NacosConnection:
             self._write_entries(key, entries)
             self._remember_entries(key, entries)
 
+    def deregister_service(self, key: ServiceKey) -> None:
+        self._write_entries(key, ())
+        self._remember_entries(key, ())
+
     def _forget_write(self, write: asyncio.Task[None]) -> None:
         if self._latest_write is write:
             self._latest_write = None

@@ -54,6 +54,7 @@ from rollbook_registry.transport.grpc.port import GrpcPort
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Mapping
 
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_common.grpc.framing import GrpcCall
     from rollbook_registry.api.nacos.context import NacosContext, NacosSubscription
     from rollbook_registry.auth.revocation import CredentialWatch, Revocations
@@ -201,13 +202,6 @@ class NacosStream:
         self._call.finish_call(GrpcStatus.UNAVAILABLE, reason, drop_unsent=True)
         # Defer the cleanup, because this method can be called while the subscriptions are sending pushes.
         asyncio.get_running_loop().call_soon(self.handle_end, reason)
-
-    def end_access(self, reason: AccessEnd) -> None:
-        if reason is AccessEnd.EXPIRED:
-            self.reset_requested = True
-        else:
-            log.info("nacos_access_revoked", peer=self.transport.peer, reason=reason.value)
-        self.terminate_stream(reason.value)
 
     def refuse_setup(self) -> None:
         self._call.finish_call(GrpcStatus.OK)
@@ -538,21 +532,36 @@ class NacosGrpcServer:
         return self._reject_request("no_handler", ErrorCode.NO_HANDLER, text)
 
     def _watch_credentials(self, stream: NacosStream, identity: ClientIdentity) -> None:
+        def is_permitted() -> bool:
+            return not self._find_forbidden_services(stream)
+
         stream.identity = identity
         user = identity.role, identity.name
         self._revocations.cancel(stream.watches.get(user))
         stream.watches[user] = self._revocations.watch(
             identity,
-            stream.end_access,
-            is_permitted=(lambda: self._can_keep_instances(stream)) if self._access.is_enforced else None,
+            lambda reason: self._end_access(stream, reason),
+            is_permitted=is_permitted if self._access.is_enforced else None,
         )
 
-    def _can_keep_instances(self, stream: NacosStream) -> bool:
+    def _end_access(self, stream: NacosStream, reason: AccessEnd) -> None:
+        stream.terminate_stream(reason.value)
+        # A client that can still log in needs time to register again. The Python client takes up to 30 s.
+        stream.reset_requested = reason is not AccessEnd.REVOKED
+        if reason is not AccessEnd.EXPIRED and stream.connection is not None:
+            log.info("nacos_access_revoked", connection=stream.connection.id, reason=reason.value)
+            for key in self._find_forbidden_services(stream):
+                stream.connection.deregister_service(key)
+
+    def _find_forbidden_services(self, stream: NacosStream) -> list[ServiceKey]:
+        if stream.connection is None or not self._access.is_enforced:
+            return []
         users = [watch.identity for watch in stream.watches.values() if watch is not None]
-        return stream.connection is None or all(
-            any(self._access.can_access(user, key, WRITE) for user in users)
+        return [
+            key
             for key in stream.connection.published_entries
-        )
+            if not any(self._access.can_access(user, key, WRITE) for user in users)
+        ]
 
     def _reject_request(self, problem_code: str, code: ErrorCode, text: str) -> messages.ErrorResponse:
         self._count_refusal(problem_code)

@@ -169,8 +169,9 @@ class RegistrySession:
         return not self._find_forbidden_entries()
 
     def deregister_forbidden_entries(self) -> None:
-        lease, forbidden = self._own_lease(), self._find_forbidden_entries()
-        self._registry.apply(lambda c, now: c.registrations.deregister_entries(lease, forbidden, now))
+        if forbidden := self._find_forbidden_entries():
+            lease = self._own_lease()
+            self._registry.apply(lambda c, now: c.registrations.deregister_entries(lease, forbidden, now))
 
     def _find_forbidden_entries(self) -> list[EntryRef]:
         lease = self._registry.catalog.get_lease(self.lease) if self.lease is not None else None
