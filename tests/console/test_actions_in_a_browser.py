@@ -22,7 +22,7 @@ async def test_an_instance_goes_offline_by_keyboard(start, page):
     registry = await start(auth="users")
     logins = registry.server.logins
     logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
-    await logins.create_user("root", PASSWORD, by=UNRESTRICTED_CLIENT, admin=True)
+    await logins.users.create_user("root", PASSWORD, by=UNRESTRICTED_CLIENT, admin=True)
 
     action = "/console/services/public/DEFAULT_GROUP/orders/instances/10.0.0.7:5432:DEFAULT/offline"
     await page.goto(f"{registry.url}/console/register?service=orders")

@@ -50,11 +50,11 @@ from rollbook_registry.api.nacos.udp import NacosUdpCodec, NacosUdpSubscribers
 from rollbook_registry.api.sessions.connections import SessionServer
 from rollbook_registry.auth.authenticator_factory import open_authenticator
 from rollbook_registry.auth.core.auth_records import AuthRecords
+from rollbook_registry.auth.logins import LoginService
 from rollbook_registry.auth.nacos_authenticator import NacosAuthenticator
 from rollbook_registry.auth.password_verification import PasswordHasher
 from rollbook_registry.auth.revocation import Revocations
 from rollbook_registry.auth.role_management import RoleService
-from rollbook_registry.auth.users_and_logins import LoginService
 from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.console.context import ConsoleContext
 from rollbook_registry.console.lazy_loading import CONSOLE_PATH_SEGMENTS, ConsoleEntrance
@@ -333,7 +333,7 @@ class RegistryServer:
                 self.auth_records,
                 self.settings.privileged_accounts,
             ).routes(),
-            *UsersApi(self.logins, self.roles).routes(),
+            *UsersApi(self.logins.users, self.roles).routes(),
             *ConfigsApi(self.configs, self.long_polls).routes(),
             *ConfigVersionsApi(self.configs).routes(),
             *ConfigClientsApi(self.configs, self.replication).routes(),
@@ -386,7 +386,7 @@ class RegistryServer:
         self._stack.push_async_callback(self.record_sync.close)
         self._stack.push_async_callback(self.instance_checks.close)
         await self._stack.enter_async_context(serve_store_socket(self._record_store))
-        await self.logins.prepare_first_administrator(settings.nacos_admin_password_file)
+        await self.logins.users.prepare_first_administrator(settings.nacos_admin_password_file)
         if settings.has_anonymous_clients:
             await self.record_service.run_when_store_current(
                 lambda: warn_of_unowned_records(self.registry.catalog.durable_records),

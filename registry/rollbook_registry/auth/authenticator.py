@@ -10,8 +10,8 @@ from rollbook.errors import Problem
 
 if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.auth.service_account_tokens import ServiceAccountAuthenticator
-    from rollbook_registry.auth.users_and_logins import LoginService
 
 ACCEPTED_CREDENTIALS: Final = (
     "'Basic' followed by NAME:PASSWORD in Base64, or 'Bearer' followed by a service account token or the "

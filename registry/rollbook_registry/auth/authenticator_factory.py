@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from rollbook_registry.auth.core.settings import AuthSettings
-    from rollbook_registry.auth.users_and_logins import LoginService
+    from rollbook_registry.auth.logins import LoginService
 
 log = structlog.get_logger("rollbook.registry")
 

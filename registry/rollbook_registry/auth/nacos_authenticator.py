@@ -16,13 +16,13 @@ from rollbook_registry.auth.core.nacos_token_extraction import (
     extract_access_token,
     make_missing_token_error,
 )
-from rollbook_registry.auth.users_and_logins import PLACEHOLDER_TOKEN
+from rollbook_registry.auth.logins import PLACEHOLDER_TOKEN
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Mapping
 
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.users_and_logins import LoginService
+    from rollbook_registry.auth.logins import LoginService
 
 
 class NacosAuthenticator:

@@ -24,11 +24,11 @@ import structlog
 from rollbook.errors import Problem
 from rollbook_registry.auth.api_server_client import ApiServerError
 from rollbook_registry.auth.core.identity import (
+    CLOCK_LEEWAY,
     ClientIdentity,
     make_identity_from_claims,
     make_identity_from_token_review,
 )
-from rollbook_registry.auth.users_and_logins import CLOCK_LEEWAY
 from rollbook_registry.runtime.essential_tasks import stop_task
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.long_polls import LongPolls
     from rollbook_registry.api.http.route_types import Route
     from rollbook_registry.auth.core.auth_records import AuthRecords
+    from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.auth.role_management import RoleService
-    from rollbook_registry.auth.users_and_logins import LoginService
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.replication.client_reports import ClientReport
     from rollbook_registry.replication.replicator import Replication

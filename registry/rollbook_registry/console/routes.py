@@ -91,7 +91,7 @@ class Console:
             *SettingsActions(registry, self._access).make_pages(actions),
             *make_outage_pages(registry.outages, self._access, actions),
             *NamespacePages(registry, context.configs, renderer).make_pages(actions),
-            *UserPages(logins, context.auth_records, renderer).make_pages(actions),
+            *UserPages(logins.users, context.auth_records, renderer).make_pages(actions),
             *RolePages(context.roles, renderer, is_enforced=self._access.is_enforced).make_pages(actions),
             Page("GET", "/console/static/{name}", self._send_static_file, open_to_all=True),
         ]

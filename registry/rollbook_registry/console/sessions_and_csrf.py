@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.logins import LoginResult, LoginService
     from rollbook_registry.auth.oidc.settings import OidcSettings
-    from rollbook_registry.auth.users_and_logins import LoginResult, LoginService
 
 SESSION_COOKIE: Final = "rollbook-login"
 FORM_COOKIE: Final = "rollbook-form"
@@ -176,7 +176,7 @@ class BrowserSessions:
             return await self._logins.issue_token(viewer, ttl=COMMAND_LINE_TOKEN_TTL)
 
     def lacks_users(self) -> bool:
-        return self._logins.has_no_users()
+        return self._logins.users.has_no_users()
 
     async def create_first_administrator(self, request: web.Request, password: str) -> web.Response:
         """Create the first user as an administrator and start a session. Raises `Problem` on failure."""
@@ -184,7 +184,7 @@ class BrowserSessions:
             event.target = FIRST_ADMINISTRATOR
             # Validate here, because the login service would replace an empty password with a random one.
             password_rules.check_new_password(password)
-            await self._logins.first_administrator.claim(password, peer=request.remote or "")
+            await self._logins.users.first_administrator.claim(password, peer=request.remote or "")
         response = self.redirect_with_notice(
             request,
             COOKIE_PATH,

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.auth.users_and_logins import LoginService
+    from rollbook_registry.auth.user_management import UserService
     from rollbook_registry.console.action_form import ActionPages
     from rollbook_registry.console.page_types import PageRequest
     from rollbook_registry.console.rendering import Renderer
@@ -44,8 +44,8 @@ class UserRow(NamedTuple):
 
 
 class UserPages:
-    def __init__(self, logins: LoginService, records: AuthRecords, renderer: Renderer) -> None:
-        self._logins = logins
+    def __init__(self, users: UserService, records: AuthRecords, renderer: Renderer) -> None:
+        self._users = users
         self._records = records
         self._renderer = renderer
 
@@ -59,17 +59,17 @@ class UserPages:
         ]
 
     async def show_users(self, request: PageRequest) -> web.Response:
-        if not self._logins.login_required:
+        if not self._users.login_required:
             return self._renderer.render_page("users.html", None, viewer=request.viewer, path=USERS_PATH)
-        self._logins.check_can_manage_users(request.viewer)
+        self._users.check_can_manage_users(request.viewer)
         rows = [
             UserRow(user.username, user.global_admin, self._find_roles(user.username))
-            for user in self._logins.list_users(by=request.viewer)
+            for user in self._users.list_users(by=request.viewer)
         ]
         return self._renderer.render_page("users.html", rows, viewer=request.viewer, path=USERS_PATH)
 
     async def open_new(self, request: PageRequest) -> Action:
-        can_see_roles = not find_refusal(lambda: self._logins.check_can_manage_users(request.viewer))
+        can_see_roles = not find_refusal(lambda: self._users.check_can_manage_users(request.viewer))
 
         def make_call(values: FormValues) -> ApiCall:
             return _make_call(
@@ -94,7 +94,7 @@ class UserPages:
                 *(self._make_role_fields([]) if can_see_roles else ()),
             ),
             make_call=make_call,
-            check_permission=self._logins.check_can_manage_users,
+            check_permission=self._users.check_can_manage_users,
             check_new=lambda values: check_name_is_free(
                 "username", values.get_text("username"), self._records.users
             ),
@@ -104,10 +104,10 @@ class UserPages:
 
     async def open_user(self, request: PageRequest) -> Action:
         name = check_username(request.path["username"])
-        self._logins.check_can_manage_users(request.viewer)
-        if not self._logins.has_user(name):
+        self._users.check_can_manage_users(request.viewer)
+        if not self._users.has_user(name):
             raise Problem("not_found", f"user {name} not found")
-        is_administrator, roles = self._logins.is_administrator(name), self._find_roles(name)
+        is_administrator, roles = self._users.is_administrator(name), self._find_roles(name)
 
         def make_call(values: FormValues) -> ApiCall:
             selected = set(values.get_flags(_ROLE_PREFIX))
@@ -131,7 +131,7 @@ class UserPages:
             ),
             make_call=make_call,
             version=compute_version((is_administrator, roles)),
-            check_permission=self._logins.check_can_manage_users,
+            check_permission=self._users.check_can_manage_users,
             result=f"User {name} saved.",
             back=USERS_PATH,
         )
@@ -141,7 +141,7 @@ class UserPages:
         is_own = request.viewer.name == name and request.viewer.role in {Role.USER, Role.ADMINISTRATOR}
 
         def check_permission(viewer: ClientIdentity) -> None:
-            self._logins.check_has_effect(viewer)
+            self._users.check_has_effect(viewer)
             permissions.check_can_set_password(viewer, name)
 
         return Action(
@@ -168,7 +168,7 @@ class UserPages:
             ),
             button="Delete user",
             make_call=lambda _: ApiCall("delete_user", {"username": name}),
-            check_permission=self._logins.check_can_manage_users,
+            check_permission=self._users.check_can_manage_users,
             result=f"User {name} deleted.",
             back=USERS_PATH,
             is_destructive=True,

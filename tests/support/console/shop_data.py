@@ -175,7 +175,7 @@ async def fill_with_records(registry, token):
     logins = registry.server.logins
     logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
     for name, admin in (("root", True), ("ann", False), ("bob.fitzgerald-montgomery@example.com", False)):
-        await logins.create_user(name, SECRET, by=UNRESTRICTED_CLIENT, admin=admin)
+        await logins.users.create_user(name, SECRET, by=UNRESTRICTED_CLIENT, admin=admin)
     await write(
         "PUT",
         "/roles/team-checkout",

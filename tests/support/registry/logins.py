@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from rollbook_registry.auth.core.auth_records import AuthRecords
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.core.password_rules import ScryptCost
+from rollbook_registry.auth.logins import LoginService
 from rollbook_registry.auth.password_verification import PasswordHasher
-from rollbook_registry.auth.users_and_logins import LoginService
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.record_service import RecordService
 from rollbook_registry.storage.sqlite.store import SqliteStore
@@ -49,7 +49,7 @@ class Rig:
 
     async def open(self, password_file: Path | None = None) -> LoginService:
         await self.record_service.load_records()
-        await self.logins.prepare_first_administrator(password_file)
+        await self.logins.users.prepare_first_administrator(password_file)
         return self.logins
 
     async def login(self, username: str = "ann", password: str = SECRET, peer: str = HERE):
@@ -60,7 +60,7 @@ class Rig:
 
     async def enroll(self, *names: str, admin: bool = False) -> None:
         for name in names:
-            await self.logins.create_user(name, SECRET, by=UNRESTRICTED_CLIENT, admin=admin)
+            await self.logins.users.create_user(name, SECRET, by=UNRESTRICTED_CLIENT, admin=admin)
 
     async def close(self) -> None:
         await self.record_service.close()
@@ -71,6 +71,6 @@ async def start_with_users(start):
     registry = await start(auth="users")
     logins = registry.server.logins
     logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
-    await logins.create_user("root", SECRET, by=UNRESTRICTED_CLIENT, admin=True)
-    await logins.create_user("ann", SECRET, by=UNRESTRICTED_CLIENT)
+    await logins.users.create_user("root", SECRET, by=UNRESTRICTED_CLIENT, admin=True)
+    await logins.users.create_user("ann", SECRET, by=UNRESTRICTED_CLIENT)
     return registry

@@ -122,7 +122,7 @@ class FilledRegistry:
         logins = self.server.logins
         logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
         for name in ("root", "ann", "bob"):
-            await logins.create_user(name, SECRET, by=UNRESTRICTED_CLIENT, admin=name == "root")
+            await logins.users.create_user(name, SECRET, by=UNRESTRICTED_CLIENT, admin=name == "root")
             self.tokens[name] = (await logins.log_in(name, SECRET, peer="127.0.0.1")).access_token
         self._add_configs()
         self._add_roles()

@@ -30,7 +30,7 @@ async def secured(cli, start):
     registry = await start(auth="users")
     logins = registry.server.logins
     logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
-    await logins.create_user("root", PASSWORD, by=UNRESTRICTED_CLIENT, admin=True)
+    await logins.users.create_user("root", PASSWORD, by=UNRESTRICTED_CLIENT, admin=True)
     return registry
 
 

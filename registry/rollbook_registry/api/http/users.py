@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.role_management import RoleService
-    from rollbook_registry.auth.users_and_logins import LoginService
+    from rollbook_registry.auth.user_management import UserService
 
 _RoleNames = Annotated[
     list[Annotated[str, msgspec.Meta(extra_json_schema=ROLE.schema)]], msgspec.Meta(max_length=MAX_ROLES)
@@ -61,9 +61,9 @@ USERNAME: Final = RouteParameter(
 class UsersApi:
     """Serves the user routes. Handler docstrings are published in ``/openapi.json``."""
 
-    def __init__(self, logins: LoginService, roles: RoleService) -> None:
+    def __init__(self, users: UserService, roles: RoleService) -> None:
         self._roles = roles
-        self._logins = logins
+        self._users = users
 
     def routes(self) -> list[Route]:
         return [
@@ -113,7 +113,7 @@ class UsersApi:
             UserList(
                 users=[
                     UserShown(username=user.username, administrator=user.global_admin)
-                    for user in self._logins.list_users(by=identity)
+                    for user in self._users.list_users(by=identity)
                 ]
             )
         )
@@ -130,8 +130,8 @@ class UsersApi:
         for field in ("add_roles", "remove_roles"):
             if names := getattr(body, field):
                 await self._roles.check_roles_exist(names, field, by=identity)
-        if self._logins.has_user(username):
-            await self._logins.update_user(
+        if self._users.has_user(username):
+            await self._users.update_user(
                 username, by=identity, password=body.password, admin=body.administrator
             )
         elif body.password is None:
@@ -142,7 +142,7 @@ class UsersApi:
                 accepted="at least 8 characters long",
             )
         else:
-            await self._logins.create_user(
+            await self._users.create_user(
                 username, body.password, by=identity, admin=bool(body.administrator)
             )
         memberships = dict.fromkeys(body.remove_roles or (), False) | dict.fromkeys(
@@ -151,7 +151,7 @@ class UsersApi:
         async for role in paced(list(memberships)):
             await self._roles.set_membership(role, username, is_member=memberships[role], by=identity)
         return make_json_response(
-            UserShown(username=username, administrator=self._logins.is_administrator(username))
+            UserShown(username=username, administrator=self._users.is_administrator(username))
         )
 
     async def delete_user(self, request: ApiRequest, values: ParameterValues) -> web.Response:
@@ -161,7 +161,7 @@ class UsersApi:
         Requires an administrator.
         """
         username, identity = values[USERNAME], await self._authenticate(request)
-        if not await self._logins.delete_user(username, by=identity):
+        if not await self._users.delete_user(username, by=identity):
             raise Problem(
                 "not_found",
                 f"user {username} does not exist",
@@ -172,5 +172,5 @@ class UsersApi:
 
     async def _authenticate(self, request: ApiRequest) -> ClientIdentity:
         identity = await request.authenticate()
-        self._logins.check_has_effect(identity)
+        self._users.check_has_effect(identity)
         return identity

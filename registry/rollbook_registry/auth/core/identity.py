@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 
     from rollbook_registry.auth.core.user_records import SigningKey
 
+CLOCK_LEEWAY: Final = 10.0
+"""Tolerated clock skew between the registry and the Kubernetes API server, in seconds."""
+
 EXTERNAL_PREFIX: Final = "sso:"
 """Starts the name of every external identity. Usernames and service accounts cannot contain a colon."""
 

@@ -24,8 +24,8 @@ async def run(start, tmp_path):
         registry = await start(auth="users")
         logins = registry.server.logins
         logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
-        await logins.create_user("root", PASSWORD, by=UNRESTRICTED_CLIENT, admin=True)
-        await logins.create_user("ann", PASSWORD, by=UNRESTRICTED_CLIENT)
+        await logins.users.create_user("root", PASSWORD, by=UNRESTRICTED_CLIENT, admin=True)
+        await logins.users.create_user("ann", PASSWORD, by=UNRESTRICTED_CLIENT)
 
         async def run(*arguments, user="root", warnings=False):
             login = tmp_path / user

@@ -291,7 +291,7 @@ async def test_roles_are_records_of_files_too(start, tmp_path):
     registry = await start(auth="users")
     logins = registry.server.logins
     logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
-    await logins.create_user("root", "correct horse", by=UNRESTRICTED_CLIENT, admin=True)
+    await logins.users.create_user("root", "correct horse", by=UNRESTRICTED_CLIENT, admin=True)
     (tmp_path / "login").write_text("root:correct horse")
     (tmp_path / "roles.yaml").write_text(
         f"{HEAD}Role\nmetadata: {{name: team}}\nspec: {{users: [root], "

@@ -135,7 +135,7 @@ async def test_users_are_created_and_deleted_by_an_administrator(start, tmp_path
     registry = await start(auth="users")
     logins = registry.server.logins
     logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
-    await logins.create_user("root", "correct horse", by=UNRESTRICTED_CLIENT, admin=True)
+    await logins.users.create_user("root", "correct horse", by=UNRESTRICTED_CLIENT, admin=True)
     (tmp_path / "login").write_text("root:correct horse")
 
     async def run(*arguments, **options):

@@ -43,8 +43,8 @@ async def start_in_cluster(start):
             logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
             logins.external_series = "provider"
             if logins.login_required:
-                await logins.create_user("root", SECRET, by=UNRESTRICTED_CLIENT, admin=True)
-                await logins.create_user("ann", SECRET, by=UNRESTRICTED_CLIENT)
+                await logins.users.create_user("root", SECRET, by=UNRESTRICTED_CLIENT, admin=True)
+                await logins.users.create_user("ann", SECRET, by=UNRESTRICTED_CLIENT)
             return registry
 
         yield start_registry

@@ -148,7 +148,7 @@ async def test_command_line_logs_in_with_a_file(registry, login):
 
 async def test_deleted_user_is_refused(registry):
     assert (await registry.request("GET", "/services", headers=basic()))[0] == 200
-    await registry.server.logins.delete_user("ann", by=UNRESTRICTED_CLIENT)
+    await registry.server.logins.users.delete_user("ann", by=UNRESTRICTED_CLIENT)
     assert (await registry.request("GET", "/services", headers=basic()))[0] == 401
 
 

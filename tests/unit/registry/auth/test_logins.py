@@ -18,7 +18,7 @@ from tests.support.registry.logins import CHEAP, HERE, SECRET, Rig
 from tests.support.registry.servers import starter
 
 from rollbook.errors import Problem
-from rollbook_registry.auth import users_and_logins
+from rollbook_registry.auth import user_management
 from rollbook_registry.auth.core import password_rules
 from rollbook_registry.auth.core.identity import (
     ANONYMOUS_CLIENT,
@@ -31,6 +31,7 @@ from rollbook_registry.auth.core.identity import (
 )
 from rollbook_registry.auth.core.login_throttle import FAILURE_WINDOW
 from rollbook_registry.auth.core.user_records import SigningKey, SigningKeyChange
+from rollbook_registry.auth.logins import PLACEHOLDER_TOKEN, SIGNING_KEY_NAME
 from rollbook_registry.storage.core.interface import KeyChange
 
 ROOT = make_user_identity("root", admin=True)
@@ -110,7 +111,7 @@ async def test_an_administrators_token_says_so(rig):
     ["gr\u00fc\u00dfe aus K\u00f6ln", "\u5bc6\u7801\u5bc6\u7801\u5bc6\u7801\u5bc6\u7801", "\U0001f511" * 8],
 )
 async def test_passwords_may_be_in_any_script(rig, password):
-    await rig.logins.create_user("bob", password, by=ROOT)
+    await rig.logins.users.create_user("bob", password, by=ROOT)
     await rig.login("bob", password)
     assert (await refusal(rig.login("bob", password[:-1]))).code == "unauthenticated"
 
@@ -151,17 +152,17 @@ async def test_a_verified_password_is_recognized_without_another_hash(rig, hashe
 
 async def test_a_verified_password_is_invalid_after_a_change(rig):
     await rig.login()
-    await rig.logins.update_user("ann", password="another password", by=ROOT)
+    await rig.logins.users.update_user("ann", password="another password", by=ROOT)
     assert (await refusal(rig.login())).code == "unauthenticated"
     await rig.login("ann", "another password")
 
 
 async def test_logs_contain_neither_passwords_nor_tokens(rig):
     with capture_logs() as logs:
-        await rig.logins.create_user("bob", "bob's password", by=ROOT)
+        await rig.logins.users.create_user("bob", "bob's password", by=ROOT)
         token = (await rig.login("bob", "bob's password")).access_token
         await refusal(rig.login("bob", "wrong password"))
-        await rig.logins.update_user("bob", password="newer password", by=ROOT)
+        await rig.logins.users.update_user("bob", password="newer password", by=ROOT)
     assert [entry["event"] for entry in logs] == [
         "user_created",
         "audit",
@@ -352,8 +353,8 @@ async def test_an_earlier_success_ends_with_a_new_password_or_a_deleted_user(sta
         for _ in range(2):
             await refusal(rig.prove(name, "wrong"))
         await rig.prove(name)
-    await rig.logins.update_user("ann", password="another password", by=ROOT)
-    await rig.logins.delete_user("bob", by=ROOT)
+    await rig.logins.users.update_user("ann", password="another password", by=ROOT)
+    await rig.logins.users.delete_user("bob", by=ROOT)
     for name in ("ann", "bob"):
         assert (await refusal(rig.prove(name))).code == "limit_reached"
 
@@ -362,7 +363,7 @@ async def test_a_former_password_is_refused_while_others_are_delayed(start):
     rig = await start(max_failures=2)
     await rig.enroll("ann")
     await rig.prove()
-    await rig.logins.update_user("ann", password="another password", by=ROOT)
+    await rig.logins.users.update_user("ann", password="another password", by=ROOT)
     await rig.prove("ann", "another password", peer="10.0.0.2")
     for n in range(2):
         await refusal(rig.prove("ann", f"wrong{n}"))
@@ -441,7 +442,7 @@ async def test_a_token_is_verified_once_and_then_cached(rig, monkeypatch):
 
 
 async def test_the_token_cache_is_limited(rig, monkeypatch):
-    monkeypatch.setattr(users_and_logins, "TOKEN_CACHE_SIZE", 3)
+    monkeypatch.setattr("rollbook_registry.auth.logins.TOKEN_CACHE_SIZE", 3)
     for n in range(5):
         rig.wall += n
         rig.logins.verify_token((await rig.login()).access_token)
@@ -452,7 +453,7 @@ async def test_a_new_password_invalidates_all_tokens(rig):
     tokens = [(await rig.login()).access_token for _ in range(2)]
     other = (await rig.login("root")).access_token
     rig.logins.verify_token(tokens[0])
-    await rig.logins.update_user("ann", password="another password", by=ROOT)
+    await rig.logins.users.update_user("ann", password="another password", by=ROOT)
     for token in tokens:
         problem = no(rig, token)
         assert problem.code == "unauthenticated"
@@ -463,7 +464,7 @@ async def test_a_new_password_invalidates_all_tokens(rig):
 async def test_deleting_a_user_invalidates_its_tokens_also_for_a_new_user_of_that_name(rig):
     token = (await rig.login()).access_token
     rig.logins.verify_token(token)
-    assert await rig.logins.delete_user("ann", by=ROOT)
+    assert await rig.logins.users.delete_user("ann", by=ROOT)
     assert no(rig, token).code == "unauthenticated"
     await rig.enroll("ann")
     assert no(rig, token).code == "unauthenticated"
@@ -472,9 +473,9 @@ async def test_deleting_a_user_invalidates_its_tokens_also_for_a_new_user_of_tha
 async def test_a_change_of_permissions_applies_to_existing_tokens(rig):
     token = (await rig.login()).access_token
     assert rig.logins.verify_token(token).role is Role.USER
-    await rig.logins.update_user("ann", admin=True, by=ROOT)
+    await rig.logins.users.update_user("ann", admin=True, by=ROOT)
     assert rig.logins.verify_token(token).role is Role.ADMINISTRATOR
-    await rig.logins.update_user("ann", admin=False, by=ROOT)
+    await rig.logins.users.update_user("ann", admin=False, by=ROOT)
     assert rig.logins.verify_token(token).role is Role.USER
 
 
@@ -490,7 +491,7 @@ async def test_forged_tokens_are_refused(rig):
     claims = jwt.decode(token, options={"verify_signature": False})
     head, payload, signature = token.split(".")
     nobodys = jwt.encode(claims, "k" * 32, algorithm="HS256")
-    secret = rig.records.signing_keys[users_and_logins.SIGNING_KEY_NAME].secret
+    secret = rig.records.signing_keys[SIGNING_KEY_NAME].secret
     made_up = [
         nobodys,
         _unsigned(claims),
@@ -506,7 +507,7 @@ async def test_forged_tokens_are_refused(rig):
         "\u00fc.\u00fc.\u00fc",
         "a.b.c",
         "x" * 100_000,
-        users_and_logins.PLACEHOLDER_TOKEN,
+        PLACEHOLDER_TOKEN,
     ]
     for one in made_up:
         problem = no(rig, one)
@@ -532,12 +533,12 @@ async def test_users_and_tokens_survive_a_restart(rig, start):
     again = await start()
     assert again.logins.verify_token(token).name == "ann"
     await again.login()
-    assert [user.username for user in again.logins.list_users(by=ROOT)] == ["ann", "root"]
+    assert [user.username for user in again.logins.users.list_users(by=ROOT)] == ["ann", "root"]
 
 
 async def test_invalidated_tokens_stay_invalid_after_a_restart(rig, start):
     token = (await rig.login()).access_token
-    await rig.logins.update_user("ann", password="another password", by=ROOT)
+    await rig.logins.users.update_user("ann", password="another password", by=ROOT)
     again = await start()
     assert no(again, token).code == "unauthenticated"
 
@@ -562,9 +563,9 @@ async def test_concurrent_first_logins_share_one_key(rig):
 
 async def test_a_key_created_by_another_replica_meanwhile_is_used(rig, monkeypatch):
     other = SigningKey(secret=b"o" * 32)
-    await rig.record_service.write_records(SigningKeyChange(users_and_logins.SIGNING_KEY_NAME, other))
+    await rig.record_service.write_records(SigningKeyChange(SIGNING_KEY_NAME, other))
     # The store has it, but this replica has not received it yet.
-    del rig.records.signing_keys[users_and_logins.SIGNING_KEY_NAME]
+    del rig.records.signing_keys[SIGNING_KEY_NAME]
     token = (await rig.login()).access_token
     assert (
         jwt.decode(token, other.secret, algorithms=["HS256"], options={"verify_exp": False})["sub"] == "ann"
@@ -574,7 +575,7 @@ async def test_a_key_created_by_another_replica_meanwhile_is_used(rig, monkeypat
 async def test_deleting_the_key_invalidates_all_tokens(rig):
     token = (await rig.login()).access_token
     rig.logins.verify_token(token)
-    await rig.record_service.write_records(SigningKeyChange(users_and_logins.SIGNING_KEY_NAME, None))
+    await rig.record_service.write_records(SigningKeyChange(SIGNING_KEY_NAME, None))
     assert no(rig, token).code == "unauthenticated"
     rig.logins.verify_token((await rig.login()).access_token)
     assert no(rig, token).code == "unauthenticated"
@@ -589,10 +590,10 @@ async def test_a_damaged_user_cannot_log_in_and_can_be_created_again_or_deleted(
         "user/bob",
     }
     assert (await refusal(again.login())).code == "unauthenticated"
-    assert [user.username for user in again.logins.list_users(by=ROOT)] == ["root"]
+    assert [user.username for user in again.logins.users.list_users(by=ROOT)] == ["root"]
     await again.enroll("ann")
     await again.login()
-    assert await again.logins.delete_user("bob", by=ROOT)
+    assert await again.logins.users.delete_user("bob", by=ROOT)
     assert again.record_service.unreadable_keys == set()
 
 
@@ -608,17 +609,17 @@ async def test_a_damaged_key_is_replaced_at_the_next_login(rig, start):
 async def test_the_first_administrator_is_created_once(start):
     rig = await start()
     with capture_logs() as logs:
-        assert await rig.logins.first_administrator.claim(SECRET, peer=HERE) == SECRET
+        assert await rig.logins.users.first_administrator.claim(SECRET, peer=HERE) == SECRET
     assert {"event": "first_administrator", "peer": HERE, "username": "nacos"}.items() <= logs[-1].items()
     assert (await rig.login("nacos")).global_admin
-    problem = await refusal(rig.logins.first_administrator.claim("another password", peer=HERE))
+    problem = await refusal(rig.logins.users.first_administrator.claim("another password", peer=HERE))
     assert (problem.code, problem.status) == ("conflict", 409)
     await rig.login("nacos")
 
 
 async def test_its_password_is_generated_if_none_is_given(start):
     rig = await start()
-    password = await rig.logins.first_administrator.claim(peer=HERE)
+    password = await rig.logins.users.first_administrator.claim(peer=HERE)
     assert len(password) >= 24
     await rig.login("nacos", password)
 
@@ -626,7 +627,7 @@ async def test_its_password_is_generated_if_none_is_given(start):
 async def test_one_of_many_concurrent_requests_creates_it(start):
     rig = await start()
     results = await asyncio.gather(
-        *(rig.logins.first_administrator.claim(f"password of {n}", peer=HERE) for n in range(10)),
+        *(rig.logins.users.first_administrator.claim(f"password of {n}", peer=HERE) for n in range(10)),
         return_exceptions=True,
     )
     (first,) = [result for result in results if isinstance(result, str)]
@@ -636,18 +637,18 @@ async def test_one_of_many_concurrent_requests_creates_it(start):
 
 async def test_it_is_not_created_while_a_users_record_is_unreadable(start):
     rig = await start()
-    await rig.logins.first_administrator.claim(SECRET, peer=HERE)
+    await rig.logins.users.first_administrator.claim(SECRET, peer=HERE)
     await rig.store.write_batch([KeyChange("user/nacos", b"{}")])
     again = await start()
     assert (
-        await refusal(again.logins.first_administrator.claim("another password", peer=HERE))
+        await refusal(again.logins.users.first_administrator.claim("another password", peer=HERE))
     ).code == "conflict"
 
 
 async def test_an_unacceptable_password_creates_no_user(start):
     rig = await start()
-    assert (await refusal(rig.logins.first_administrator.claim("short", peer=HERE))).code == "bad_value"
-    await rig.logins.first_administrator.claim(SECRET, peer=HERE)
+    assert (await refusal(rig.logins.users.first_administrator.claim("short", peer=HERE))).code == "bad_value"
+    await rig.logins.users.first_administrator.claim(SECRET, peer=HERE)
 
 
 async def test_a_lost_password_is_reset_as_documented(rig, start, tmp_path):
@@ -657,7 +658,7 @@ async def test_a_lost_password_is_reset_as_documented(rig, start, tmp_path):
         file.execute("delete from records where key like 'user/%'")
         file.commit()
     again = await start()
-    await again.logins.first_administrator.claim(SECRET, peer=HERE)
+    await again.logins.users.first_administrator.claim(SECRET, peer=HERE)
     await again.login("nacos")
     assert no(again, token).code == "unauthenticated"
 
@@ -674,7 +675,7 @@ async def test_a_file_creates_the_first_administrator_and_this_is_logged(start, 
 
 async def test_afterwards_the_file_is_ignored_and_may_be_deleted(rig, start, tmp_path):
     again = await start(tmp_path / "gone")
-    assert [user.username for user in again.logins.list_users(by=ROOT)] == ["ann", "root"]
+    assert [user.username for user in again.logins.users.list_users(by=ROOT)] == ["ann", "root"]
 
 
 def unused(logs):
@@ -686,7 +687,7 @@ def unused(logs):
 @pytest.mark.parametrize("content", [SECRET + "\n", None])
 async def test_a_file_that_is_ignored_because_of_an_earlier_administrator_is_logged(start, tmp_path, content):
     rig = await start()
-    await rig.logins.first_administrator.claim("somebody else's", peer=HERE)
+    await rig.logins.users.first_administrator.claim("somebody else's", peer=HERE)
     file = tmp_path / "password"
     if content is not None:
         file.write_text(content)
@@ -751,7 +752,7 @@ async def test_users_are_listed_by_name_and_pattern_without_hashes(rig):
     await rig.enroll("bob", "an", "anna", "a.n")
 
     def names(like):
-        return [user.username for user in rig.logins.list_users(by=ROOT, like=like)]
+        return [user.username for user in rig.logins.users.list_users(by=ROOT, like=like)]
 
     assert names("") == names("*") == ["a.n", "an", "ann", "anna", "bob", "root"]
     assert names("ann") == ["ann"]
@@ -759,8 +760,8 @@ async def test_users_are_listed_by_name_and_pattern_without_hashes(rig):
     assert names("*n*") == ["a.n", "an", "ann", "anna"]
     assert names("a.n") == ["a.n"]
     assert names("[a]*") == []
-    assert rig.logins.list_users(by=ROOT, like="root") == [
-        users_and_logins.ListedUser("root", global_admin=True)
+    assert rig.logins.users.list_users(by=ROOT, like="root") == [
+        user_management.ListedUser("root", global_admin=True)
     ]
 
 
@@ -769,7 +770,7 @@ async def test_every_pattern_is_matched_quickly(rig):
     await rig.enroll(name)
 
     def names(like):
-        return [user.username for user in rig.logins.list_users(by=ROOT, like=like)]
+        return [user.username for user in rig.logins.users.list_users(by=ROOT, like=like)]
 
     assert names("*a" * 30) == [name]
     assert names("*a" * 30 + "*b") == []
@@ -780,27 +781,28 @@ async def test_every_pattern_is_matched_quickly(rig):
 
 
 async def test_existing_users_cannot_be_created_and_missing_ones_not_changed(rig):
-    problem = await refusal(rig.logins.create_user("ann", SECRET, by=ROOT))
+    problem = await refusal(rig.logins.users.create_user("ann", SECRET, by=ROOT))
     assert (problem.code, problem.field) == ("conflict", "username")
-    problem = await refusal(rig.logins.update_user("bob", password=SECRET, by=ROOT))
+    problem = await refusal(rig.logins.users.update_user("bob", password=SECRET, by=ROOT))
     assert (problem.code, problem.field) == ("not_found", "username")
-    assert await rig.logins.delete_user("bob", by=ROOT) is False
+    assert await rig.logins.users.delete_user("bob", by=ROOT) is False
 
 
 async def test_one_of_two_concurrent_creations_of_a_user_succeeds(rig):
     results = await asyncio.gather(
-        *(rig.logins.create_user("bob", f"password {n}", by=ROOT) for n in range(2)), return_exceptions=True
+        *(rig.logins.users.create_user("bob", f"password {n}", by=ROOT) for n in range(2)),
+        return_exceptions=True,
     )
     assert sorted(getattr(result, "code", "") for result in results) == ["", "conflict"]
 
 
 async def test_an_unacceptable_value_names_its_field(rig):
     for work, field in (
-        (rig.logins.create_user("a b", SECRET, by=ROOT), "username"),
-        (rig.logins.create_user("bob", "short", by=ROOT), "password"),
-        (rig.logins.update_user("ann", password="short", by=ROOT), "newPassword"),
-        (rig.logins.update_user("a/b", password=SECRET, by=ROOT), "username"),
-        (rig.logins.delete_user("", by=ROOT), "username"),
+        (rig.logins.users.create_user("a b", SECRET, by=ROOT), "username"),
+        (rig.logins.users.create_user("bob", "short", by=ROOT), "password"),
+        (rig.logins.users.update_user("ann", password="short", by=ROOT), "newPassword"),
+        (rig.logins.users.update_user("a/b", password=SECRET, by=ROOT), "username"),
+        (rig.logins.users.delete_user("", by=ROOT), "username"),
     ):
         problem = await refusal(work)
         assert (problem.code, problem.field) == ("bad_value", field)
@@ -808,17 +810,17 @@ async def test_an_unacceptable_value_names_its_field(rig):
 
 
 async def test_the_number_of_users_is_limited(rig, monkeypatch):
-    monkeypatch.setattr(users_and_logins, "MAX_USERS", 2)
-    assert (await refusal(rig.logins.create_user("bob", SECRET, by=ROOT))).code == "limit_reached"
+    monkeypatch.setattr(user_management, "MAX_USERS", 2)
+    assert (await refusal(rig.logins.users.create_user("bob", SECRET, by=ROOT))).code == "limit_reached"
 
 
 async def test_the_last_administrator_cannot_be_removed(rig):
-    assert (await refusal(rig.logins.delete_user("root", by=ROOT))).code == "conflict"
-    assert (await refusal(rig.logins.update_user("root", admin=False, by=ROOT))).code == "conflict"
+    assert (await refusal(rig.logins.users.delete_user("root", by=ROOT))).code == "conflict"
+    assert (await refusal(rig.logins.users.update_user("root", admin=False, by=ROOT))).code == "conflict"
     await rig.enroll("second", admin=True)
     results = await asyncio.gather(
-        rig.logins.delete_user("root", by=ROOT),
-        rig.logins.update_user("second", admin=False, by=ROOT),
+        rig.logins.users.delete_user("root", by=ROOT),
+        rig.logins.users.update_user("second", admin=False, by=ROOT),
         return_exceptions=True,
     )
     assert sum(getattr(result, "code", "") == "conflict" for result in results) == 1
@@ -834,24 +836,24 @@ ANN = make_user_identity("ann", admin=False)
 )
 async def test_only_administrators_manage_users(rig, who, code):
     for work in (
-        rig.logins.create_user("bob", SECRET, by=who),
-        rig.logins.update_user("root", password=SECRET, by=who),
-        rig.logins.update_user("ann", password=SECRET, admin=True, by=who),
-        rig.logins.delete_user("root", by=who),
+        rig.logins.users.create_user("bob", SECRET, by=who),
+        rig.logins.users.update_user("root", password=SECRET, by=who),
+        rig.logins.users.update_user("ann", password=SECRET, admin=True, by=who),
+        rig.logins.users.delete_user("root", by=who),
     ):
         assert (await refusal(work)).code == code
     with pytest.raises(Problem):
-        rig.logins.list_users(by=who)
+        rig.logins.users.list_users(by=who)
 
 
 async def test_a_user_may_change_its_own_password(rig):
-    await rig.logins.update_user("ann", password="ann's new one", by=ANN)
+    await rig.logins.users.update_user("ann", password="ann's new one", by=ANN)
     await rig.login("ann", "ann's new one")
 
 
 async def test_unrestricted_clients_may_manage_users(rig):
-    await rig.logins.create_user("bob", SECRET, by=UNRESTRICTED_CLIENT)
-    await rig.logins.delete_user("bob", by=ClientIdentity(Role.ADMINISTRATOR, "team/admin"))
+    await rig.logins.users.create_user("bob", SECRET, by=UNRESTRICTED_CLIENT)
+    await rig.logins.users.delete_user("bob", by=ClientIdentity(Role.ADMINISTRATOR, "team/admin"))
 
 
 # --- external identities ---------------------------------------------------------------------------------
@@ -868,7 +870,9 @@ async def test_an_external_identity_is_not_the_local_user_of_the_same_name(rig):
     identity = rig.logins.verify_token(token)
     assert (identity.role, identity.name, identity.provider_roles) == (Role.USER, "sso:root", ("editor",))
     assert not identity.is_local_user
-    assert (await refusal(rig.logins.update_user("root", by=identity, password=SECRET))).code == "forbidden"
+    assert (
+        await refusal(rig.logins.users.update_user("root", by=identity, password=SECRET))
+    ).code == "forbidden"
     # Older replicas accept only this issuer.
     assert jwt.decode(token, options={"verify_signature": False})["iss"] != "rollbook/nacos"
 
@@ -896,7 +900,7 @@ async def test_a_token_cannot_be_exchanged_for_one_that_expires_later(rig):
 async def test_without_logins_any_login_returns_a_short_lived_placeholder(start, hashes):
     rig = await start(login_required=False)
     assert await rig.login("whoever", "whatever") == (
-        users_and_logins.PLACEHOLDER_TOKEN,
+        PLACEHOLDER_TOKEN,
         11,
         False,
         "whoever",
@@ -916,19 +920,19 @@ async def test_clients_renew_tokens_early_until_the_signing_key_has_survived_a_r
 
 async def test_setting_the_same_password_again_keeps_tokens_valid(rig):
     token = (await rig.login()).access_token
-    await rig.logins.update_user("ann", by=ROOT, password=SECRET, admin=True)
+    await rig.logins.users.update_user("ann", by=ROOT, password=SECRET, admin=True)
     assert rig.logins.verify_token(token).role is Role.ADMINISTRATOR
     for password in ("another horse", SECRET):
-        await rig.logins.update_user("ann", by=ROOT, password=password)
+        await rig.logins.users.update_user("ann", by=ROOT, password=password)
         assert no(rig, token).code == "unauthenticated"
 
 
 async def test_without_logins_no_administrator_can_be_created_for_later(start):
     rig = await start(login_required=False)
-    problem = await refusal(rig.logins.first_administrator.claim(SECRET, peer=HERE))
+    problem = await refusal(rig.logins.users.first_administrator.claim(SECRET, peer=HERE))
     assert (problem.status, problem.field) == (409, "--nacos-auth")
     again = await start()
-    await again.logins.first_administrator.claim("whose it is", peer=HERE)
+    await again.logins.users.first_administrator.claim("whose it is", peer=HERE)
 
 
 # --- in a registry --------------------------------------------------------------------------------------
@@ -995,7 +999,7 @@ async def test_a_password_stored_with_a_byte_order_mark_is_corrected(start, tmp_
     file = tmp_path / "password"
     file.write_text(SECRET, encoding="utf-8-sig")
     rig = await start()
-    await rig.logins.first_administrator.claim("\ufeff" + SECRET, peer=HERE)
+    await rig.logins.users.first_administrator.claim("\ufeff" + SECRET, peer=HERE)
     with capture_logs() as logs:
         again = await start(file)
     assert "password_corrected" in [entry["event"] for entry in logs]

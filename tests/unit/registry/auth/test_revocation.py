@@ -29,7 +29,7 @@ from rollbook_registry.auth import revocation
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, make_user_identity
 from rollbook_registry.auth.core.role_records import Grant, RoleRecord
 from rollbook_registry.auth.core.user_records import SigningKey, SigningKeyChange, UserChange
-from rollbook_registry.auth.users_and_logins import SIGNING_KEY_NAME
+from rollbook_registry.auth.logins import SIGNING_KEY_NAME
 from rollbook_registry.naming.leases import http_lease_id
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
@@ -74,11 +74,11 @@ async def revoke(registry, kind, token):
     logins, records = registry.server.logins, registry.server.record_service
     match kind:
         case "password":
-            await logins.update_user("ann", by=ROOT, password="another horse")
+            await logins.users.update_user("ann", by=ROOT, password="another horse")
         case "deletion":
-            await logins.delete_user("ann", by=ROOT)
+            await logins.users.delete_user("ann", by=ROOT)
         case "demotion":
-            await logins.update_user("ann", by=ROOT, admin=False)
+            await logins.users.update_user("ann", by=ROOT, admin=False)
         case "logout":
             await logins.end_session("ann", logins.verify_token(token).login.session)
         case "key":
@@ -137,7 +137,7 @@ async def stack(registry):
 @pytest.mark.parametrize("kind", ["password", "deletion", "demotion", "logout", "key", "expiry"])
 async def test_a_revocation_ends_every_kind_of_connection(registry, stack, kind):
     server, expires = registry.server, kind == "expiry"
-    await server.logins.update_user("ann", by=ROOT, admin=True)
+    await server.logins.users.update_user("ann", by=ROOT, admin=True)
     token = await issue_token(registry, "ann", ttl=4 if expires else 600)
     ann = await Connections(registry, stack, token).open()
     await until(lambda: server.long_polls.count == 4)
@@ -169,9 +169,9 @@ async def test_changes_to_other_users_and_a_promotion_end_no_connections(registr
     ann = await Connections(registry, stack, await issue_token(registry, "ann")).open()
     root = await registry.speaker(token=await issue_token(registry, "root"))
     await until(lambda: server.long_polls.count == 4)
-    await server.logins.update_user("ann", by=ROOT, admin=True)
+    await server.logins.users.update_user("ann", by=ROOT, admin=True)
     await server.logins.end_session("ann", server.logins.make_session_id())
-    await server.logins.update_user("root", by=ROOT, password="another horse")
+    await server.logins.users.update_user("root", by=ROOT, password="another horse")
     assert (await root.ws.receive(timeout=10)).data == 4005
     await ann.session.ask(protocol.Ping(n=1), protocol.Pong)
     assert (await ann.grpc.ask("HealthCheckRequest"))[0] == "HealthCheckResponse"
@@ -181,7 +181,7 @@ async def test_changes_to_other_users_and_a_promotion_end_no_connections(registr
 
 @pytest.mark.parametrize("kind", ["password", "deletion", "demotion"])
 async def test_a_session_with_a_password_survives_a_new_key_but_not_a_change_to_its_user(registry, kind):
-    await registry.server.logins.update_user("ann", by=ROOT, admin=True)
+    await registry.server.logins.users.update_user("ann", by=ROOT, admin=True)
     basic = {"Authorization": "Basic " + base64.b64encode(f"ann:{SECRET}".encode()).decode()}
     async with (
         aiohttp.ClientSession(headers=basic) as http,
@@ -219,7 +219,7 @@ async def test_the_instances_of_a_revoked_grpc_client_expire(start):
 async def test_a_demoted_grpc_client_has_time_to_register_again(start):
     timings = {"heartbeat_interval": 0.2, "unhealthy_after": 1.0, "remove_after": 2.0}
     registry = await start_with_users(lambda **auth: start(nacos_grpc=True, grpc_port=0, **timings, **auth))
-    await registry.server.logins.update_user("ann", by=ROOT, admin=True)
+    await registry.server.logins.users.update_user("ann", by=ROOT, admin=True)
     async with connected(registry.server.grpc_port) as client:
         await register_over_grpc(client, await issue_token(registry, "ann"))
         await revoke(registry, "demotion", "")

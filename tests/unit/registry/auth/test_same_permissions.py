@@ -165,7 +165,7 @@ async def start_world(start, **settings):
     )
     logins = registry.server.logins
     for name in ("editor", "viewer"):
-        await logins.create_user(name, SECRET, by=UNRESTRICTED_CLIENT)
+        await logins.users.create_user(name, SECRET, by=UNRESTRICTED_CLIENT)
     world = World(registry, {})
     for name in USERS:
         world.tokens[name] = (await logins.log_in(name, SECRET, peer="127.0.0.1")).access_token

@@ -118,7 +118,7 @@ async def make_world(start, **settings):
     logins, writer = world.server.logins, world.server.record_writer
     for name in ALLOWED:
         if name in ROLES:
-            await logins.create_user(name, SECRET, by=UNRESTRICTED_CLIENT)
+            await logins.users.create_user(name, SECRET, by=UNRESTRICTED_CLIENT)
         world.tokens[name] = (await logins.log_in(name, SECRET, peer="127.0.0.1")).access_token
     for name, grants in ROLES.items():
         await world.put_role(name, users=[name], **grants)

@@ -406,7 +406,7 @@ async def test_each_entry_of_a_listen_is_checked(start):
     registry = await start(nacos_grpc=True, grpc_port=0, nacos_auth=True)
     logins, center = registry.server.logins, registry.server.configs
     logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
-    await logins.create_user("ann", "correct horse", by=UNRESTRICTED_CLIENT)
+    await logins.users.create_user("ann", "correct horse", by=UNRESTRICTED_CLIENT)
     names = ("mine.yaml", "other.yaml")
     for name in names:
         await center.writer.publish(make_config_key(name, group="G"), b"a: 1", author=Author("x"))

@@ -27,8 +27,8 @@ SERVICE = "/console/services/public/DEFAULT_GROUP/orders"
 async def add_users(registry):
     logins = registry.server.logins
     logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
-    await logins.create_user("root", PASSWORD, by=UNRESTRICTED_CLIENT, admin=True)
-    await logins.create_user("ann", PASSWORD, by=UNRESTRICTED_CLIENT)
+    await logins.users.create_user("root", PASSWORD, by=UNRESTRICTED_CLIENT, admin=True)
+    await logins.users.create_user("ann", PASSWORD, by=UNRESTRICTED_CLIENT)
 
 
 @pytest.fixture
@@ -116,7 +116,7 @@ async def test_a_login_ends_by_logout_and_by_a_new_password(registry, person):
     assert "<h1>Log in</h1>" in person.text
 
     await person.log_in("ann", PASSWORD)
-    await registry.server.logins.update_user("ann", by=UNRESTRICTED_CLIENT, password="another one")
+    await registry.server.logins.users.update_user("ann", by=UNRESTRICTED_CLIENT, password="another one")
     page = await person.open("/console/namespaces")
     assert "Your session has ended: " in page
     assert "the password has changed" in page
@@ -259,7 +259,7 @@ async def test_a_link_on_another_site_finds_the_login(registry, person):
 
 async def test_a_person_without_the_right_sees_why(registry, person):
     key = "10.0.0.7:8080:DEFAULT"
-    await registry.server.logins.create_user("bob", PASSWORD, by=UNRESTRICTED_CLIENT)
+    await registry.server.logins.users.create_user("bob", PASSWORD, by=UNRESTRICTED_CLIENT)
     await person.log_in("ann", PASSWORD)
     root = {"Authorization": "Basic cm9vdDpjb3JyZWN0IGhvcnNl"}
     await registry.request(
@@ -309,7 +309,7 @@ async def test_administrators_manage_users_and_roles(registry, person):
         assert "role team" in await bob.open("/console/account")
     await person.open("/console/users/bob")
     await person.submit(administrator="yes")
-    assert registry.server.logins.is_administrator("bob")
+    assert registry.server.logins.users.is_administrator("bob")
     await person.open("/console/users/bob/delete")
     await person.submit()
     assert registry.server.auth_records.roles["team"].users == ()

@@ -114,7 +114,7 @@ async def test_creating_never_replaces_an_existing_record(registry, root, roles)
         await root.open(f"/console/new-{kind}")
         assert "already exists" in await root.submit(**typed)
     assert roles["team"] == role
-    assert not registry.server.logins.is_administrator("ann")
+    assert not registry.server.logins.users.is_administrator("ann")
     assert registry.catalog.durable_records.namespaces["shop"].title == "Shop"
 
 
@@ -142,7 +142,7 @@ async def test_roles_are_assigned_on_the_users_page(registry, root, roles):
 async def test_an_outdated_user_form_changes_nothing(registry, root, roles):
     await root.open("/console/users/ann")
     await root.submit(administrator="yes", role__deleted="yes")
-    assert (root.status, registry.server.logins.is_administrator("ann")) == (404, False)
+    assert (root.status, registry.server.logins.users.is_administrator("ann")) == (404, False)
     await store(registry, users=("ann",))
     await root.submit(administrator=None)
     assert (root.status, roles["team"].users) == (409, ("ann",))

@@ -205,12 +205,12 @@ async def logins(rig, turn):
     for work in (
         lambda: rig.enroll(f"u{turn}"),
         lambda: rig.enroll("root"),
-        lambda: rig.logins.update_user(f"u{turn}", password=SECRET, by=UNRESTRICTED_CLIENT),
-        lambda: rig.logins.update_user("nobody", password=SECRET, by=UNRESTRICTED_CLIENT),
-        lambda: rig.logins.update_user("root", admin=False, by=UNRESTRICTED_CLIENT),
-        lambda: rig.logins.delete_user(f"u{turn}", by=UNRESTRICTED_CLIENT),
-        lambda: rig.logins.delete_user("root", by=UNRESTRICTED_CLIENT),
-        lambda: rig.logins.first_administrator.claim(SECRET, peer="10.0.0.1"),
+        lambda: rig.logins.users.update_user(f"u{turn}", password=SECRET, by=UNRESTRICTED_CLIENT),
+        lambda: rig.logins.users.update_user("nobody", password=SECRET, by=UNRESTRICTED_CLIENT),
+        lambda: rig.logins.users.update_user("root", admin=False, by=UNRESTRICTED_CLIENT),
+        lambda: rig.logins.users.delete_user(f"u{turn}", by=UNRESTRICTED_CLIENT),
+        lambda: rig.logins.users.delete_user("root", by=UNRESTRICTED_CLIENT),
+        lambda: rig.logins.users.first_administrator.claim(SECRET, peer="10.0.0.1"),
     ):
         with contextlib.suppress(Problem):
             await work()

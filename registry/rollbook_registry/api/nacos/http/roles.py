@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
     from rollbook_registry.auth.role_management import RoleService
-    from rollbook_registry.auth.users_and_logins import LoginService
+    from rollbook_registry.auth.user_management import UserService
 
 T = TypeVar("T")
 _Permission = Grant | ServiceGrant
@@ -59,9 +59,9 @@ _ALL_TYPES: Final = ":*"
 
 
 class RoleHandlers:
-    def __init__(self, roles: RoleService, logins: LoginService) -> None:
+    def __init__(self, roles: RoleService, users: UserService) -> None:
         self._roles = roles
-        self._logins = logins
+        self._users = users
 
     # --- role bindings ---------------------------------------------------------------------------------
 
@@ -69,7 +69,7 @@ class RoleHandlers:
         """Return one page of role bindings, each consisting of a role and a user."""
         with translate_login_problems():
             roles = await self._roles.list_roles(by=request.identity)
-            users = self._logins.list_users(by=request.identity)
+            users = self._users.list_users(by=request.identity)
         members: list[tuple[str, Sequence[str]]] = [
             (ADMINISTRATOR_ROLE, [user.username for user in users if user.global_admin]),
             *((name, role.users) for name, role in roles.items()),
@@ -104,7 +104,7 @@ class RoleHandlers:
         with translate_login_problems():
             self._roles.check_can_manage_roles(request.identity)
             if name == ADMINISTRATOR_ROLE:
-                await self._logins.update_user(username, by=request.identity, admin=True)
+                await self._users.update_user(username, by=request.identity, admin=True)
             else:
                 await self._roles.update_role(name, add_user, by=request.identity)
         return make_success(request, "add role ok!")
@@ -125,7 +125,7 @@ class RoleHandlers:
             if name != ADMINISTRATOR_ROLE:
                 await self._roles.update_role(name, remove_user, by=request.identity)
             elif username:
-                await self._logins.update_user(username, by=request.identity, admin=False)
+                await self._users.update_user(username, by=request.identity, admin=False)
             else:
                 raise NacosError(f"role '{name}' is not permitted to delete!")
         return make_success(request, f"delete role of user {username} ok!")

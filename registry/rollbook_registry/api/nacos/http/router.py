@@ -68,8 +68,8 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.response_formats import V1Codec
     from rollbook_registry.api.nacos.udp import NacosUdpSubscribers
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.auth.role_management import RoleService
-    from rollbook_registry.auth.users_and_logins import LoginService
 
 NACOS_PREFIX: Final = "/nacos"
 
@@ -124,7 +124,7 @@ class NacosHttpApi:
             namespaces=NamespaceHandlers(context),
             server=ServerStateHandlers(context, clients, switches, is_healthy),
             users=UserHandlers(logins),
-            roles=RoleHandlers(roles, logins),
+            roles=RoleHandlers(roles, logins.users),
             configs=make_config_calls(
                 context.configs, long_polls, max_subscriptions=settings.max_subscriptions
             ),

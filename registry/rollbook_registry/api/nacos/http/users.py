@@ -1,7 +1,7 @@
 """Handlers for the Nacos login and user management endpoints.
 
 These handlers only translate requests and errors. Passwords and permissions are checked by
-:class:`~rollbook_registry.auth.users_and_logins.LoginService`.
+`LoginService` and `UserService`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from rollbook_registry.api.nacos.http.parameters import Parameters
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
-    from rollbook_registry.auth.users_and_logins import LoginService
+    from rollbook_registry.auth.logins import LoginService
 
 _HAS_ADMIN: Final = "have admin user cannot use it"
 """Copied from Nacos, which returns it in ``data`` in v1 and in ``message`` in v3. Rollbook sets both."""
@@ -51,7 +51,7 @@ class UserHandlers:
 
     async def create_first_admin(self, request: RequestContext) -> Any:
         try:
-            password = await self._logins.first_administrator.claim(
+            password = await self._logins.users.first_administrator.claim(
                 request.parameters.get_untrimmed("password"), peer=request.client_ip
             )
         except Problem as problem:
@@ -67,7 +67,7 @@ class UserHandlers:
     async def create_nacos_user(self, request: RequestContext) -> Any:
         username = request.parameters.require_spring("username")
         with translate_login_problems():
-            await self._logins.create_user(
+            await self._logins.users.create_user(
                 username, request.parameters.get_untrimmed("password"), by=request.identity
             )
         return make_success(request, "create user ok!")
@@ -76,27 +76,27 @@ class UserHandlers:
         username = request.parameters.require_spring("username")
         password = request.parameters.get_untrimmed("newPassword")
         with translate_login_problems():
-            await self._logins.update_user(username, by=request.identity, password=password)
+            await self._logins.users.update_user(username, by=request.identity, password=password)
         return make_success(request, "update user ok!")
 
     async def delete_nacos_user(self, request: RequestContext) -> Any:
         username = request.parameters.require_spring("username")
         with translate_login_problems():
-            await self._logins.delete_user(username, by=request.identity)
+            await self._logins.users.delete_user(username, by=request.identity)
         return make_success(request, "delete user ok!")
 
     def list_nacos_users(self, request: RequestContext) -> dict[str, Any]:
         """Return one page of users, with empty password fields."""
         parameters = request.parameters
         with translate_login_problems():
-            found = self._logins.list_users(by=request.identity, like=parameters.get_text("username"))
+            found = self._logins.users.list_users(by=request.identity, like=parameters.get_text("username"))
         return make_page([{"username": user.username, "password": ""} for user in found], parameters)
 
     def search_nacos_users(self, request: RequestContext) -> list[str]:
         """List the usernames that contain the search string."""
         like = f"*{request.parameters.get_text('username')}*"
         with translate_login_problems():
-            return [user.username for user in self._logins.list_users(by=request.identity, like=like)]
+            return [user.username for user in self._logins.users.list_users(by=request.identity, like=like)]
 
 
 def make_page(items: Sequence[object], parameters: Parameters) -> dict[str, Any]:

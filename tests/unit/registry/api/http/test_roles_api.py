@@ -143,9 +143,9 @@ async def test_each_client_sees_what_it_may_do_itself(registry):
 
 async def test_a_new_user_does_not_inherit_the_roles_of_a_deleted_one(registry):
     await registry.request("PUT", "/roles/a", json=READERS, headers=login())
-    await registry.server.logins.delete_user("ann", by=UNRESTRICTED_CLIENT)
+    await registry.server.logins.users.delete_user("ann", by=UNRESTRICTED_CLIENT)
     assert not may(registry, "read")
-    await registry.server.logins.create_user("ann", PASSWORD, by=UNRESTRICTED_CLIENT)
+    await registry.server.logins.users.create_user("ann", PASSWORD, by=UNRESTRICTED_CLIENT)
     assert not may(registry, "read")
 
 

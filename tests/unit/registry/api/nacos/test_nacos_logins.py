@@ -27,8 +27,8 @@ async def guarded(start):
     registry = await start(nacos_auth=True)
     logins = registry.server.logins
     logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
-    await logins.create_user("root", PASSWORD, by=UNRESTRICTED_CLIENT, admin=True)
-    await logins.create_user("ann", PASSWORD, by=UNRESTRICTED_CLIENT)
+    await logins.users.create_user("root", PASSWORD, by=UNRESTRICTED_CLIENT, admin=True)
+    await logins.users.create_user("ann", PASSWORD, by=UNRESTRICTED_CLIENT)
     return registry
 
 
@@ -109,7 +109,7 @@ async def test_name_and_password_replace_a_token(guarded):
 async def test_wrong_passwords_in_requests_are_throttled(start):
     registry = await start(nacos_auth=True, nacos_login_failures=2)
     registry.server.logins.password_checker.hasher._cost = CHEAP
-    await registry.server.logins.create_user("ann", PASSWORD, by=UNRESTRICTED_CLIENT)
+    await registry.server.logins.users.create_user("ann", PASSWORD, by=UNRESTRICTED_CLIENT)
     nacos = Nacos(registry)
     wrong = {"username": "ann", "password": "wrong"}
     statuses = [(await nacos.ask("GET", "/ns/instance/list", **HERE, **wrong)).status for _ in range(3)]
@@ -197,7 +197,7 @@ async def test_without_nacos_auth_no_administrator_is_created(registry):
 async def test_throttling_spares_clients_with_the_right_password(start):
     registry = await start(nacos_auth=True, nacos_login_failures=2)
     registry.server.logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
-    await registry.server.logins.create_user("ann", PASSWORD, by=UNRESTRICTED_CLIENT)
+    await registry.server.logins.users.create_user("ann", PASSWORD, by=UNRESTRICTED_CLIENT)
     nacos = Nacos(registry)
     right, old = ({"username": "ann", "password": password} for password in (PASSWORD, "an old one"))
     assert (await nacos.ask("POST", "/ns/instance", **HERE, **right)).status == 200

@@ -1,25 +1,21 @@
-"""User management, logins, and login tokens.
+"""Logins, login tokens, and console sessions.
 
-Users and the token signing key are durable records, so every replica can verify every token. For the rules
-about tokens, see `core.login_tokens`, and for the creation of the first user, see `first_administrator`.
-Password verification and rate limiting are in `password_verification`.
+Users and the token signing key are durable records, so every replica can verify every token. The token format
+is in `core.login_tokens`, and password verification and rate limiting are in `password_verification`.
 """
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
-
-import msgspec
-import structlog
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook_registry.auth.audit import audit, classify_status
-from rollbook_registry.auth.core import password_rules, permissions
+from rollbook_registry.auth.core import password_rules
 from rollbook_registry.auth.core.identity import (
     ANONYMOUS_CLIENT,
+    CLOCK_LEEWAY,
     ClientIdentity,
     Login,
     Role,
@@ -40,35 +36,23 @@ from rollbook_registry.auth.core.user_records import (
     SigningKey,
     SigningKeyChange,
     User,
-    UserChange,
-    check_username,
 )
-from rollbook_registry.auth.first_administrator import FirstAdministrator
 from rollbook_registry.auth.password_verification import PasswordChecker
-from rollbook_registry.auth.role_management import remove_user_from_roles
+from rollbook_registry.auth.shielded_tasks import run_to_completion
+from rollbook_registry.auth.user_management import UserService
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-    from pathlib import Path
+    from collections.abc import Callable
 
     from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.password_verification import PasswordHasher
     from rollbook_registry.storage.record_service import RecordService
 
-log = structlog.get_logger("rollbook.logins")
-
-T = TypeVar("T")
-
 SIGNING_KEY_NAME: Final = "nacos-token"
 
 SIGNING_KEY_BYTES: Final = 32
 
-MAX_USERS: Final = 1000
-
 TOKEN_CACHE_SIZE: Final = 20_000
-
-CLOCK_LEEWAY: Final = 10.0
-"""Tolerated clock skew between the registry and the Kubernetes API server, in seconds."""
 
 PLACEHOLDER_TOKEN: Final = "AUTH_DISABLED"  # noqa: S105  # a placeholder, not a secret
 """Returned by every login while authentication is off, so that clients with a password keep working."""
@@ -88,13 +72,8 @@ class LoginResult(NamedTuple):
     username: str
 
 
-class ListedUser(NamedTuple):
-    username: str
-    global_admin: bool
-
-
 class LoginService:
-    """Logs users in, verifies their tokens, and manages their records."""
+    """Logs users in and verifies their tokens. `users` manages the accounts."""
 
     def __init__(
         self,
@@ -126,30 +105,13 @@ class LoginService:
         self._is_key_unproven = False
         """Whether this process created the key in its data directory, which may not be on a volume."""
         self._token_cache: OrderedDict[bytes, tuple[ClientIdentity, User | None]] = OrderedDict()
-        self._user_lock = asyncio.Lock()
-        self._tasks: set[asyncio.Task[Any]] = set()
-        self.first_administrator = FirstAdministrator(
+        self.users = UserService(
             records,
+            record_service,
             self.password_checker,
             random=random,
             login_required=login_required,
             has_configs=has_configs,
-            has_no_users=self.has_no_users,
-            create_first_user=lambda name, password: self._run_user_change(
-                lambda: self._create_first_user(name, password)
-            ),
-            set_password=lambda name, password: self._run_user_change(
-                lambda: self._update_user_record(name, password, admin=None)
-            ),
-        )
-
-    async def prepare_first_administrator(self, password_file: Path | None = None) -> None:
-        """Create the first administrator from a password file, if there are no users.
-
-        If the store is unavailable, this is deferred until it becomes available.
-        """
-        await self._record_service.run_when_store_current(
-            lambda: self.first_administrator.apply_password_file(password_file), "first administrator"
         )
 
     # --- authentication ----------------------------------------------------------------------------------
@@ -178,7 +140,7 @@ class LoginService:
         from rollbook_registry.auth.core import login_tokens  # noqa: PLC0415  # loads cryptography
 
         self._record_service.check_records_known()
-        key = await self._run_to_completion(self._get_or_create_signing_key())
+        key = await run_to_completion(self._get_or_create_signing_key())
         now = int(self._wall())
         if identity.expires:
             ttl = min(ttl, int(identity.expires) - now)
@@ -193,7 +155,7 @@ class LoginService:
         self._check_logins_enabled()
         self._record_service.check_records_known()
         # Shield the attempt from cancellation, so that a failure counts even if the client disconnects.
-        return await self._run_to_completion(self._verify_password(username, password, peer))
+        return await run_to_completion(self._verify_password(username, password, peer))
 
     async def _verify_password(self, username: str, password: str, peer: str) -> ClientIdentity:
         try:
@@ -300,80 +262,6 @@ class LoginService:
             lambda current: LogoutsChange(key, (current.logouts or Logouts()).with_session(session)),
         )
 
-    # --- users -------------------------------------------------------------------------------------------
-
-    async def create_user(
-        self, username: str, password: str, *, by: ClientIdentity, admin: bool = False
-    ) -> None:
-        permissions.check_can_manage_users(by)
-        self._check_can_have_users()
-        check_username(username)
-        data = password_rules.check_new_password(password)
-        await self._run_user_change(lambda: self._create_user_record(username, data, admin=admin))
-        log.info("user_created", username=username, admin=admin, by=by.name)
-
-    async def update_user(
-        self, username: str, *, by: ClientIdentity, password: str | None = None, admin: bool | None = None
-    ) -> None:
-        if admin is None:
-            permissions.check_can_set_password(by, username)
-        else:
-            permissions.check_can_manage_users(by)
-        check_username(username)
-        data = None if password is None else password_rules.check_new_password(password, "newPassword")
-        await self._run_user_change(lambda: self._update_user_record(username, data, admin=admin))
-        log.info("user_updated", username=username, password=data is not None, admin=admin, by=by.name)
-
-    async def delete_user(self, username: str, *, by: ClientIdentity) -> bool:
-        permissions.check_can_manage_users(by)
-        check_username(username)
-        existed = await self._run_user_change(lambda: self._delete_user_record(username))
-        if existed:
-            log.info("user_deleted", username=username, by=by.name)
-        return existed
-
-    def list_users(self, *, by: ClientIdentity, like: str = "") -> list[ListedUser]:
-        permissions.check_can_manage_users(by)
-        self._record_service.check_records_known()
-        parts = (like or "*").split("*")
-        return [
-            ListedUser(name, user.admin)
-            for name, user in sorted(self._records.users.items())
-            if _matches_wildcard(name, parts)
-        ]
-
-    def check_can_manage_users(self, identity: ClientIdentity) -> None:
-        """Raise a 401 or 403 `Problem` if access is denied, or 409 if authentication is off."""
-        self.check_has_effect(identity)
-        permissions.check_can_manage_users(identity)
-
-    def check_has_effect(self, identity: ClientIdentity) -> None:
-        self._check_can_have_users()
-        permissions.check_has_administrators(identity, "users")
-
-    def _check_can_have_users(self) -> None:
-        if not self.login_required:
-            raise Problem(
-                "conflict",
-                "cannot manage users while password authentication is off",
-                field="--auth",
-                accepted="users, unless --nacos-auth is true",
-            )
-
-    def has_no_users(self) -> bool:
-        # Count unreadable user records too, so that they cannot be overwritten by a new first administrator.
-        return not self._records.users and not any(
-            key.startswith("user/") for key in self._record_service.unreadable_keys
-        )
-
-    def has_user(self, username: str) -> bool:
-        self._record_service.check_records_known()
-        return username in self._records.users
-
-    def is_administrator(self, username: str) -> bool:
-        user = self._records.users.get(username)
-        return user is not None and user.admin
-
     # --- the signing key ---------------------------------------------------------------------------------
 
     async def _get_or_create_signing_key(self) -> SigningKey:
@@ -392,139 +280,3 @@ class LoginService:
 
         await self._record_service.update_record(SigningKeyChange(SIGNING_KEY_NAME, None), create)
         return key
-
-    # --- user changes, serialized by a lock ----------------------------------------------------------------
-
-    async def _create_first_user(self, username: str, password: str) -> None:
-        if not self.has_no_users():
-            raise Problem(
-                "conflict", "users already exist; ask an administrator to create an account", field="username"
-            )
-        await self._create_user_record(username, password_rules.check_new_password(password), admin=True)
-
-    async def _create_user_record(self, username: str, password: bytes, *, admin: bool) -> None:
-        if username in self._records.users:  # fail early, before the expensive hash
-            raise _make_user_exists_error(username)
-        if len(self._records.users) >= MAX_USERS:
-            raise Problem("limit_reached", f"cannot create more than {MAX_USERS} users", field="username")
-        created = UserChange(username, await self._make_user_record(password, admin=admin))
-
-        def create(current: UserChange) -> UserChange:
-            if current.user is not None:
-                raise _make_user_exists_error(username)
-            return created
-
-        await self._record_service.update_record(UserChange(username, None), create)
-
-    async def _update_user_record(self, username: str, password: bytes | None, *, admin: bool | None) -> None:
-        known = self._records.users.get(username)
-        if known is None:
-            raise _make_unknown_user_error(username)
-        renewed = None if password is None else await self._make_user_record(password, known, admin=False)
-
-        def update(current: UserChange) -> UserChange:
-            user = current.user
-            if user is None:
-                raise _make_unknown_user_error(username)
-            if admin is False:
-                self._check_not_last_administrator(username, user)
-            is_admin = user.admin if admin is None else admin
-            # Setting the same password again keeps the series, so that tokens remain valid.
-            if renewed is not None and renewed.password != user.password:
-                user = renewed
-            return UserChange(username, msgspec.structs.replace(user, admin=is_admin))
-
-        await self._record_service.update_record(UserChange(username, None), update)
-
-    async def _delete_user_record(self, username: str) -> bool:
-        user = self._records.users.get(username)
-        if user is None and f"user/{username}" not in self._record_service.unreadable_keys:
-            return False
-        if user is not None:
-            self._check_not_last_administrator(username, user)
-        await remove_user_from_roles(username, self._records, self._record_service)
-        await self._record_service.write_records(UserChange(username, None))
-        self.password_checker.forget_user(username)
-        return True
-
-    async def _make_user_record(self, password: bytes, known: User | None = None, *, admin: bool) -> User:
-        """Return a record with a new series. If ``known`` has the same password, reuse its hash."""
-        hasher = self.password_checker.hasher
-        async with hasher.acquire_hashing_slot():
-            if known is not None and await hasher.verify_password(password, known.password):
-                hashed = known.password
-            else:
-                hashed = await hasher.hash_password(password)
-        return User(password=hashed, series=self._random(password_rules.SERIES_BYTES).hex(), admin=admin)
-
-    def _check_not_last_administrator(self, username: str, user: User) -> None:
-        if user.admin and not any(
-            other.admin for name, other in self._records.users.items() if name != username
-        ):
-            raise Problem(
-                "conflict",
-                f"cannot delete or demote {username}, the last administrator; make another user an "
-                "administrator first",
-                field="username",
-                accepted="a user other than the last administrator",
-            )
-
-    async def _run_user_change(self, change: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        async def change_alone() -> T:
-            async with self._user_lock:
-                return await change()
-
-        return await self._run_to_completion(change_alone())
-
-    async def _run_to_completion(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        task = asyncio.create_task(coroutine, name="login")
-        self._tasks.add(task)
-        task.add_done_callback(self._forget_task)
-        try:
-            return await asyncio.shield(task)
-        finally:
-            # Break the reference cycle from the task to its exception, to this frame, and back to the task.
-            del task
-
-    def _forget_task(self, task: asyncio.Task[Any]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled():
-            task.exception()  # mark the exception as retrieved, in case the client has disconnected
-
-
-def _make_user_exists_error(username: str) -> Problem:
-    return Problem(
-        "conflict",
-        f"user {username} already exists",
-        field="username",
-        accepted="a username that is not taken",
-    )
-
-
-def _make_unknown_user_error(username: str) -> Problem:
-    return Problem(
-        "not_found",
-        f"user {username} does not exist",
-        field="username",
-        accepted="the name of an existing user",
-    )
-
-
-def _matches_wildcard(name: str, parts: list[str]) -> bool:
-    """Match a name against a pattern that has been split at its ``*`` wildcards.
-
-    Taking the first occurrence of each part is always correct and needs only linear time. A regular
-    expression would be vulnerable to catastrophic backtracking.
-    """
-    if len(parts) == 1:
-        return name == parts[0]
-    first, *between, last = parts
-    if len(name) < len(first) + len(last) or not (name.startswith(first) and name.endswith(last)):
-        return False
-    at, end = len(first), len(name) - len(last)
-    for part in between:
-        at = name.find(part, at, end)
-        if at < 0:
-            return False
-        at += len(part)
-    return True

@@ -1,0 +1,277 @@
+"""Creates, changes, lists, and deletes users. For the first user, see `first_administrator`."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+import msgspec
+import structlog
+
+from rollbook.errors import Problem
+from rollbook_registry.auth.core import password_rules, permissions
+from rollbook_registry.auth.core.user_records import (
+    User,
+    UserChange,
+    check_username,
+)
+from rollbook_registry.auth.first_administrator import FirstAdministrator
+from rollbook_registry.auth.role_management import remove_user_from_roles
+from rollbook_registry.auth.shielded_tasks import run_to_completion
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+    from pathlib import Path
+
+    from rollbook_registry.auth.core.auth_records import AuthRecords
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.password_verification import PasswordChecker
+    from rollbook_registry.storage.record_service import RecordService
+
+log = structlog.get_logger("rollbook.logins")
+
+T = TypeVar("T")
+
+MAX_USERS: Final = 1000
+
+
+class ListedUser(NamedTuple):
+    username: str
+    global_admin: bool
+
+
+class UserService:
+    """Manages the user records on behalf of a client, whose permissions it checks."""
+
+    def __init__(
+        self,
+        records: AuthRecords,
+        record_service: RecordService,
+        password_checker: PasswordChecker,
+        *,
+        random: Callable[[int], bytes],
+        login_required: bool,
+        has_configs: Callable[[], bool],
+    ) -> None:
+        self.login_required = login_required
+        self._records = records
+        self._record_service = record_service
+        self._password_checker = password_checker
+        self._random = random
+        self._user_lock = asyncio.Lock()
+        self.first_administrator = FirstAdministrator(
+            records,
+            self._password_checker,
+            random=random,
+            login_required=login_required,
+            has_configs=has_configs,
+            has_no_users=self.has_no_users,
+            create_first_user=lambda name, password: self._run_user_change(
+                lambda: self._create_first_user(name, password)
+            ),
+            set_password=lambda name, password: self._run_user_change(
+                lambda: self._update_user_record(name, password, admin=None)
+            ),
+        )
+
+    async def prepare_first_administrator(self, password_file: Path | None = None) -> None:
+        """Create the first administrator from a password file, if there are no users.
+
+        If the store is unavailable, this is deferred until it becomes available.
+        """
+        await self._record_service.run_when_store_current(
+            lambda: self.first_administrator.apply_password_file(password_file), "first administrator"
+        )
+
+    async def create_user(
+        self, username: str, password: str, *, by: ClientIdentity, admin: bool = False
+    ) -> None:
+        permissions.check_can_manage_users(by)
+        self._check_can_have_users()
+        check_username(username)
+        data = password_rules.check_new_password(password)
+        await self._run_user_change(lambda: self._create_user_record(username, data, admin=admin))
+        log.info("user_created", username=username, admin=admin, by=by.name)
+
+    async def update_user(
+        self, username: str, *, by: ClientIdentity, password: str | None = None, admin: bool | None = None
+    ) -> None:
+        if admin is None:
+            permissions.check_can_set_password(by, username)
+        else:
+            permissions.check_can_manage_users(by)
+        check_username(username)
+        data = None if password is None else password_rules.check_new_password(password, "newPassword")
+        await self._run_user_change(lambda: self._update_user_record(username, data, admin=admin))
+        log.info("user_updated", username=username, password=data is not None, admin=admin, by=by.name)
+
+    async def delete_user(self, username: str, *, by: ClientIdentity) -> bool:
+        permissions.check_can_manage_users(by)
+        check_username(username)
+        existed = await self._run_user_change(lambda: self._delete_user_record(username))
+        if existed:
+            log.info("user_deleted", username=username, by=by.name)
+        return existed
+
+    def list_users(self, *, by: ClientIdentity, like: str = "") -> list[ListedUser]:
+        permissions.check_can_manage_users(by)
+        self._record_service.check_records_known()
+        parts = (like or "*").split("*")
+        return [
+            ListedUser(name, user.admin)
+            for name, user in sorted(self._records.users.items())
+            if _matches_wildcard(name, parts)
+        ]
+
+    def check_can_manage_users(self, identity: ClientIdentity) -> None:
+        """Raise a 401 or 403 `Problem` if access is denied, or 409 if authentication is off."""
+        self.check_has_effect(identity)
+        permissions.check_can_manage_users(identity)
+
+    def check_has_effect(self, identity: ClientIdentity) -> None:
+        self._check_can_have_users()
+        permissions.check_has_administrators(identity, "users")
+
+    def _check_can_have_users(self) -> None:
+        if not self.login_required:
+            raise Problem(
+                "conflict",
+                "cannot manage users while password authentication is off",
+                field="--auth",
+                accepted="users, unless --nacos-auth is true",
+            )
+
+    def has_no_users(self) -> bool:
+        # Count unreadable user records too, so that they cannot be overwritten by a new first administrator.
+        return not self._records.users and not any(
+            key.startswith("user/") for key in self._record_service.unreadable_keys
+        )
+
+    def has_user(self, username: str) -> bool:
+        self._record_service.check_records_known()
+        return username in self._records.users
+
+    def is_administrator(self, username: str) -> bool:
+        user = self._records.users.get(username)
+        return user is not None and user.admin
+
+    # --- user changes, serialized by a lock ----------------------------------------------------------------
+
+    async def _create_first_user(self, username: str, password: str) -> None:
+        if not self.has_no_users():
+            raise Problem(
+                "conflict", "users already exist; ask an administrator to create an account", field="username"
+            )
+        await self._create_user_record(username, password_rules.check_new_password(password), admin=True)
+
+    async def _create_user_record(self, username: str, password: bytes, *, admin: bool) -> None:
+        if username in self._records.users:  # fail early, before the expensive hash
+            raise _make_user_exists_error(username)
+        if len(self._records.users) >= MAX_USERS:
+            raise Problem("limit_reached", f"cannot create more than {MAX_USERS} users", field="username")
+        created = UserChange(username, await self._make_user_record(password, admin=admin))
+
+        def create(current: UserChange) -> UserChange:
+            if current.user is not None:
+                raise _make_user_exists_error(username)
+            return created
+
+        await self._record_service.update_record(UserChange(username, None), create)
+
+    async def _update_user_record(self, username: str, password: bytes | None, *, admin: bool | None) -> None:
+        known = self._records.users.get(username)
+        if known is None:
+            raise _make_unknown_user_error(username)
+        renewed = None if password is None else await self._make_user_record(password, known, admin=False)
+
+        def update(current: UserChange) -> UserChange:
+            user = current.user
+            if user is None:
+                raise _make_unknown_user_error(username)
+            if admin is False:
+                self._check_not_last_administrator(username, user)
+            is_admin = user.admin if admin is None else admin
+            # Setting the same password again keeps the series, so that tokens remain valid.
+            if renewed is not None and renewed.password != user.password:
+                user = renewed
+            return UserChange(username, msgspec.structs.replace(user, admin=is_admin))
+
+        await self._record_service.update_record(UserChange(username, None), update)
+
+    async def _delete_user_record(self, username: str) -> bool:
+        user = self._records.users.get(username)
+        if user is None and f"user/{username}" not in self._record_service.unreadable_keys:
+            return False
+        if user is not None:
+            self._check_not_last_administrator(username, user)
+        await remove_user_from_roles(username, self._records, self._record_service)
+        await self._record_service.write_records(UserChange(username, None))
+        self._password_checker.forget_user(username)
+        return True
+
+    async def _make_user_record(self, password: bytes, known: User | None = None, *, admin: bool) -> User:
+        """Return a record with a new series. If ``known`` has the same password, reuse its hash."""
+        hasher = self._password_checker.hasher
+        async with hasher.acquire_hashing_slot():
+            if known is not None and await hasher.verify_password(password, known.password):
+                hashed = known.password
+            else:
+                hashed = await hasher.hash_password(password)
+        return User(password=hashed, series=self._random(password_rules.SERIES_BYTES).hex(), admin=admin)
+
+    def _check_not_last_administrator(self, username: str, user: User) -> None:
+        if user.admin and not any(
+            other.admin for name, other in self._records.users.items() if name != username
+        ):
+            raise Problem(
+                "conflict",
+                f"cannot delete or demote {username}, the last administrator; make another user an "
+                "administrator first",
+                field="username",
+                accepted="a user other than the last administrator",
+            )
+
+    async def _run_user_change(self, change: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        async def change_alone() -> T:
+            async with self._user_lock:
+                return await change()
+
+        return await run_to_completion(change_alone())
+
+
+def _make_user_exists_error(username: str) -> Problem:
+    return Problem(
+        "conflict",
+        f"user {username} already exists",
+        field="username",
+        accepted="a username that is not taken",
+    )
+
+
+def _make_unknown_user_error(username: str) -> Problem:
+    return Problem(
+        "not_found",
+        f"user {username} does not exist",
+        field="username",
+        accepted="the name of an existing user",
+    )
+
+
+def _matches_wildcard(name: str, parts: list[str]) -> bool:
+    """Match a name against a pattern that has been split at its ``*`` wildcards.
+
+    Taking the first occurrence of each part is always correct and needs only linear time. A regular
+    expression would be vulnerable to catastrophic backtracking.
+    """
+    if len(parts) == 1:
+        return name == parts[0]
+    first, *between, last = parts
+    if len(name) < len(first) + len(last) or not (name.startswith(first) and name.endswith(last)):
+        return False
+    at, end = len(first), len(name) - len(last)
+    for part in between:
+        at = name.find(part, at, end)
+        if at < 0:
+            return False
+        at += len(part)
+    return True
