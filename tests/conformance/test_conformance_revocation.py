@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 
+import aiohttp
 import pytest
+from tests.support.network.ports import free_port
+from tests.support.programs.processes import LoggedProcess
 
 from rollbook import Client
 from rollbook.model import Entry
@@ -151,3 +155,58 @@ async def test_clients_on_every_replica_survive_a_store_outage_but_not_a_passwor
         await until(list_ports, [100, 101].__eq__)
         for client in clients:
             assert all(host["port"] != 101 for seen in client.seen(service) for host in seen.hosts)
+
+
+async def test_clients_and_sidecars_recover_when_a_mistaken_role_change_is_corrected(
+    start_registry, login_flags, service, tmp_path
+):
+    registry, client_pool = await start_registry(*login_flags, "--auth", "users", "--service-roles", "true")
+    await call_as_administrator(registry, "POST", "v1/auth/users", **ALICE)
+    token = await log_in(registry)
+    for name, content in {"token": token, "credentials": "alice:another horse"}.items():
+        (tmp_path / name).write_text(content)
+
+    async def grant(pattern):
+        command = await asyncio.create_subprocess_exec(
+            sys.executable, "-c", "from rollbook_cli.commands import main; main()",
+            "roles", "set", "team", "--user", "alice", "--write-services", pattern,
+            "--yes", "--at", registry.url, "--token-file", str(tmp_path / "token"),
+        )  # fmt: skip
+        assert await command.wait() == 0
+
+    async def list_ports():
+        found = await registry.v1("GET", "instance/list", serviceName=service, accessToken=token)
+        return sorted(host["port"] for host in found["hosts"] if host["healthy"])
+
+    await grant("*/*/*")
+    clients = await start_clients(client_pool, service, [registry.server], ALICE)
+    lookup_port, application_port = free_port(), free_port()
+    ports = [*range(1, len(clients) + 1), application_port]
+    async with (
+        await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", application_port),
+        LoggedProcess(
+            sys.executable, "-c", "from rollbook_sidecar.cli import main; main()",
+            "--registry", registry.address, "--token-file", str(tmp_path / "credentials"),
+            "--register", service, "--ip", "127.0.0.1", "--port", str(application_port),
+            "--subscribe", service, "--lookup-port", str(lookup_port), "--hooks-port", "0",
+        ),
+        aiohttp.ClientSession(f"http://127.0.0.1:{lookup_port}") as sidecar,
+    ):  # fmt: skip
+
+        async def look_up_ports():
+            async with sidecar.get(f"/services/{service}") as response:
+                return sorted(one["port"] for one in (await response.json()).get("instances", ()))
+
+        await until(list_ports, ports.__eq__)
+        await grant("*/*/mistake")
+        await until(list_ports, [].__eq__)
+        await grant("*/*/*")
+        # The new instance shows that the subscriptions have recovered too.
+        async with (
+            Client(registry.address, token=lambda: token) as other,
+            other.register(Entry(service=service, ip="10.0.0.9", port=100)),
+        ):
+            ports = sorted([*ports, 100])
+            await until(list_ports, ports.__eq__)
+            await until(look_up_ports, ports.__eq__)
+            await asyncio.gather(*(client.sees_ports(service, *ports) for client in clients))

@@ -220,6 +220,8 @@ class LoginService:
             self.check_session(identity.subject, session)
 
     def _decode_token(self, token: str) -> ClientIdentity:
+        if not self.external_series:
+            self._check_logins_enabled()  # spares the import while clients still send their tokens from Nacos
         from rollbook_registry.auth.core import login_tokens  # noqa: PLC0415  # loads cryptography
 
         self._record_service.check_records_known()

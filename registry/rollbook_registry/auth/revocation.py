@@ -59,6 +59,7 @@ class CredentialWatch:
     identity: ClientIdentity
     end: Callable[[AccessEnd], None]
     is_permitted: Callable[[], bool] | None
+    apply_roles: Callable[[], None] | None
 
 
 class Revocations:
@@ -96,15 +97,17 @@ class Revocations:
         end: Callable[[AccessEnd], None],
         *,
         is_permitted: Callable[[], bool] | None = None,
+        apply_roles: Callable[[], None] | None = None,
     ) -> CredentialWatch | None:
         """Call ``end`` once when the client loses its access. Pass the result to `cancel` when it leaves.
 
         Args:
             is_permitted: Returns whether the client's roles still allow what the connection is doing.
+            apply_roles: Adapts a connection that stays open to the client's current roles.
         """
-        if identity.role in ANONYMOUS_ROLES and is_permitted is None:
+        if identity.role in ANONYMOUS_ROLES and is_permitted is None and apply_roles is None:
             return None
-        watch = CredentialWatch(identity, end, is_permitted)
+        watch = CredentialWatch(identity, end, is_permitted, apply_roles)
         self._watches.add(watch)
         if self.is_revoked(identity):  # the records changed after the client was authenticated
             self._timers.schedule_key(watch, time.monotonic())
@@ -142,6 +145,8 @@ class Revocations:
             reason = AccessEnd.FORBIDDEN
         if reason is None:
             self._schedule_expiry(watch)
+            if watch.apply_roles is not None:
+                watch.apply_roles()
         else:
             self.cancel(watch)
             watch.end(reason)

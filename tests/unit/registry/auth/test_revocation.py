@@ -26,7 +26,11 @@ from rollbook.model import Entry
 from rollbook.model.identifiers import ServiceKey
 from rollbook_common.nacos.payload import Payload, encode_payload
 from rollbook_registry.auth import revocation
-from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, make_user_identity
+from rollbook_registry.auth.core.identity import (
+    UNRESTRICTED_CLIENT,
+    make_external_identity,
+    make_user_identity,
+)
 from rollbook_registry.auth.core.role_records import Grant, RoleRecord
 from rollbook_registry.auth.core.user_records import SigningKey, SigningKeyChange, UserChange
 from rollbook_registry.auth.logins import SIGNING_KEY_NAME
@@ -241,6 +245,16 @@ async def test_a_newer_token_extends_a_grpc_connection_only_for_the_same_user(re
         assert (await renewed.ask("HealthCheckRequest"))[0] == "HealthCheckResponse"
 
 
+async def test_a_token_with_other_provider_roles_does_not_extend_a_grpc_connection(registry):
+    logins = registry.server.logins
+    logins.external_series = "series"
+    async with connected(registry.server.grpc_port) as client:
+        for roles, ttl in ((["team"], 3), ([], 600)):
+            login = await logins.issue_token(make_external_identity("ann", admin=False, roles=roles), ttl=ttl)
+            await ask_grpc(client, login.access_token, "ServiceQueryRequest")
+        assert await client.over() == grpc.StatusCode.UNAVAILABLE
+
+
 async def test_a_client_that_renews_its_token_keeps_its_instance_and_its_subscription(registry):
     tokens = [await issue_token(registry, "ann", ttl=3)]
     async with (
@@ -273,17 +287,22 @@ async def test_losing_write_access_ends_registrations_until_it_is_granted_again(
     async with (
         connected(port) as provider,
         connected(port) as consumer,
+        connected(port) as leaver,
         Client(registry.address, token=lambda: token) as client,
         client.register(Entry(service="orders", ip="10.0.0.1", port=80)),
     ):
         await register_over_grpc(provider, token)
+        leaving = an_instance() | {"port": 8081}
+        await ask_grpc(leaver, token, "InstanceRequest", type="registerInstance", instance=leaving)
         await ask_grpc(consumer, token, "SubscribeServiceRequest", subscribe=True)
         await grant("read")
-        assert await provider.over() == grpc.StatusCode.UNAVAILABLE
         await until(lambda: not ports())
-        assert (await consumer.ask("HealthCheckRequest"))[0] == "HealthCheckResponse"
+        for connection in (provider, consumer, leaver):
+            assert (await connection.ask("HealthCheckRequest"))[0] == "HealthCheckResponse"
+        await ask_grpc(leaver, token, "InstanceRequest", type="deregisterInstance", instance=leaving)
+        assert not ports()
         await grant("write")
-        await until(lambda: 80 in ports(), timeout=30)
+        await until(lambda: ports() == {80, 8080}, timeout=30)
 
 
 async def test_losing_read_access_ends_the_live_updates_of_a_configuration(registry, stack):

@@ -190,6 +190,7 @@ class NacosConnection:
         "_lease_holder",
         "_subscribers",
         "_unpublished_services",
+        "_withheld_services",
         "config_listener",
         "config_watcher",
         "id",
@@ -227,6 +228,7 @@ class NacosConnection:
         self.lease_id: LeaseId | None = None
         self._last_renewed_at = now
         self._unpublished_services: dict[ServiceKey, None] = {}
+        self._withheld_services: dict[ServiceKey, None] = {}
         self.config_watcher: ConfigWatcher | None = None
         self.service_watcher: FuzzyWatcher[ServiceKey, Pattern] | None = None
         self.config_listener = GrpcConfigListener(
@@ -283,7 +285,8 @@ class NacosConnection:
     def _republish_services(self) -> None:
         for key in list(self._unpublished_services):
             try:
-                self._write_entries(key, self.published_entries.get(key, ()))
+                is_withheld = key in self._withheld_services
+                self._write_entries(key, () if is_withheld else self.published_entries.get(key, ()))
             except Problem as problem:
                 # The registration is retried when the client's next message arrives.
                 log.info(
@@ -333,6 +336,7 @@ class NacosConnection:
         self.published_entries.clear()
         self._entry_count = 0
         self._unpublished_services.clear()
+        self._withheld_services.clear()
         for subscriber in self._subscribers.values():
             self._context.registry.subscriptions.remove_subscriber(subscriber)
         self._subscribers.clear()
@@ -359,9 +363,19 @@ class NacosConnection:
             self._write_entries(key, entries)
             self._remember_entries(key, entries)
 
-    def deregister_service(self, key: ServiceKey) -> None:
-        self._write_entries(key, ())
-        self._remember_entries(key, ())
+    def restrict_services(self, can_write: ServiceFilter) -> None:
+        """Withhold the instances that the client may no longer register, and restore those that it may.
+
+        The connection stays open. The Go client repeats a registration only once after reconnecting, so it
+        would not recover if the permission were granted again later.
+        """
+        withheld = dict.fromkeys(key for key in self.published_entries if not can_write(key))
+        changed = withheld.keys() ^ self._withheld_services.keys()
+        if changed:
+            log.info("nacos_write_access_changed", connection=self.id, withheld_services=len(withheld))
+            self._withheld_services = withheld
+            self._unpublished_services.update(dict.fromkeys(changed))
+            self._republish_services()
 
     def _forget_write(self, write: asyncio.Task[None]) -> None:
         if self._latest_write is write:
@@ -403,6 +417,7 @@ class NacosConnection:
 
     def _remember_entries(self, key: ServiceKey, entries: Sequence[Entry]) -> None:
         self._unpublished_services.pop(key, None)
+        self._withheld_services.pop(key, None)
         self._entry_count += len(entries) - len(self.published_entries.get(key, ()))
         if entries:
             self.published_entries[key] = list(entries)

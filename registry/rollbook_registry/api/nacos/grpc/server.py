@@ -54,7 +54,6 @@ from rollbook_registry.transport.grpc.port import GrpcPort
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Mapping
 
-    from rollbook.model.identifiers import ServiceKey
     from rollbook_common.grpc.framing import GrpcCall
     from rollbook_registry.api.nacos.context import NacosContext, NacosSubscription
     from rollbook_registry.auth.revocation import CredentialWatch, Revocations
@@ -148,7 +147,7 @@ class NacosStream:
         self.is_secondary = False
         self.secondary_streams: list[NacosStream] = []
         self.identity: ClientIdentity | None = None
-        self.watches: dict[tuple[Role, str], CredentialWatch | None] = {}
+        self.watches: dict[tuple[Role, str, tuple[str, ...]], CredentialWatch | None] = {}
         self._unchecked_bytes = 0
 
     @property
@@ -532,16 +531,14 @@ class NacosGrpcServer:
         return self._reject_request("no_handler", ErrorCode.NO_HANDLER, text)
 
     def _watch_credentials(self, stream: NacosStream, identity: ClientIdentity) -> None:
-        def is_permitted() -> bool:
-            return not self._find_forbidden_services(stream)
-
         stream.identity = identity
-        user = identity.role, identity.name
+        # A new token replaces an older one only if both carry the same permissions.
+        user = identity.role, identity.name, identity.provider_roles
         self._revocations.cancel(stream.watches.get(user))
         stream.watches[user] = self._revocations.watch(
             identity,
             lambda reason: self._end_access(stream, reason),
-            is_permitted=is_permitted if self._access.is_enforced else None,
+            apply_roles=(lambda: self._apply_roles(stream)) if self._access.is_enforced else None,
         )
 
     def _end_access(self, stream: NacosStream, reason: AccessEnd) -> None:
@@ -550,18 +547,14 @@ class NacosGrpcServer:
         stream.reset_requested = reason is not AccessEnd.REVOKED
         if reason is not AccessEnd.EXPIRED and stream.connection is not None:
             log.info("nacos_access_revoked", connection=stream.connection.id, reason=reason.value)
-            for key in self._find_forbidden_services(stream):
-                stream.connection.deregister_service(key)
+            self._apply_roles(stream)
 
-    def _find_forbidden_services(self, stream: NacosStream) -> list[ServiceKey]:
-        if stream.connection is None or not self._access.is_enforced:
-            return []
-        users = [watch.identity for watch in stream.watches.values() if watch is not None]
-        return [
-            key
-            for key in stream.connection.published_entries
-            if not any(self._access.can_access(user, key, WRITE) for user in users)
-        ]
+    def _apply_roles(self, stream: NacosStream) -> None:
+        if stream.connection is not None and self._access.is_enforced:
+            users = [watch.identity for watch in stream.watches.values() if watch is not None]
+            stream.connection.restrict_services(
+                lambda key: any(self._access.can_access(user, key, WRITE) for user in users)
+            )
 
     def _reject_request(self, problem_code: str, code: ErrorCode, text: str) -> messages.ErrorResponse:
         self._count_refusal(problem_code)
