@@ -24,6 +24,7 @@ from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import serve_scripted_etcd
 
 from rollbook_registry.auth.api_server_client import ApiServerClient
+from rollbook_registry.console.single_sign_on import ATTEMPT_COOKIE_PREFIX, MAX_ATTEMPTS
 
 GROUPS = {
     "ann": ["cn=shop,dc=example", "other"],
@@ -261,6 +262,23 @@ async def test_a_login_can_be_finished_only_by_the_browser_that_started_it(regis
     await other.context.add_cookies([attempt])
     await other.goto(callbacks[0])
     await expect_failure(other, "invalid_grant")
+
+
+async def test_several_tabs_can_log_in_at_the_same_time(registry, provider, browser):
+    await provider.start(registry.url, groups=GROUPS)
+    context = await browser.new_context(ignore_https_errors=True)
+    tabs = {f"{registry.url}/console/{name}": await context.new_page() for name in ("users", "roles")}
+    for _ in range(MAX_ATTEMPTS):  # the cookies of abandoned logins must not accumulate
+        await context.request.get(f"{registry.url}/console/login/sso", max_redirects=0)
+    for url, tab in tabs.items():
+        await tab.goto(url)
+        await tab.get_by_role("link", name="Log in with single sign-on").click()
+        await tab.get_by_label("Account").fill("root")
+    assert sum(c["name"].startswith(ATTEMPT_COOKIE_PREFIX) for c in await context.cookies()) == MAX_ATTEMPTS
+    for url, tab in tabs.items():
+        await tab.get_by_role("button", name="Sign in").click()
+        await tab.wait_for_url(url)
+        await expect(tab.get_by_role("link", name="sso:root")).to_be_visible()
 
 
 async def test_errors_from_the_provider_are_explained(registry, provider, new_page, tmp_path):

@@ -32,8 +32,11 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rollbook.logins")
 
-ATTEMPT_COOKIE: Final = "rollbook-sso"
-"""Holds the secret of the login in progress, and the path to open afterward."""
+ATTEMPT_COOKIE_PREFIX: Final = "rollbook-sso-"
+"""Each login in progress has its own cookie, which stores its secret and the path to open afterward."""
+
+MAX_ATTEMPTS: Final = 3
+"""The number of tabs that can log in at the same time. More cookies could exceed the header size limit."""
 
 MAX_ATTEMPT_AGE: Final = 900
 MAX_PATH_LENGTH: Final = 1000
@@ -53,8 +56,8 @@ class SingleSignOnPages:
         ]
 
     async def start_login(self, request: PageRequest) -> web.Response:
-        path = request.get_text("next")
-        path = get_local_path(path if len(path) <= MAX_PATH_LENGTH else "")
+        path = get_local_path(request.get_text("next"))
+        path = get_local_path(path if len(quote(path)) <= MAX_PATH_LENGTH else "")
         attempt = self._make_attempt(secrets.token_urlsafe(32))
         try:
             location = await self._provider.start_login(attempt)
@@ -63,11 +66,15 @@ class SingleSignOnPages:
         response = web.Response(
             status=web.HTTPSeeOther.status_code, headers={"Location": location, "Cache-Control": "no-store"}
         )
+        # Browsers send the oldest cookies first.
+        pending = [name for name in request.http.cookies if name.startswith(ATTEMPT_COOKIE_PREFIX)]
+        for name in pending[: 1 - MAX_ATTEMPTS]:
+            response.del_cookie(name, path=LOGIN_PATH)
         response.set_cookie(
-            ATTEMPT_COOKIE,
+            _name_cookie(attempt.derive("state")),
             f"{attempt.secret}:{quote(path)}",
             max_age=MAX_ATTEMPT_AGE,
-            path=CALLBACK_PATH,
+            path=LOGIN_PATH,
             secure=get_scheme(request.http) == "https",
             httponly=True,
             samesite="Lax",  # a Strict cookie would be withheld when the provider redirects back
@@ -75,7 +82,8 @@ class SingleSignOnPages:
         return response
 
     async def finish_login(self, request: PageRequest) -> web.Response:
-        secret, _, path = request.http.cookies.get(ATTEMPT_COOKIE, "").partition(":")
+        cookie = _name_cookie(request.get_text("state"))
+        secret, _, path = request.http.cookies.get(cookie, "").partition(":")
         path = get_local_path(unquote(path))
         response = self._login_pages.render_same_site_redirect(request, path)
         try:
@@ -94,7 +102,7 @@ class SingleSignOnPages:
                 event.identity = identity
         except Problem as problem:
             return self._show_failure(request, path, problem)
-        response.del_cookie(ATTEMPT_COOKIE, path=CALLBACK_PATH)
+        response.del_cookie(cookie, path=LOGIN_PATH)
         return response
 
     async def _identify(self, request: PageRequest, attempt: LoginAttempt) -> Person:
@@ -119,3 +127,7 @@ class SingleSignOnPages:
         if problem.status != web.HTTPForbidden.status_code:
             log.warning("single_sign_on_failed", error=problem.detail)
         return self._login_pages.render_login(request, path, problem=problem)
+
+
+def _name_cookie(state: str) -> str:
+    return ATTEMPT_COOKIE_PREFIX + state[:8]
