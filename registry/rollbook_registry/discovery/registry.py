@@ -17,17 +17,18 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import structlog
 
 from rollbook.errors import Problem, over_limit
+from rollbook.model.identifiers import unmap_ipv4
 from rollbook_common.program.pacing import Pacer, run_paced
 from rollbook_common.program.wording import format_count
 from rollbook_registry.auth.audit import get_audited_request
-from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, CURRENT_IDENTITY
+from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, CURRENT_IDENTITY, Role
 from rollbook_registry.discovery.initial_sync import InitialSync
 from rollbook_registry.discovery.metrics import DiscoveryMetrics, add_catalog_metrics
 from rollbook_registry.discovery.outage_detection import LOSS_REASONS, OutageTracker
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
 from rollbook_registry.naming import drift
 from rollbook_registry.naming.catalog import Catalog
-from rollbook_registry.naming.event_history import ChangeNotice, EventHistory
+from rollbook_registry.naming.event_history import ADDRESS_AUTHOR_PREFIX, ChangeNotice, EventHistory
 from rollbook_registry.naming.events import (
     EntryEvent,
     EventReason,
@@ -253,9 +254,11 @@ class Registry:
 
     def record_author(self, service: ServiceKey, key: str, reason: EventReason) -> None:
         """Attribute an event, which has just occurred, to the current request's client on every replica."""
-        identity = CURRENT_IDENTITY.get()
+        identity, request = CURRENT_IDENTITY.get(), get_audited_request()
         author = "" if identity.role in ANONYMOUS_ROLES else identity.name
-        notice = ChangeNotice(service, key, reason.value, author, get_audited_request().action)
+        if identity.role is Role.UNRESTRICTED and request.address:
+            author = ADDRESS_AUTHOR_PREFIX + unmap_ipv4(request.address)
+        notice = ChangeNotice(service, key, reason.value, author, request.action)
         if notice.by or not key:
             self.record_notice(notice)
             if self.other_replicas is not None:

@@ -28,6 +28,9 @@ MAX_RECENT_EVENTS: Final = 500
 NOTICE_INTERVAL: Final = 5.0
 """The maximum number of seconds between an event and the notice that names its author."""
 
+ADDRESS_AUTHOR_PREFIX: Final = "a client at "
+"""With ``--auth none``, authors are identified by their IP addresses, which are shown to every reader."""
+
 REMOVAL_REASONS: Final = {
     EventReason.DEREGISTERED: "its publisher deregistered it",
     EventReason.RELEASED: "its publisher shut down",
@@ -62,7 +65,7 @@ class PastEvent(msgspec.Struct, gc=False):
     Attributes:
         at: The Unix time of the event.
         version: The service's version after the event.
-        by: The name of the authenticated client that made the change, if it was an administrative one.
+        by: The client that made the change, if it was an administrative change.
         action: That client's action, as it is named in the audit trail.
     """
 
@@ -87,8 +90,8 @@ class PastEvent(msgspec.Struct, gc=False):
 class EventHistory:
     """Recent events, limited to ``capacity`` in total and ``MAX_EVENTS_PER_SERVICE`` per service.
 
-    Events are returned without their authors unless ``with_authors`` is set, because anonymous readers must
-    not learn usernames.
+    Events are returned without the names of their authors unless ``with_authors`` is set, because anonymous
+    readers must not learn usernames.
 
     Attributes:
         recent: The latest events across all services, oldest first.
@@ -185,4 +188,6 @@ class EventHistory:
 
 
 def _show_events(events: Iterable[PastEvent], *, with_authors: bool) -> Iterator[PastEvent]:
-    return (e if with_authors or not e.by else msgspec.structs.replace(e, by="") for e in events)
+    for event in events:
+        is_visible = with_authors or not event.by or event.by.startswith(ADDRESS_AUTHOR_PREFIX)
+        yield event if is_visible else msgspec.structs.replace(event, by="")

@@ -89,6 +89,16 @@ async def test_anonymous_readers_see_no_names(start):
         await check(*everywhere)
 
 
+async def test_without_authentication_the_author_is_an_address(start):
+    registry = await start()
+    await change(registry, None, "POST", "/services/orders/instances", {"ip": REF.ip, "port": REF.port})
+    await change(registry, None, "POST", f"{INSTANCE}/offline")
+    _, body, _ = await registry.request("GET", "/services/orders/events")
+    assert [event.get("by") for event in body["events"]] == ["a client at 127.0.0.1", None]
+    async with visitor(registry) as person:
+        assert "taken offline by a client at 127.0.0.1" in await person.open("/console")
+
+
 def test_a_notice_names_only_the_event_that_it_belongs_to():
     history = EventHistory(100)
 
