@@ -49,7 +49,9 @@ class RegistrySettings(DiscoverySettings, ApiSettings, StorageSettings):
         maximum=60.0,
         also="--slow-step",
     )
-    log_level: str = setting("info", "Minimum severity of the messages to log.", choices=LOG_LEVELS)
+    log_level: str = setting(
+        "info", "Minimum severity of the messages to log. Audit events are always logged.", choices=LOG_LEVELS
+    )
     log_format: str = setting(AUTO, LOG_FORMAT_HELP, choices=LOG_FORMATS)
 
     def __post_init__(self) -> None:

@@ -7,6 +7,7 @@ any of which could hold a secret.
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 from collections import Counter
 from contextvars import ContextVar
@@ -23,7 +24,8 @@ from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, CURRENT_IDENTI
 if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
 
-log = structlog.get_logger("rollbook.audit")
+# This logger has its own level, so that raising --log-level does not turn off the audit trail.
+log = structlog.wrap_logger(None, wrapper_class=structlog.make_filtering_bound_logger(logging.INFO))
 
 AuditResult = Literal["success", "denied", "failed"]
 
@@ -67,7 +69,7 @@ def classify_status(status: int) -> AuditResult:
 
 
 def name_http_client(identity: ClientIdentity, address: str) -> str:
-    """Return what tells an HTTP client's deregistration from a removal by someone else."""
+    """Identify an HTTP client, so that its own deregistration can be told apart from a removal."""
     address = unmap_ipv4(address)
     return sys.intern(address if identity.role in ANONYMOUS_ROLES else f"{identity.name} {address}")
 
@@ -78,7 +80,7 @@ def can_see_authors(viewer: ClientIdentity) -> bool:
 
 
 def _clean_text(text: str) -> str:
-    """Bound client-controlled text, and escape anything that a terminal would interpret."""
+    """Truncate client-controlled text, and escape anything that a terminal would interpret."""
     if not text.isprintable():
         text = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text[: MAX_TEXT_LENGTH + 1])
     return text if len(text) <= MAX_TEXT_LENGTH else f"{text[:MAX_TEXT_LENGTH]}..."
@@ -94,6 +96,7 @@ class AuditedRequest:
         is_routine: Whether the request is audited only if it is denied.
         status: The HTTP status of the outcome. An exception takes precedence.
         changed: The names of the objects that the request changed, if there can be several.
+        details: Additional fields for the event. They must not contain unchecked input.
     """
 
     def __init__(
@@ -113,6 +116,7 @@ class AuditedRequest:
         self.is_routine = False
         self.status: int = HTTPStatus.OK
         self.changed: dict[str, None] = {}
+        self.details: dict[str, str] = {}
 
     def __enter__(self) -> Self:
         self._token = _CURRENT_REQUEST.set(self)
@@ -128,7 +132,7 @@ class AuditedRequest:
         result = classify_status(self.status)
         if not self.action or (self.is_routine and result != "denied"):
             return
-        details: dict[str, Any] = {"api": self.api}
+        details: dict[str, Any] = {"api": self.api, **self.details}
         if result != "success":
             details["status"] = int(self.status)
         if self.changed and [*self.changed] != [self.target]:

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import json
 import re
+import sys
 from pathlib import Path
 from urllib.parse import urlencode
 
 import pytest
 import structlog
+from aiohttp import ClientConnectionError, ClientSession
 from tests.support.console.html_client import visitor
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.nacos.grpc_client import an_instance, connected
+from tests.support.network.ports import free_port
+from tests.support.programs.processes import LoggedProcess
 from tests.support.registry.logins import SECRET, start_with_users
 from tests.support.registry.servers import until
 
@@ -266,11 +272,29 @@ async def test_every_console_form_is_audited(registry, trail):
 async def test_logins_are_audited(registry, trail):
     trail.take()
     await send_nacos(registry, "POST /v1/auth/login", username="ann", password="hunter2")
+    await send_nacos(registry, "POST /v1/auth/login", username=SECRET, password="ann")
     async with visitor(registry) as person:
         await person.log_in("ann", SECRET)
     events = [(e["action"], e["object"], e["result"]) for e in trail.logged if e["event"] == "audit"]
-    assert events == [("login", "ann", "denied"), ("login", "ann", "success")]
+    assert events == [
+        ("login", "ann", "denied"),
+        ("login", "unknown user", "denied"),
+        ("login", "ann", "success"),
+    ]
     trail.take()
+
+
+async def test_the_log_level_does_not_hide_audit_events(tmp_path):
+    port = free_port()
+    command = Path(sys.executable).with_name("rollbook-registry")
+    flags = f"--auth none --log-level error --nacos-grpc false --session-port 0 --http-port {port}".split()
+    async with LoggedProcess(command, *flags, "--data-dir", tmp_path) as registry, ClientSession() as http:
+        async with asyncio.timeout(120):
+            while not registry.said("audit"):
+                with contextlib.suppress(ClientConnectionError):
+                    (await http.put(f"http://127.0.0.1:{port}/namespaces/shop", json={})).close()
+                await asyncio.sleep(0.1)
+        assert {(e["event"], e["action"]) for e in registry.log} == {("audit", "namespace.write")}
 
 
 async def test_routine_requests_and_dry_runs_are_not_audited(registry, trail):
@@ -292,7 +316,7 @@ async def test_removing_another_clients_instance_is_audited(registry, trail):
     assert trail.take() == [("root", "instance.remove", INSTANCE, "success")]
 
 
-async def test_a_denied_loop_is_limited_and_hides_nothing_else(registry, trail):
+async def test_repeated_denials_are_limited_without_hiding_other_denials(registry, trail):
     for _ in range(30):
         await send(registry, "DELETE /users/bob", None, registry.ann)
     await send(registry, "DELETE /roles/team", None, registry.ann)
