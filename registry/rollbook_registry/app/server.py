@@ -83,6 +83,7 @@ from rollbook_registry.storage.metrics import add_store_gauges, make_outcome_cou
 from rollbook_registry.storage.record_service import RecordService
 from rollbook_registry.storage.sqlite.local_socket import serve_store_socket
 from rollbook_registry.storage.store_factory import make_store
+from rollbook_registry.storage.volume_detection import is_on_empty_dir
 from rollbook_registry.transport.connection_monitor import ConnectionMonitor
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from rollbook_registry.transport.http_ports import SHUTDOWN_TIMEOUT, HttpPorts, name_port_flag
@@ -168,6 +169,7 @@ class RegistryServer:
             max_failures=settings.nacos_login_failures,
             has_configs=lambda: self.configs.catalog.stored_bytes > 0,
             is_store_local=not settings.etcd_endpoints,
+            is_data_dir_temporary=is_on_empty_dir(settings.data_dir),
         )
         self.logins.external_series = settings.oidc_series
         self.revocations = Revocations(self.logins.check_identity)

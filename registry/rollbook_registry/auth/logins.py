@@ -89,6 +89,7 @@ class LoginService:
         max_failures: int,
         has_configs: Callable[[], bool] = lambda: False,
         is_store_local: bool = False,
+        is_data_dir_temporary: bool = False,
     ) -> None:
         self.login_required = login_required
         self.external_series = ""
@@ -102,8 +103,8 @@ class LoginService:
         self._random = random
         self._ttl = int(ttl)
         self._is_store_local = is_store_local
-        self._is_key_unproven = False
-        """Whether this process created the key in its data directory, which may not be on a volume."""
+        self._may_lose_key = is_store_local and is_data_dir_temporary
+        """Also set when this process creates the key, since only a restart shows that the data is kept."""
         self._token_cache: OrderedDict[bytes, tuple[ClientIdentity, User | None]] = OrderedDict()
         self.users = UserService(
             records,
@@ -128,7 +129,7 @@ class LoginService:
         identity = await self.verify_password(username, password, peer=peer)
         login = await self.issue_token(identity, ttl=self._ttl, session=session)
         audit("login", identity=identity, address=peer, target=username, result="success", method="password")
-        if self._is_key_unproven and not session:
+        if self._may_lose_key and not session:
             return login._replace(token_ttl=min(login.token_ttl, UNPROVEN_KEY_TTL))
         return login
 
@@ -275,7 +276,7 @@ class LoginService:
         def create(current: SigningKeyChange) -> SigningKeyChange | None:
             nonlocal key
             if current.key is None:
-                self._is_key_unproven = self._is_store_local
+                self._may_lose_key = self._is_store_local
                 return SigningKeyChange(SIGNING_KEY_NAME, key)
             key = current.key  # another request or replica created the key first
             return None

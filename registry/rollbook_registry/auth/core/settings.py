@@ -90,8 +90,8 @@ class AuthSettings(SettingsGroup):
         unit="s",
         minimum=10.0,
         maximum=31_536_000.0,
-        formula="Clients log in again after 90% of the lifetime has passed. Until a registry without etcd "
-        "has kept its data through one restart, it asks them to log in every 30 seconds.",
+        formula="Clients log in again after 90% of the lifetime has passed. A registry without etcd asks "
+        "them to log in every 30 seconds until its first restart, or always if its data is in an emptyDir.",
         danger="A stolen token can be used until it expires.",
     )
     nacos_login_failures: int = setting(

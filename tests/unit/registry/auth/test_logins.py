@@ -32,6 +32,7 @@ from rollbook_registry.auth.core.identity import (
 from rollbook_registry.auth.core.login_throttle import FAILURE_WINDOW
 from rollbook_registry.auth.core.user_records import SigningKey, SigningKeyChange
 from rollbook_registry.auth.logins import PLACEHOLDER_TOKEN, SIGNING_KEY_NAME
+from rollbook_registry.storage import volume_detection
 from rollbook_registry.storage.core.interface import KeyChange
 
 ROOT = make_user_identity("root", admin=True)
@@ -916,6 +917,26 @@ async def test_clients_renew_tokens_early_until_the_signing_key_has_survived_a_r
     assert rig.logins.verify_token(login.access_token).expires == rig.wall + 18000
     await rig.close()
     assert (await (await start(is_store_local=True)).login()).token_ttl == 18000
+
+
+@pytest.mark.parametrize(("volume", "ttl"), [("empty-dir", 30), ("csi", 18000)])
+async def test_restarting_a_container_does_not_prove_that_an_empty_dir_keeps_the_key(
+    start, tmp_path, monkeypatch, volume, ttl
+):
+    table = tmp_path / "mountinfo"
+    table.write_text(
+        "1 0 0:1 / / rw - overlay overlay rw\n"
+        f"2 1 8:1 /var/lib/kubelet/pods/1/volumes/kubernetes.io~{volume}/data {tmp_path} rw - xfs sda rw\n"
+        "3 1 8:1 /var/lib/kubelet/pods/1/volumes/kubernetes.io~empty-dir/run /other rw - xfs sda rw\n"
+    )
+    monkeypatch.setattr(volume_detection, "MOUNT_TABLE", table)
+    rig = await start(is_store_local=True)
+    await rig.enroll("ann")
+    await rig.login()
+    await rig.close()
+    is_temporary = volume_detection.is_on_empty_dir(tmp_path / "data")
+    rig = await start(is_store_local=True, is_data_dir_temporary=is_temporary)
+    assert (await rig.login()).token_ttl == ttl
 
 
 async def test_setting_the_same_password_again_keeps_tokens_valid(rig):
