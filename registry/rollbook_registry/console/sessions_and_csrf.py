@@ -14,8 +14,6 @@ derived from a cookie.
 
 from __future__ import annotations
 
-import contextlib
-import dataclasses
 import hashlib
 import hmac
 import re
@@ -29,15 +27,13 @@ from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
 from rollbook_registry.api.http.middleware import AUTHENTICATOR_KEY
-from rollbook_registry.auth.audit import audit, classify_status
+from rollbook_registry.auth.audit import AuditedRequest
 from rollbook_registry.auth.core import password_rules
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Login
 from rollbook_registry.auth.core.logout_records import SESSION_ID
 from rollbook_registry.auth.first_administrator import FIRST_ADMINISTRATOR
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.logins import LoginResult, LoginService
     from rollbook_registry.auth.oidc.settings import OidcSettings
@@ -296,33 +292,11 @@ def can_issue_token(viewer: ClientIdentity) -> bool:
     return viewer.login.key is not None and bool(viewer.login.session)
 
 
-@dataclasses.dataclass
-class AuditEvent:
-    identity: ClientIdentity = ANONYMOUS_CLIENT
-    target: str = "unknown user"
-    details: dict[str, str] = dataclasses.field(default_factory=dict)
-
-
-@contextlib.contextmanager
-def audit_attempt(action: str, request: web.Request, **details: str) -> Iterator[AuditEvent]:
-    """Audit the outcome of a block, which fills in the event as it learns who the client is."""
-    event, status = AuditEvent(details=details), web.HTTPInternalServerError.status_code
-    try:
-        yield event
-        status = web.HTTPOk.status_code
-    except Problem as problem:
-        status = problem.status
-        raise
-    finally:
-        audit(
-            action,
-            identity=event.identity,
-            address=request.remote or "",
-            target=event.target,
-            result=classify_status(status),
-            api="console",
-            **event.details,
-        )
+def audit_attempt(action: str, request: web.Request, **details: str) -> AuditedRequest:
+    """Audit the outcome of a ``with`` block, which sets the identity and the target once it knows them."""
+    event = AuditedRequest(api="console", address=request.remote or "", action=action, target="unknown user")
+    event.identity, event.details = ANONYMOUS_CLIENT, details
+    return event
 
 
 def _get_form_secret(request: web.Request) -> str:
