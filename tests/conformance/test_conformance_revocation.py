@@ -8,8 +8,7 @@ import sys
 
 import aiohttp
 import pytest
-from tests.support.network.ports import free_port
-from tests.support.programs.processes import LoggedProcess
+from tests.support.kubernetes.rollbook_processes import Application, Sidecar
 
 from rollbook import Client
 from rollbook.model import Entry
@@ -75,6 +74,24 @@ async def start_clients(client_pool, service, servers, login):
     )
     await asyncio.gather(*(client.sees_ports(service, *range(1, len(GRPC) + 1)) for client in clients))
     return clients
+
+
+@contextlib.asynccontextmanager
+async def running_sidecar(registry, service, credentials):
+    """Yield a sidecar process that registers and subscribes, and the port of its application."""
+    with Application() as application:
+        async with (
+            aiohttp.ClientSession() as http,
+            Sidecar(
+                registry.address, http, TOKEN_FILE=str(credentials), SERVICE=service, IP="127.0.0.1",
+                PORTS=str(application.port), SUBSCRIBE=service,
+            ) as sidecar,
+        ):  # fmt: skip
+            yield sidecar, application.port
+
+
+def get_ports(instances):
+    return {instance["port"] for instance in instances or ()}
 
 
 async def test_idle_clients_keep_their_instances_and_pushes_after_their_tokens_expire(
@@ -180,23 +197,8 @@ async def test_clients_and_sidecars_recover_when_a_mistaken_role_change_is_corre
 
     await grant("*/*/*")
     clients = await start_clients(client_pool, service, [registry.server], ALICE)
-    lookup_port, application_port = free_port(), free_port()
-    ports = [*range(1, len(clients) + 1), application_port]
-    async with (
-        await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", application_port),
-        LoggedProcess(
-            sys.executable, "-c", "from rollbook_sidecar.cli import main; main()",
-            "--registry", registry.address, "--token-file", str(tmp_path / "credentials"),
-            "--register", service, "--ip", "127.0.0.1", "--port", str(application_port),
-            "--subscribe", service, "--lookup-port", str(lookup_port), "--hooks-port", "0",
-        ),
-        aiohttp.ClientSession(f"http://127.0.0.1:{lookup_port}") as sidecar,
-    ):  # fmt: skip
-
-        async def look_up_ports():
-            async with sidecar.get(f"/services/{service}") as response:
-                return sorted(one["port"] for one in (await response.json()).get("instances", ()))
-
+    async with running_sidecar(registry, service, tmp_path / "credentials") as (sidecar, port):
+        ports = [*range(1, len(clients) + 1), port]
         await until(list_ports, ports.__eq__)
         await grant("*/*/mistake")
         await until(list_ports, [].__eq__)
@@ -208,5 +210,32 @@ async def test_clients_and_sidecars_recover_when_a_mistaken_role_change_is_corre
         ):
             ports = sorted([*ports, 100])
             await until(list_ports, ports.__eq__)
-            await until(look_up_ports, ports.__eq__)
+            await until(lambda: sidecar.instances(service), lambda found: 100 in get_ports(found))
             await asyncio.gather(*(client.sees_ports(service, *ports) for client in clients))
+
+
+async def test_a_sidecar_with_a_password_recovers_from_data_loss_and_a_password_change(
+    start_registry, login_flags, service, tmp_path
+):
+    registry, _ = await start_registry(*login_flags, "--auth", "users")
+    credentials = tmp_path / "credentials"
+    credentials.write_text("nacos:correct horse")
+
+    async def is_registered():
+        login = dict(zip(("username", "password"), credentials.read_text().split(":"), strict=True))
+        return (await registry.v1("GET", "instance/list", serviceName=service, **login))["hosts"]
+
+    async with running_sidecar(registry, service, credentials) as (sidecar, port):
+        await until(is_registered, bool)
+        await registry.stop(kill=True)
+        await registry.start("--data-dir", str(tmp_path / "empty"))
+        await until(is_registered, bool)
+        await call_as_administrator(
+            registry, "PUT", "v1/auth/users", username="nacos", newPassword="a third horse"
+        )
+        credentials.write_text("nacos:a third horse")
+        async with (
+            Client(registry.address, token=credentials.read_text) as other,
+            other.register(Entry(service=service, ip="10.0.0.9", port=100)),
+        ):
+            await until(lambda: sidecar.instances(service), lambda found: get_ports(found) == {100, port})

@@ -218,7 +218,7 @@ class LoginService:
                 accepted=ACCEPTED_LOGIN_TOKEN,
             )
         if session:
-            self.check_session(identity.subject, session)
+            self._check_session(identity.subject, session)
 
     def _decode_token(self, token: str) -> ClientIdentity:
         if not self.external_series:
@@ -251,7 +251,7 @@ class LoginService:
     def make_session_id(self) -> str:
         return make_session_id(self._wall(), self._random(8))
 
-    def check_session(self, subject: str, session: str) -> None:
+    def _check_session(self, subject: str, session: str) -> None:
         """Raise a 401 `Problem` if the user or service account has logged out of this session."""
         logouts = self._records.logouts.get(make_subject_key(subject))
         if logouts is not None and logouts.has_ended(session):

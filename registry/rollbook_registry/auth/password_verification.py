@@ -118,9 +118,9 @@ class PasswordChecker:
         self._verified.pop(username, None)
 
     def _compare_with_verified(self, name: str, user: User | None, digest: bytes) -> bool | None:
-        """Compare a digest with the cached one. Return ``None`` if nothing is cached for this record."""
+        """Compare a digest with the cached one. Return ``None`` if nothing is cached for this password."""
         record, verified = self._verified.get(name, (None, b""))
-        if user is None or record is not user:
+        if user is None or record is None or record.password != user.password:
             return None
         return hmac.compare_digest(verified, digest)
 

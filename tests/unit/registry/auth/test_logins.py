@@ -939,6 +939,15 @@ async def test_restarting_a_container_does_not_prove_that_an_empty_dir_keeps_the
     assert (await rig.login()).token_ttl == ttl
 
 
+async def test_a_known_login_passes_the_throttle_after_the_same_password_is_set_again(rig):
+    await rig.login()
+    for _ in range(10):
+        await refusal(rig.login(password="an outdated password"))
+    assert (await refusal(rig.login(password="an outdated password"))).status == 429
+    await rig.logins.users.update_user("ann", by=ROOT, password=SECRET)
+    assert (await rig.login()).username == "ann"
+
+
 async def test_setting_the_same_password_again_keeps_tokens_valid(rig):
     token = (await rig.login()).access_token
     await rig.logins.users.update_user("ann", by=ROOT, password=SECRET, admin=True)
