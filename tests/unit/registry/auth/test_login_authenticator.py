@@ -89,11 +89,11 @@ async def test_heartbeats_and_deregistrations_need_a_login(registry):
     assert registry.catalog.lease_count == 0
 
 
-async def test_only_administrators_write_service_settings(registry):
+async def test_a_user_can_write_service_settings_but_not_a_pods_instances(registry):
     path = "/services/orders/settings"
-    for name, status in (("ann", 403), ("root", 200)):
+    for name in ("ann", "root"):
         answer = await registry.request("PUT", path, json={"protect_threshold": 0.5}, headers=basic(name))
-        assert answer[0] == status
+        assert answer[0] == 200
     owned = await registry.request("POST", INSTANCES, json={**HERE, "owner": "u"}, headers=basic())
     assert owned[0] == 403
 
