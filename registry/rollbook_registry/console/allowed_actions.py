@@ -60,6 +60,7 @@ class Abilities:
             grant.allows(WRITE) for grant, _ in self._access.list_grants(viewer)
         ):
             permissions.check_can_write_record(viewer, action)
+            self._access.check_can_use_records(viewer, action)
         else:
             permissions.check_is_administrator(viewer, action)
 
@@ -69,22 +70,27 @@ class Abilities:
 
     def check_override(self, viewer: ClientIdentity, ref: EntryRef, action: str) -> None:
         self._access.check_can_write_record(viewer, ref.service_key, action, ref.owner)
-        self._check_stored_records(viewer, ref)
+        self._check_stored_records(viewer, ref, only_enabled=False)
 
     def check_offline(self, viewer: ClientIdentity, ref: EntryRef) -> None:
-        self._access.check_can_remove(viewer, ref.service_key, ref.owner)
-        self._check_stored_records(viewer, ref)
+        is_persistent = ref in self._records.persistent_instances
+        self._access.check_can_remove(viewer, ref.service_key, ref.owner, is_persistent=is_persistent)
+        self._check_stored_records(viewer, ref, only_enabled=True)
 
     def check_remove(self, viewer: ClientIdentity, service: ServiceKey, instance: Instance) -> None:
         ref = make_ref(service, instance.key)
-        self._access.check_can_remove(viewer, service, ref.owner)
+        self._access.check_can_remove(viewer, service, ref.owner, is_persistent=not instance.ephemeral)
         if not instance.ephemeral:
             permissions.check_can_change_record(viewer, self._records.persistent_instances.get(ref))
 
-    def _check_stored_records(self, viewer: ClientIdentity, ref: EntryRef) -> None:
+    def _check_stored_records(self, viewer: ClientIdentity, ref: EntryRef, *, only_enabled: bool) -> None:
         permissions.check_can_change_record(viewer, self._records.persistent_instances.get(ref))
         permissions.check_can_change_override(
-            viewer, ref, self._records.overrides.get(ref), service_roles=self._access.is_enforced
+            viewer,
+            ref,
+            self._records.overrides.get(ref),
+            service_roles=self._access.is_enforced,
+            only_enabled=only_enabled,
         )
 
 

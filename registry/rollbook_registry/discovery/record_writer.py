@@ -1,8 +1,7 @@
 """The write path for service discovery records, shared by all APIs.
 
 The APIs authorize the caller before calling into this module, which adds the checks that depend on the record
-itself. It enforces quotas, and it prevents other clients from changing records that an administrator or the
-operator created.
+itself. It enforces quotas, and it protects the records that an administrator or the operator created.
 
 Each write returns once the store has committed the record and the catalog has applied it.
 """
@@ -19,13 +18,19 @@ import msgspec
 from rollbook.errors import Problem
 from rollbook.model import check_metadata
 from rollbook.model.limits import request_too_large
-from rollbook.model.records import PersistentInstance, ServiceSettings
+from rollbook.model.records import NACOS_OVERRIDE_REASON, PersistentInstance, ServiceSettings
 from rollbook_common.program.pausable_computations import split_into_steps
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role, format_record_creator
 from rollbook_registry.naming.explanations import find_listed_instance
 from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID
-from rollbook_registry.naming.record_creators import POD_CREATOR, anonymous_creator_address
+from rollbook_registry.naming.record_creators import (
+    POD_CREATOR,
+    anonymous_creator_address,
+    get_override_author,
+    has_administrator_values,
+    override_creator_role,
+)
 from rollbook_registry.naming.record_kinds import (
     NamespaceChange,
     Override,
@@ -40,12 +45,16 @@ if TYPE_CHECKING:
 
     from rollbook.model import Entry, EntryRef, Instance
     from rollbook.model.identifiers import ServiceKey
+    from rollbook.model.records import Check
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.quotas import Demand
     from rollbook_registry.naming.record_creators import CreatedRecord
     from rollbook_registry.naming.record_kinds import Namespace
     from rollbook_registry.storage.record_service import RecordService
+
+MAX_CLIENT_OVERRIDES: Final = 10_000
+"""The maximum number of overrides that users can create natively. Pods have a separate, equal limit."""
 
 # An update sends both the old and the new record to the store.
 _SETTINGS_LIMIT: Final = (
@@ -77,6 +86,11 @@ class RecordWriter:
         if self._checks_creators:
             permissions.check_can_change_record(CURRENT_IDENTITY.get(), record)
 
+    def _check_native_feature(self, action: str) -> None:
+        permissions.check_can_use_native_feature(
+            CURRENT_IDENTITY.get(), action, service_roles=self._service_roles
+        )
+
     def _current_creator(self) -> str:
         return format_record_creator(CURRENT_IDENTITY.get()) if self._checks_creators else ""
 
@@ -106,7 +120,9 @@ class RecordWriter:
     async def write_persistent_instance(self, instance: PersistentInstance) -> Instance:
         entry = instance.entry
         ref = entry.ref
-        self._check_may_change(self.find_persistent_instance(ref))
+        known = self.find_persistent_instance(ref)
+        self._check_may_change(known)
+        self._check_health_check_change(known.check if known else None, instance.check)
         instance = msgspec.structs.replace(instance, made_by=self._current_creator())
         self._catalog.quotas.check_instance_limits(
             PERSISTENT_LEASE_ID, [*self._pending_instances.values(), entry], trusted=_may_use_reserved_quota()
@@ -134,9 +150,9 @@ class RecordWriter:
             if before is None:
                 raise Problem("unknown_instance", f"instance {ref.key} of service {ref.service} was deleted")
             self._check_may_change(before)
-            return PersistentInstanceChange(
-                ref, msgspec.structs.replace(update(before), made_by=before.made_by)
-            )
+            after = update(before)
+            self._check_health_check_change(before.check, after.check)
+            return PersistentInstanceChange(ref, msgspec.structs.replace(after, made_by=before.made_by))
 
         await self._record_service.update_record(PersistentInstanceChange(ref, None), update_instance)
         return self._get_written_instance(ref)
@@ -144,6 +160,10 @@ class RecordWriter:
     async def delete_persistent_instance(self, ref: EntryRef) -> None:
         self._check_may_change(self.find_persistent_instance(ref))
         await self._record_service.write_records(PersistentInstanceChange(ref, None))
+
+    def _check_health_check_change(self, before: Check | None, after: Check | None) -> None:
+        if after is not None and after != before:
+            self._check_native_feature("set a health check")
 
     def _get_written_instance(self, ref: EntryRef) -> Instance:
         listed = find_listed_instance(self._catalog, ref)
@@ -155,32 +175,77 @@ class RecordWriter:
 
     # --- overrides -------------------------------------------------------------------------------------
 
-    def check_may_override(self, ref: EntryRef, stored: Override | None) -> None:
+    def check_may_override(
+        self, ref: EntryRef, stored: Override | None, *, only_enabled: bool = False
+    ) -> None:
         self._check_may_change(self.find_persistent_instance(ref))
         permissions.check_can_change_override(
-            CURRENT_IDENTITY.get(), ref, stored, service_roles=self._service_roles
+            CURRENT_IDENTITY.get(), ref, stored, service_roles=self._service_roles, only_enabled=only_enabled
         )
 
+    def check_native_override(self, ref: EntryRef) -> None:
+        """Limit the overrides of pods and users, which do not expire as Nacos instance updates do."""
+        identity = CURRENT_IDENTITY.get()
+        if identity.role not in {Role.POD, Role.USER}:
+            return
+        if identity.role is Role.POD or not self._service_roles:
+            self._check_removable(ref)
+        overrides = self._records.overrides
+        # Replacing a Nacos update counts as a creation, because it frees a slot of --max-nacos-updates.
+        if ref in overrides and overrides[ref].reason != NACOS_OVERRIDE_REASON:
+            return
+        role = _format_override_author().partition(":")[0]
+        if sum(override_creator_role(each) == role for each in overrides.values()) >= MAX_CLIENT_OVERRIDES:
+            raise Problem(
+                "limit_reached",
+                f"{role}s have reached their limit of {MAX_CLIENT_OVERRIDES} overrides; delete unused "
+                "overrides, or ask an administrator to make this change",
+            )
+
+    def _check_removable(self, ref: EntryRef) -> None:
+        listed = find_listed_instance(self._catalog, ref)
+        if listed is None or listed.key != ref.key:
+            raise Problem("unknown_instance", f"instance {ref.key} not found in service {ref.service}")
+        registrations = self._catalog.registrations.find_registrations(ref, include_operators=False)
+        if not registrations and self.find_persistent_instance(ref) is None:
+            permissions.check_is_administrator(
+                CURRENT_IDENTITY.get(), "change an instance that only the operator has registered"
+            )
+
     async def write_override(self, ref: EntryRef, override: Override) -> None:
-        self.check_may_override(ref, self._records.overrides.get(ref))
+        stamped = self._authorize_and_stamp(ref, self._records.overrides.get(ref), override)
         self._check_pod_not_ended(ref)
-        await self._record_service.write_records(OverrideChange(ref, _stamp_override(override)))
+        await self._record_service.write_records(OverrideChange(ref, stamped))
 
     async def update_override(self, ref: EntryRef, update: Callable[[Override], Override]) -> None:
         self._check_pod_not_ended(ref)
 
         def update_stored(stored: OverrideChange) -> OverrideChange:
-            self.check_may_override(ref, stored.override)
-            return OverrideChange(ref, _stamp_override(update(stored.override or Override())))
+            wanted = update(stored.override or Override())
+            return OverrideChange(ref, self._authorize_and_stamp(ref, stored.override, wanted))
 
         await self._record_service.update_record(OverrideChange(ref, None), update_stored)
+
+    def _authorize_and_stamp(self, ref: EntryRef, stored: Override | None, wanted: Override) -> Override:
+        before = stored or Override()
+        only_enabled = (wanted.weight, wanted.metadata) == (before.weight, before.metadata)
+        self.check_may_override(ref, stored, only_enabled=only_enabled)
+        author, reason, now = _format_override_author(), wanted.reason, time.time()
+        is_user = CURRENT_IDENTITY.get().role is Role.USER
+        if is_user and not self._service_roles and has_administrator_values(before):
+            # Taking the instance offline must not lift the protection of the administrator's values.
+            author = get_override_author(before)
+            reason = before.reason if reason == NACOS_OVERRIDE_REASON else reason
+        return msgspec.structs.replace(
+            wanted, reason=reason, at=now, made_by=author, made_at=now if author else 0.0
+        )
 
     async def bring_online(self, ref: EntryRef) -> None:
         """Stop overriding ``enabled``, and keep the rest of the override."""
 
         def update_stored(stored: OverrideChange) -> OverrideChange | None:
             override = stored.override
-            self.check_may_override(ref, override)
+            self.check_may_override(ref, override, only_enabled=True)
             if override is None or override.enabled is None:
                 return None
             if override.weight is None and not override.metadata:
@@ -213,7 +278,9 @@ class RecordWriter:
     # --- service settings --------------------------------------------------------------------------------
 
     async def write_service_settings(self, key: ServiceKey, settings: ServiceSettings) -> None:
-        self._check_may_change(self._records.service_settings.get(key))
+        known = self._records.service_settings.get(key)
+        self._check_may_change(known)
+        self._check_native_settings(known or ServiceSettings(), settings)
         self._check_settings_limits(key, settings)
         settings = msgspec.structs.replace(settings, made_by=self._current_creator())
         with self._reserve_service_quota(key):
@@ -266,6 +333,14 @@ class RecordWriter:
         with self._reserve_service_quota(key):
             await self._record_service.update_record(ServiceSettingsChange(key, None), update_stored)
 
+    def _check_native_settings(self, before: ServiceSettings, after: ServiceSettings) -> None:
+        self._check_health_check_change(before.check, after.check)
+        for name, cluster in after.clusters.items():
+            known = before.clusters.get(name)
+            self._check_health_check_change(known.check if known else None, cluster.check)
+        if after.balancing not in (None, before.balancing) or after.proxy not in (None, before.proxy):
+            self._check_native_feature("change load balancing or proxy settings")
+
     def _check_settings_limits(self, key: ServiceKey, settings: ServiceSettings) -> None:
         check_metadata(settings.metadata)
         self._catalog.quotas.check_settings_limits(key, settings, trusted=_may_use_reserved_quota())
@@ -290,12 +365,9 @@ class RecordWriter:
         await self._record_service.write_records(NamespaceChange(namespace, record))
 
 
-def _stamp_override(override: Override) -> Override:
+def _format_override_author() -> str:
     identity = CURRENT_IDENTITY.get()
-    author = (
-        f"{POD_CREATOR}:{identity.name}" if identity.role is Role.POD else format_record_creator(identity)
-    )
-    return msgspec.structs.replace(override, at=time.time(), made_by=author)
+    return f"{POD_CREATOR}:{identity.name}" if identity.role is Role.POD else format_record_creator(identity)
 
 
 def _may_use_reserved_quota() -> bool:

@@ -32,7 +32,7 @@ POD_CREATOR: Final = "pod"
 _CREATOR_DESCRIPTIONS: Final = {
     ANONYMOUS_CREATOR: "a Nacos client",
     ADMINISTRATOR_CREATOR: "an administrator",
-    OPERATOR_CREATOR: "an administrator",  # who used the CLI in the operator's pod
+    OPERATOR_CREATOR: "an administrator",  # a person who ran the CLI in the operator's pod
 }
 
 CreatedRecord = PersistentInstance | ServiceSettings | Namespace
@@ -58,18 +58,35 @@ def is_administrator_record(record: CreatedRecord) -> bool:
             return record.max_services is not None or record.max_instances is not None
 
 
+def get_override_author(override: Override) -> str:
+    """Return ``made_by``, unless an older replica has copied it from an earlier version of the override."""
+    return override.made_by if override.made_at == override.at else ""
+
+
 def override_creator_role(override: Override) -> str:
-    """Return the role in ``made_by``. If the author is unknown, infer it from the API that was used."""
-    if override.made_by:
-        return override.made_by.partition(":")[0]
+    """Return the author's role. If the author is unknown, infer the role from the API that was used."""
+    if author := get_override_author(override):
+        return author.partition(":")[0]
     return ANONYMOUS_CREATOR if override.reason == NACOS_OVERRIDE_REASON else ADMINISTRATOR_CREATOR
 
 
+def has_administrator_values(override: Override) -> bool:
+    """Return whether an administrator has set a weight or metadata through the native API.
+
+    Nacos instance updates are excluded, because applications expect to be able to replace them.
+    """
+    return (
+        (override.weight is not None or bool(override.metadata))
+        and override_creator_role(override) in {ADMINISTRATOR_CREATOR, OPERATOR_CREATOR}
+        and override.reason != NACOS_OVERRIDE_REASON
+    )
+
+
 def describe_override_creator(override: Override, *, with_name: bool = False) -> str:
-    """Describe the author. Anonymous readers must learn only the kind of author, and not the name."""
-    role = override_creator_role(override)
-    if with_name and override.made_by and role != ANONYMOUS_CREATOR:
-        return override.made_by.partition(":")[2]
+    """Describe the author. Anonymous readers can see the kind of author, but not the name."""
+    role, author = override_creator_role(override), get_override_author(override)
+    if with_name and author and role != ANONYMOUS_CREATOR:
+        return author.partition(":")[2]
     return _CREATOR_DESCRIPTIONS.get(role, f"a {role}")
 
 

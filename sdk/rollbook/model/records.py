@@ -191,6 +191,8 @@ class Override(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
         reason: a human-readable explanation of the override.
         at: the time of the last change, in Unix seconds.
         made_by: the role and name of the author, such as ``user:alice``, if known.
+        made_at: the value of ``at`` when ``made_by`` was set. An older registry copies both fields into its
+            own changes, so ``made_by`` is valid only if the two times are equal.
     """
 
     enabled: bool | None = None
@@ -199,6 +201,7 @@ class Override(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
     reason: str = ""
     at: float = 0.0
     made_by: str = ""
+    made_at: float = 0.0
 
 
 def check_override(override: Override, prefix: str = "") -> None:

@@ -12,15 +12,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
-from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.record_creators import (
-    ADMINISTRATOR_CREATOR,
     ANONYMOUS_CREATOR,
-    OPERATOR_CREATOR,
     POD_CREATOR,
     describe_override_creator,
+    has_administrator_values,
     is_administrator_record,
     override_creator_role,
 )
@@ -43,7 +41,7 @@ _OPERATOR_FIELDS = {"ready": None, "beats_required": False, "probed": False, "ku
 """The entry fields that only the operator can set, with their default values."""
 
 _OWNERLESS_ROLES = {Role.USER, Role.NACOS_ANONYMOUS}
-"""The roles that cannot prove a pod's identity, and so can change only what does not belong to a pod."""
+"""The roles that cannot prove a pod's identity. They cannot change instances that belong to a pod."""
 
 
 def check_can_open_session(identity: ClientIdentity) -> None:
@@ -127,23 +125,36 @@ def check_can_change_record(identity: ClientIdentity, record: CreatedRecord | No
         )
 
 
-def check_can_change_override(
-    identity: ClientIdentity, ref: EntryRef, override: Override | None, *, service_roles: bool
-) -> None:
-    """Check that a client that may override an instance may also replace or undo the existing override.
+def check_can_use_native_feature(identity: ClientIdentity, action: str, *, service_roles: bool) -> None:
+    """Authorize a change that no enabled Nacos API offers. A user needs a role that the registry enforces."""
+    if identity.role is Role.USER and not service_roles:
+        raise Problem(
+            "forbidden",
+            f"{identity.name} is not allowed to {action}: only administrators can do this, unless "
+            "--service-roles is enabled and a role grants write access to the service",
+        )
 
-    Pods and anonymous clients can undo only what their own kind has done. A user can undo an administrator's
-    override only if an enforced role entrusts the service to that user, or if the override is a Nacos
-    instance update, which applications expect to be able to replace.
+
+def check_can_change_override(
+    identity: ClientIdentity,
+    ref: EntryRef,
+    override: Override | None,
+    *,
+    service_roles: bool,
+    only_enabled: bool = False,
+) -> None:
+    """Authorize replacing or deleting an instance's existing override.
+
+    A pod can change only an override that it set, and an anonymous client only an anonymous client's
+    override. A user can always change ``enabled``, but needs an enforced role to change the weight or
+    metadata that an administrator set.
     """
     if override is None or identity.role in _ADMINISTRATOR_ROLES:
         return
-    creator = override_creator_role(override)
     if identity.role is Role.USER:
-        is_protected = creator in {ADMINISTRATOR_CREATOR, OPERATOR_CREATOR}
-        allowed = service_roles or not is_protected or override.reason == NACOS_OVERRIDE_REASON
+        allowed = service_roles or only_enabled or not has_administrator_values(override)
     else:
-        allowed = (identity.role, creator) in {
+        allowed = (identity.role, override_creator_role(override)) in {
             (Role.POD, POD_CREATOR),
             (Role.NACOS_ANONYMOUS, ANONYMOUS_CREATOR),
         }

@@ -42,12 +42,15 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
     Attributes:
         is_enforced: Whether roles restrict access. If not, every check passes, but `list_grants` still
             reports what would apply, so that an administrator can prepare the roles.
+        serves_nacos_http: Whether the Nacos HTTP API is enabled. It lets every user write durable records,
+            so the native API does the same.
         change_listeners: Called when permissions may have changed, to recheck open subscriptions.
     """
 
     def __init__(self, settings: AuthSettings, check_records_known: Callable[[], None]) -> None:
         super().__init__(settings, check_records_known)
         self.is_enforced = settings.service_roles
+        self.serves_nacos_http = True
         self.change_listeners: list[Callable[[], None]] = []
 
     def apply_changes(self, changes: Sequence[RecordChange]) -> bool:
@@ -66,11 +69,20 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
     ) -> None:
         """Authorize a write to a service's settings, persistent instances, or overrides."""
         permissions.check_can_write_record(identity, action, owner)
+        self.check_can_use_records(identity, action)
         self.check_access(identity, key, WRITE)
 
-    def check_can_remove(self, identity: ClientIdentity, key: ServiceKey, owner: str) -> None:
+    def check_can_use_records(self, identity: ClientIdentity, action: str) -> None:
+        if not self.serves_nacos_http:
+            permissions.check_can_use_native_feature(identity, action, service_roles=self.is_enforced)
+
+    def check_can_remove(
+        self, identity: ClientIdentity, key: ServiceKey, owner: str, *, is_persistent: bool
+    ) -> None:
         """Authorize removing an instance, taking it offline, or bringing it back online."""
         permissions.check_can_act_for_owner(identity, owner)
+        if is_persistent:
+            self.check_can_use_records(identity, "change a persistent instance")
         self.check_access(identity, key, WRITE)
 
     def check_can_dismiss_outage(self, identity: ClientIdentity, key: ServiceKey) -> None:

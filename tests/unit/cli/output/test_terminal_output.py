@@ -1,4 +1,4 @@
-"""No command lets text from the server control the terminal, and redirected content stays exact."""
+"""Tests that the CLI escapes control characters from the server, but does not alter redirected content."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An identity gets the same verdict for an action, whichever API it uses."""
+"""Tests that an action requires the same permission on every API."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import itertools
 import json
 from urllib.parse import urlencode
 
+import msgspec
 import pytest
 from tests.support.configs.manifests import Cli
 from tests.support.console.html_client import visitor
@@ -17,6 +18,8 @@ from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook_common.nacos.payload import Payload, encode_payload
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
+from rollbook_registry.discovery import record_writer
+from rollbook_registry.naming.record_kinds import OverrideChange
 
 USERS = ("root", "editor", "viewer", "ann")
 """An administrator, the members of the two built-in roles, and a user without a role."""
@@ -31,6 +34,15 @@ REGISTER_PERSISTENT = ("POST", "/services/NAME/instances", ADDRESS | {"ephemeral
 OFFLINE = ("POST", f"{INSTANCE}/offline", {"reason": "disk swap"})
 ONLINE = ("POST", f"{INSTANCE}/online", None)
 SET_SETTINGS = ("PUT", "/services/NAME/settings", {"protect_threshold": 0.5})
+SET_WEIGHT = ("PUT", f"{INSTANCE}/override", {"weight": 2})
+NO_CHECK = {"type": "none"}
+NATIVE_ONLY = [
+    ("POST", REGISTER[1], REGISTER_PERSISTENT[2] | {"check": NO_CHECK}),
+    ("PUT", SET_SETTINGS[1], {"check": NO_CHECK}),
+    ("PUT", SET_SETTINGS[1], {"clusters": {"DEFAULT": {"check": NO_CHECK}}}),
+    ("PUT", SET_SETTINGS[1], {"balancing": {"strategy": "least-connections"}}),
+    ("PUT", SET_SETTINGS[1], {"proxy": {"attempts": 1}}),
+]
 SET_NAMESPACE = ("PUT", "/namespaces/NAME", {"title": "Test"})
 SET_QUOTA = ("PUT", "/namespaces/NAME", {"max_services": 5})
 
@@ -69,7 +81,7 @@ DELETE_SETTINGS = [
 
 # The users who are allowed without and with --service-roles.
 WRITERS = (USERS, ("root", "editor"))
-ENTRUSTED = (("root",), ("root", "editor"))
+ROLE_REQUIRED = (("root",), ("root", "editor"))
 ADMINISTRATORS = (("root",), ("root",))
 
 ACTIONS = {
@@ -83,13 +95,21 @@ ACTIONS = {
     "take offline": (WRITERS, "root", [REGISTER], GO_OFFLINE),
     "bring online": (WRITERS, "editor", [REGISTER, OFFLINE], GO_ONLINE),
     "undo a Nacos update": (WRITERS, "root", [REGISTER, GO_OFFLINE[1]], GO_ONLINE),
-    "undo an administrator's override": (ENTRUSTED, "root", [REGISTER, OFFLINE], GO_ONLINE),
+    "bring online after an administrator": (WRITERS, "root", [REGISTER, OFFLINE], GO_ONLINE),
+    "replace an administrator's weight": (ROLE_REQUIRED, "root", [REGISTER, SET_WEIGHT], GO_ONLINE[1:]),
+    "use settings that Nacos lacks": (ROLE_REQUIRED, "root", [], NATIVE_ONLY),
+    "change an instance's health check": (
+        ROLE_REQUIRED,
+        "editor",
+        [REGISTER_PERSISTENT],
+        [("PATCH", INSTANCE, {"check": NO_CHECK})],
+    ),
     "override": (
         WRITERS,
         "root",
         [REGISTER],
         [
-            ("PUT", f"{INSTANCE}/override", {"weight": 2}),
+            SET_WEIGHT,
             *nacos("PUT", "instance", f"{NACOS_INSTANCE}&weight=2"),
         ],
     ),
@@ -127,7 +147,7 @@ ACTIONS = {
         [("DELETE", "/namespaces/NAME", None), *nacos_namespace("DELETE", "")],
     ),
 }
-"""For each action: who is allowed, who prepares it and how, and every request that performs it."""
+"""Maps each action to the allowed users, the setup user, the setup requests, and the requests to test."""
 
 
 class World:
@@ -177,7 +197,7 @@ async def start_world(start, **settings):
 
 @pytest.mark.parametrize("service_roles", [False, True])
 @pytest.mark.parametrize("action", ACTIONS)
-async def test_every_api_gives_the_same_verdict(start, action, service_roles):
+async def test_every_api_requires_the_same_permission(start, action, service_roles):
     world = await start_world(start, service_roles=service_roles)
     allowed, preparer, preparations, requests = ACTIONS[action]
     for n, (client, request) in enumerate(itertools.product((*USERS, "anonymous"), requests)):
@@ -187,28 +207,66 @@ async def test_every_api_gives_the_same_verdict(start, action, service_roles):
         assert verdict is (client in allowed[service_roles]), (client, request)
 
 
-async def test_editor_takes_an_instance_offline_with_the_cli(start, tmp_path):
-    world = await start_world(start)
+@pytest.mark.parametrize("service_roles", [False, True])
+async def test_editor_takes_an_instance_offline_with_the_cli(start, tmp_path, service_roles):
+    world = await start_world(start, service_roles=service_roles)
     assert await world.is_allowed("root", REGISTER)
     editor = Cli.as_user(world.registry, "editor", tmp_path)
     await editor.run("offline", "orders", KEY)
     assert "an override set by editor" in (await editor.run("explain", "orders", KEY)).stdout
     await editor.run("online", "orders", KEY)
     assert not world.registry.catalog.durable_records.overrides
+    assert await world.is_allowed("root", OFFLINE)
+    await editor.run("online", "orders", KEY)
+    assert not world.registry.catalog.durable_records.overrides
+
+
+@pytest.mark.parametrize("reason", ["disk swap", NACOS_OVERRIDE_REASON])
+async def test_taking_an_instance_offline_keeps_an_administrators_weight_protected(start, reason):
+    world = await start_world(start)
+    for request in (REGISTER, SET_WEIGHT):
+        assert await world.is_allowed("root", request)
+    for request in (("POST", OFFLINE[1], {"reason": reason}), ONLINE):
+        assert await world.is_allowed("editor", request)
+        assert not await world.is_allowed("editor", ("DELETE", SET_WEIGHT[1], None))
+    [override] = world.registry.catalog.durable_records.overrides.values()
+    assert (override.enabled, override.weight) == (None, 2)
+
+
+async def test_user_without_an_enforced_role_cannot_override_an_unknown_instance(start):
+    world = await start_world(start)
+    for method, path, body in (OFFLINE, SET_WEIGHT):
+        status, _, _ = await world.registry.request(method, path, json=body, token=world.tokens["editor"])
+        assert status == 404
+
+
+@pytest.mark.parametrize("service_roles", [False, True])
+async def test_users_can_create_a_limited_number_of_overrides(start, monkeypatch, service_roles):
+    monkeypatch.setattr(record_writer, "MAX_CLIENT_OVERRIDES", 1)
+    world = await start_world(start, service_roles=service_roles)
+    for name, request in (("orders", REGISTER), ("orders", OFFLINE), ("NAME", REGISTER)):
+        assert await world.is_allowed("editor", request, name)
+    for method, path, body in (OFFLINE, SET_WEIGHT):
+        status, _, _ = await world.registry.request(method, path, json=body, token=world.tokens["editor"])
+        assert status == 429
+        # A Nacos update has its own limit, and cannot be converted into a lasting override.
+        assert await world.is_allowed("editor", GO_OFFLINE[1], "NAME")
+    assert await world.is_allowed("editor", SET_WEIGHT, "orders")
+    assert await world.is_allowed("root", OFFLINE, "NAME")
 
 
 async def test_nacos_update_does_not_make_an_override_expire(start):
     world = await start_world(start)
     for request in (REGISTER, OFFLINE, GO_OFFLINE[1]):
         assert await world.is_allowed("root", request)
-    assert not await world.is_allowed("editor", ONLINE)
+    assert not await world.is_allowed("editor", SET_WEIGHT)
     [override] = world.registry.catalog.durable_records.overrides.values()
     assert override.reason == "disk swap"
 
 
 @pytest.mark.parametrize("service_roles", [False, True])
 @pytest.mark.parametrize("user", USERS)
-async def test_console_offers_offline_to_whoever_can_remove(start, user, service_roles):
+async def test_console_offers_take_offline_together_with_remove(start, user, service_roles):
     world = await start_world(start, service_roles=service_roles)
     assert await world.is_allowed("root", REGISTER)
     page = f"/console/services/public/DEFAULT_GROUP/orders/instances/{KEY}"
@@ -224,6 +282,12 @@ async def test_console_offers_offline_to_whoever_can_remove(start, user, service
                 await browser.open(f"{page}/{action}")
                 await browser.submit()
                 assert len(overrides) == count
+            assert await world.is_allowed("root", OFFLINE)
+            await browser.open(page)
+            assert ">Bring online<" in browser.text
+            await browser.open(f"{page}/online")
+            await browser.submit()
+            assert not overrides
 
 
 @pytest.fixture
@@ -237,7 +301,7 @@ async def kubernetes(start):
         yield World(registry, tokens | {"root": key.token(account="ops/admin")})
 
 
-async def test_pod_takes_only_its_own_instance_offline_and_cannot_undo_an_administrator(kubernetes):
+async def test_pod_can_take_only_its_own_instance_offline(kubernetes):
     is_allowed = kubernetes.is_allowed
     assert await is_allowed("pod", ("POST", REGISTER[1], ADDRESS | {"owner": "u1"}))
     [key] = (await kubernetes.registry.request("GET", "/services/orders"))[1]["instances"]
@@ -250,8 +314,8 @@ async def test_pod_takes_only_its_own_instance_offline_and_cannot_undo_an_admini
         assert await is_allowed("pod", request)
     assert not kubernetes.registry.catalog.durable_records.overrides
     assert not await is_allowed("pod", changes[0])
-    made_up = offline[1].replace(":80:", ":81:")
-    assert (await kubernetes.registry.request("POST", made_up, token=kubernetes.tokens["pod"]))[0] == 404
+    for unknown in (offline[1].replace(":80:", ":81:"), offline[1].replace(":DEFAULT", ":other")):
+        assert (await kubernetes.registry.request("POST", unknown, token=kubernetes.tokens["pod"]))[0] == 404
 
     assert await is_allowed("pod", offline)
     assert await is_allowed("root", offline)
@@ -260,9 +324,39 @@ async def test_pod_takes_only_its_own_instance_offline_and_cannot_undo_an_admini
 
 
 @pytest.mark.parametrize("reason", ["disk swap", NACOS_OVERRIDE_REASON])
-async def test_anonymous_nacos_client_cannot_undo_an_administrator(kubernetes, reason):
+async def test_anonymous_nacos_client_cannot_undo_an_administrators_override(kubernetes, reason):
     for request in (nacos("POST", "instance", NACOS_INSTANCE)[0], GO_OFFLINE[1], GO_ONLINE[2]):
         assert await kubernetes.is_allowed("anonymous", request)
     assert await kubernetes.is_allowed("root", ("POST", OFFLINE[1], {"reason": reason}))
     for request in GO_ONLINE:
         assert not await kubernetes.is_allowed("anonymous", request)
+
+
+async def register_pod(kubernetes, client, uid):
+    """Register a pod's instance, and return its path."""
+    assert await kubernetes.is_allowed(client, ("POST", REGISTER[1], ADDRESS | {"owner": uid}))
+    instances = (await kubernetes.registry.request("GET", "/services/orders"))[1]["instances"]
+    return next(f"/services/orders/instances/{each['key']}" for each in instances if each["owner"] == uid)
+
+
+async def test_next_pod_at_the_same_address_does_not_inherit_an_override(kubernetes):
+    instance = await register_pod(kubernetes, "pod", "u1")
+    assert await kubernetes.is_allowed("pod", ("POST", f"{instance}/offline", None))
+    assert await kubernetes.is_allowed("pod", ("DELETE", instance, None))
+    await register_pod(kubernetes, "other pod", "u2")
+    [successor] = (await kubernetes.registry.request("GET", "/services/orders"))[1]["instances"]
+    assert successor.get("enabled", True)
+
+
+async def test_pod_cannot_undo_an_administrators_change_on_an_older_replica(kubernetes):
+    instance = await register_pod(kubernetes, "pod", "u1")
+    assert await kubernetes.is_allowed("pod", ("POST", f"{instance}/offline", None))
+    [(ref, override)] = kubernetes.registry.catalog.durable_records.overrides.items()
+    # An older replica updates the fields that it knows and copies the others.
+    changed = msgspec.structs.replace(override, reason="disk swap", at=override.at + 1)
+    await kubernetes.registry.server.record_service.write_records(OverrideChange(ref, changed))
+    assert not await kubernetes.is_allowed("pod", ("POST", f"{instance}/online", None))
+    _, shown, _ = await kubernetes.registry.request(
+        "GET", f"{instance}/override", token=kubernetes.tokens["root"]
+    )
+    assert "made_by" not in shown["override"]

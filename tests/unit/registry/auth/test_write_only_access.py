@@ -8,9 +8,12 @@ import json
 from urllib.parse import urlencode
 
 import pytest
+from tests.support.configs.zip_files import make_zip, upload_zip
+from tests.support.nacos.grpc_client import connected
 from tests.support.registry.logins import SECRET, start_with_users
 
 from rollbook.model.configs import make_config_key
+from rollbook_common.nacos.payload import Payload, encode_payload
 from rollbook_registry.configs.core.write_request import Author
 
 CONTENTS = {name: f"password={name}".encode() for name in ("first", "second", "gray")}
@@ -25,7 +28,7 @@ def log_in(name):
 
 @pytest.fixture
 async def registry(start):
-    registry = await start_with_users(start)
+    registry = await start_with_users(lambda **more: start(nacos_grpc=True, grpc_port=0, **more))
     role = {"users": ["ann"], "grants": [{"access": "write-only"}]}
     for path, body in (
         ("/roles/publishers", json.dumps(role)),
@@ -61,7 +64,7 @@ async def registry(start):
     ],
 )
 @pytest.mark.parametrize("user", ["ann", "root"])
-async def test_only_readers_are_told_the_hash(registry, user, method, path, data, if_match, status):
+async def test_only_readers_see_the_hash(registry, user, method, path, data, if_match, status):
     headers = log_in(user) | ({"If-Match": f'"{if_match}"'} if if_match else {})
     found, body, headers = await registry.exchange(method, path, data=data, headers=headers)
     assert found == status, body
@@ -104,7 +107,7 @@ BATCH = json.dumps({"configs": [{"data_id": "db.properties", "text": "a=1"}]})
     ],
 )
 @pytest.mark.parametrize("headers", [{}, {"If-Match": "*"}], ids=["plain", "conditional"])
-async def test_only_readers_are_told_stored_fields(registry, method, path, data, headers):
+async def test_only_readers_see_stored_fields(registry, method, path, data, headers):
     for user in ("ann", "root"):
         for target, content in (
             (f"{CONFIG}?{urlencode(STORED)}", "third"),
@@ -123,7 +126,7 @@ async def test_response_repeats_what_a_write_only_client_sent(registry):
 
 
 @pytest.mark.parametrize("user", ["ann", "root"])
-async def test_only_readers_are_told_what_manages_a_configuration(registry, user):
+async def test_only_readers_see_what_manages_a_configuration(registry, user):
     author = Author(source="configmap shop/stored")
     await registry.server.configs.writer.publish(make_config_key("db.properties"), b"a=2", author=author)
     form = {"dataId": "db.properties", "group": "DEFAULT_GROUP", "content": "a=1"}
@@ -137,3 +140,36 @@ async def test_only_readers_are_told_what_manages_a_configuration(registry, user
         _, body, _ = await registry.exchange(method, path, data=data, headers=log_in(user))
         assert b"is managed by" in body
         assert (b"shop/stored" in body) is (user == "root")
+
+
+async def send_over_grpc(registry, user, kind, **fields):
+    token = (await registry.server.logins.log_in(user, SECRET, peer="127.0.0.1")).access_token
+    body = json.dumps({"dataId": "db.properties", "group": "DEFAULT_GROUP", **fields}).encode()
+    async with connected(registry.server.grpc_port) as client:
+        _, reply = await client.send(encode_payload(Payload(kind, body, headers={"accessToken": token})))
+    return reply
+
+
+async def test_grpc_responses_do_not_contain_the_hash(registry):
+    for kind, fields, result in (
+        ("ConfigQueryRequest", {}, 500),
+        ("ConfigPublishRequest", {"content": "a=1", "casMd5": WRONG}, 500),
+        ("ConfigPublishRequest", {"content": "a=1", "casMd5": HASHES[1]}, 200),
+    ):
+        reply = await send_over_grpc(registry, "ann", kind, **fields)
+        assert reply["resultCode"] == result, reply
+        assert not any(md5 in str(reply) for md5 in HASHES)
+
+
+@pytest.mark.parametrize("user", ["ann", "root"])
+async def test_grpc_and_imports_show_the_managing_source_only_to_readers(registry, user):
+    author = Author(source="configmap shop/stored")
+    await registry.server.configs.writer.publish(make_config_key("db.properties"), b"a=2", author=author)
+    path = f"/v1/cs/configs?import=true&policy=OVERWRITE&{urlencode({'username': user, 'password': SECRET})}"
+    for response in (
+        await send_over_grpc(registry, user, "ConfigPublishRequest", content="a=1"),
+        await send_over_grpc(registry, user, "ConfigRemoveRequest"),
+        await upload_zip(registry, make_zip({"DEFAULT_GROUP/db.properties": "a=1"}), path),
+    ):
+        assert "is managed by" in str(response)
+        assert ("shop/stored" in str(response)) is (user == "root")

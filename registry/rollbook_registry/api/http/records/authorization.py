@@ -12,13 +12,13 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.api_request import ApiRequest
-    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.core.service_roles import ServiceAccess
 
 
 class RecordAuthorizer:
     def __init__(self, context: ApiContext, access: ServiceAccess) -> None:
         self._namespace_rules = context.settings.namespace_rules
+        self._records = context.registry.catalog.durable_records
         self._access = access
 
     async def authorize_administrator(self, request: ApiRequest, action: str) -> None:
@@ -27,10 +27,10 @@ class RecordAuthorizer:
     async def authorize_namespace(self, request: ApiRequest) -> None:
         permissions.check_can_manage_namespaces(await request.authenticate())
 
-    async def authorize_offline(self, request: ApiRequest, ref: EntryRef) -> ClientIdentity:
+    async def authorize_offline(self, request: ApiRequest, ref: EntryRef) -> None:
         identity = await request.authenticate()
-        self._access.check_can_remove(identity, ref.service_key, ref.owner)
-        return identity
+        is_persistent = ref in self._records.persistent_instances
+        self._access.check_can_remove(identity, ref.service_key, ref.owner, is_persistent=is_persistent)
 
     async def authorize_service(
         self, request: ApiRequest, action: str, key: ServiceKey, owner: str = ""

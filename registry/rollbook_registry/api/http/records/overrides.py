@@ -18,8 +18,8 @@ from rollbook_registry.api.http.middleware import make_json_response
 from rollbook_registry.api.http.records.route_builders import Description, Metadata, read_route, write_route
 from rollbook_registry.api.http.route_types import RequestBody, Route
 from rollbook_registry.api.http.service_access import find_service_filter
-from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.explanations import find_listed_instance
+from rollbook_registry.naming.record_creators import get_override_author
 from rollbook_registry.naming.record_kinds import Override
 
 if TYPE_CHECKING:
@@ -102,13 +102,13 @@ class OverridesApi:
                        OverrideShown, "The override."),
             write_route("PUT", f"{instance}/override", "set_override", self.set_override,
                         OverrideShown, "The override was saved.", "pod_gone", "conflict",
-                        body=override_body),
+                        "unknown_instance", "limit_reached", body=override_body),
             write_route("DELETE", f"{instance}/override", "delete_override", self.delete_override,
                         None, "The override was deleted, and the registered values apply again.",
                         "not_found"),
             write_route("POST", f"{instance}/offline", "offline", self.take_offline,
                         OverrideShown, "The instance is offline.", "pod_gone", "conflict",
-                        "unknown_instance", body=reason_body),
+                        "unknown_instance", "limit_reached", body=reason_body),
             write_route("POST", f"{instance}/online", "online", self.take_online,
                         None, "The instance's `enabled` flag is no longer overridden.", "conflict"),
         ]
@@ -128,7 +128,7 @@ class OverridesApi:
                 service=ref.service,
                 key=ref.key,
                 present=present,
-                override=override if with_author else _hide_author(override),
+                override=_present_override(override, with_author=with_author),
             )
             if namespace in {None, ref.namespace}
             and can_read(ref.service_key)
@@ -149,7 +149,7 @@ class OverridesApi:
     async def set_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Create or replace an instance's override.
 
-        The instance does not have to be registered yet.
+        Administrators, and users with an enforced role, can override an instance that is not registered yet.
 
         The override lasts until you delete it, you force-delete the instance, or the pod is gone. A
         replacement pod has a different key, so it does not inherit the override.
@@ -159,6 +159,7 @@ class OverridesApi:
         wanted = await request.read_json(OverrideBody)
         override = Override(**msgspec.structs.asdict(wanted))
         check_override(override)
+        self._record_writer.check_native_override(ref)
         await self._record_writer.write_override(ref, override)
         return self._make_override_response(ref)
 
@@ -178,13 +179,11 @@ class OverridesApi:
         again. Any client that can deregister the instance can take it offline.
         """
         ref = parameters.build_instance_ref(values)
-        identity = await self._authorizer.authorize_offline(request, ref)
-        if identity.role is Role.POD and self._find_instance(ref) is None:
-            # Otherwise, a pod could fill the store with overrides for instances that it makes up.
-            raise Problem("unknown_instance", f"instance {ref.key} not found in service {ref.service}")
+        await self._authorizer.authorize_offline(request, ref)
         body = await request.read_limited(MAX_BODY_BYTES, describe_limits(ReasonBody))
         reason = decode_json_body(body, ReasonBody).reason if body else ""
         check_length(reason, "reason")
+        self._record_writer.check_native_override(ref)
         await self._record_writer.update_override(
             ref, lambda known: msgspec.structs.replace(known, enabled=False, reason=reason)
         )
@@ -214,11 +213,12 @@ class OverridesApi:
         override = self._records.overrides.get(ref)
         if override is None:
             raise Problem("conflict", "the override was saved, but a concurrent request has since deleted it")
-        shown = override if with_author else _hide_author(override)
+        shown = _present_override(override, with_author=with_author)
         return make_json_response(
             OverrideShown(key=ref.key, override=shown, instance=self._find_instance(ref))
         )
 
 
-def _hide_author(override: Override) -> Override:
-    return msgspec.structs.replace(override, made_by="")
+def _present_override(override: Override, *, with_author: bool) -> Override:
+    author = get_override_author(override) if with_author else ""
+    return msgspec.structs.replace(override, made_by=author, made_at=0.0)
