@@ -149,6 +149,7 @@ class RegistryServer:
             metrics=metrics,
         )
         self.configs.access.services.change_listeners.append(self.registry.subscriptions.recheck_access)
+        self.configs.access.services.serves_nacos_http = settings.serves_nacos_http
         self.instance_checks = InstanceChecks(self.registry)
         self.record_service.listeners.append(self.instance_checks.on_records_changed)
         self.record_writer = RecordWriter(
