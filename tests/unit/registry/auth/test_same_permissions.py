@@ -14,11 +14,13 @@ from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.nacos.grpc_client import an_instance, connected
 from tests.support.registry.logins import SECRET, start_with_users
 
+from rollbook.model import Entry
 from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook_common.nacos.payload import Payload, encode_payload
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.discovery import record_writer
+from rollbook_registry.naming.leases import LeaseKind
 from rollbook_registry.naming.record_kinds import OverrideChange
 
 USERS = ("root", "editor", "viewer", "ann")
@@ -360,3 +362,34 @@ async def test_pod_cannot_undo_an_administrators_change_on_an_older_replica(kube
         "GET", f"{instance}/override", token=kubernetes.tokens["root"]
     )
     assert "made_by" not in shown["override"]
+
+
+@pytest.mark.parametrize("service_roles", [False, True])
+@pytest.mark.parametrize("setting", ["nacos", "nacos_http"])
+async def test_records_require_an_enforced_role_while_the_nacos_api_is_off(start, setting, service_roles):
+    world = await start_world(start, service_roles=service_roles, **{setting: False})
+    for request in (REGISTER, OFFLINE, ONLINE):
+        assert await world.is_allowed("editor", request)
+    for request in (SET_WEIGHT, SET_SETTINGS, REGISTER_PERSISTENT):
+        assert await world.is_allowed("editor", request) is service_roles
+
+    # Taking a persistent instance offline requires the same permission as deleting it.
+    entry = Entry(service="db", ephemeral=False, **ADDRESS)
+    await world.registry.server.record_writer.write_persistent_entry(entry)
+    for request in (OFFLINE, ONLINE, DELETE_PERSISTENT[0]):
+        assert await world.is_allowed("editor", request, "db") is service_roles
+
+
+async def test_pod_cannot_take_an_instance_offline_that_only_the_operator_registered(kubernetes):
+    entry = Entry(service="orders", owner="u1", ready=True, **ADDRESS)
+    catalog, apply = kubernetes.registry.catalog, kubernetes.registry.core.apply
+    apply(
+        lambda c, now: c.registrations.attach_lease(
+            "op", kind=LeaseKind.OPERATOR, term=0, holder="o", now=now, epoch=1
+        )
+    )
+    apply(lambda c, now: c.registrations.register_entries("op", [entry], now))
+    offline = ("POST", f"/services/orders/instances/{entry.ref.key}/offline", None)
+    assert not await kubernetes.is_allowed("pod", offline)
+    assert not catalog.durable_records.overrides
+    assert await kubernetes.is_allowed("root", offline)
