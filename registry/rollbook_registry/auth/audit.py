@@ -49,7 +49,7 @@ def audit(
         action: What the client did, such as ``login``. An action has the same name on every API.
         identity: The authenticated client. After a failed login, the client is still anonymous.
         address: The client's IP address.
-        target: The name of what the action applies to, which is logged as ``object``.
+        target: The name of the affected object. It is logged as ``object``.
         result: ``denied`` for missing credentials or permissions, and ``failed`` for any other error.
         details: Further fields, such as ``api``. They must not contain unchecked input.
     """
@@ -69,7 +69,7 @@ def classify_status(status: int) -> AuditResult:
 
 
 def name_http_client(identity: ClientIdentity, address: str) -> str:
-    """Identify an HTTP client, so that its own deregistration can be told apart from a removal."""
+    """Identify an HTTP client, to detect whether it deregisters its own instance or removes another's."""
     address = unmap_ipv4(address)
     return sys.intern(address if identity.role in ANONYMOUS_ROLES else f"{identity.name} {address}")
 
@@ -89,7 +89,7 @@ def _clean_text(text: str) -> str:
 class AuditedRequest:
     """A context manager that logs at most one event, when a request ends.
 
-    A dispatcher opens it, and the code that it calls can add to it through `get_audited_request`.
+    A dispatcher enters the context, and handlers add details through `get_audited_request`.
 
     Attributes:
         action: The action, or an empty string if there is nothing to audit.
@@ -161,7 +161,7 @@ def audit_as(action: str) -> None:
 class _Limits:
     """Limits each client's unsuccessful attempts during one interval, and then reports what was omitted.
 
-    Repeats have a lower limit, so that a retry loop does not hide the same client's other attempts.
+    Identical attempts have a lower limit, so that a retry loop cannot hide a client's other attempts.
     """
 
     def __init__(self) -> None:

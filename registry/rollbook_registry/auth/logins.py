@@ -58,8 +58,11 @@ PLACEHOLDER_TOKEN: Final = "AUTH_DISABLED"  # noqa: S105  # a placeholder, not a
 """Returned by every login while authentication is off, so that clients with a password keep working."""
 
 PLACEHOLDER_TTL: Final = 11
-"""Most Nacos SDKs ignore a 403 and log in again only when ``tokenTtl`` runs out, so this is how long they are
-locked out after logins are turned on. With 10 or less, the Python SDKs would log in before every request."""
+"""The ``tokenTtl`` of the placeholder token, in seconds.
+
+Most Nacos SDKs ignore a 403 and log in again only when ``tokenTtl`` runs out, so this is how long they are
+locked out after logins are turned on. With 10 or less, the Python SDKs would log in before every request.
+"""
 
 UNPROVEN_KEY_TTL: Final = 30
 """The ``tokenTtl`` reported to Nacos clients while a restart might lose the signing key."""
@@ -93,7 +96,7 @@ class LoginService:
     ) -> None:
         self.login_required = login_required
         self.external_series = ""
-        """A digest of the single sign-on settings, or empty if off. A change revokes external tokens."""
+        """A digest of the single sign-on settings, if any. Changing it revokes single sign-on tokens."""
         self._records = records
         self._record_service = record_service
         self.password_checker = PasswordChecker(
@@ -104,7 +107,11 @@ class LoginService:
         self._ttl = int(ttl)
         self._is_store_local = is_store_local
         self._may_lose_key = is_store_local and is_data_dir_temporary
-        """Also set when this process creates the key, since only a restart shows that the data is kept."""
+        """Whether a restart might lose the signing key.
+
+        This also becomes true when this process creates the key in a local store, because only a restart
+        proves that the data directory is persistent.
+        """
         self._token_cache: OrderedDict[bytes, tuple[ClientIdentity, User | None]] = OrderedDict()
         self.users = UserService(
             records,
@@ -222,7 +229,8 @@ class LoginService:
 
     def _decode_token(self, token: str) -> ClientIdentity:
         if not self.external_series:
-            self._check_logins_enabled()  # spares the import while clients still send their tokens from Nacos
+            # Check this first, so that tokens left over from Nacos do not trigger the slow import below.
+            self._check_logins_enabled()
         from rollbook_registry.auth.core import login_tokens  # noqa: PLC0415  # loads cryptography
 
         self._record_service.check_records_known()

@@ -1,7 +1,7 @@
 """Finds the credential in a Nacos HTTP or gRPC request, and passes it to the `Authenticator`.
 
 While logins are off, a credential is optional. A valid one still identifies its client, but an invalid one is
-ignored, because clients keep the passwords and tokens that they used with Nacos.
+ignored, because migrated clients may still send the passwords and tokens that they used with Nacos.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""Ends open connections when the credentials that they were opened with expire or are revoked.
+"""Closes open connections when their credentials expire or are revoked.
 
 A request is authenticated once, but a session, a gRPC connection, a long poll, or an event stream outlives
-that check. Each of them therefore holds a `CredentialWatch`. All watches are checked when a user, a signing
-key, a logout, or a role changes, and each one is checked when its token expires. Messages and pushes need no
-checks of their own.
+that check. Each of them therefore holds a `CredentialWatch`. A watch is checked when its token expires, and
+whenever a user, role, signing key, or logout record changes. As a result, individual messages and pushes do
+not need to be checked.
 
-Every replica checks its own copy of the records, so a store outage does not end any connections.
+Every replica checks its own copy of the records, so a store outage does not close any connections.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ log = structlog.get_logger("rollbook.auth")
 CHECK_INTERVAL: Final = 0.5
 
 EXPIRY_GRACE: Final = 2.0
-"""Seconds that a connection outlives its token, so that a client has its next token when it reconnects.
+"""Seconds that a connection stays open after its token expires, to give the client time to renew it.
 
 Some Nacos clients renew a short-lived token at the last moment, and register only once after reconnecting.
 """
@@ -99,11 +99,11 @@ class Revocations:
         is_permitted: Callable[[], bool] | None = None,
         apply_roles: Callable[[], None] | None = None,
     ) -> CredentialWatch | None:
-        """Call ``end`` once when the client loses its access. Pass the result to `cancel` when it leaves.
+        """Call ``end`` once if the client loses access. Pass the result to `cancel` on disconnect.
 
         Args:
             is_permitted: Returns whether the client's roles still allow what the connection is doing.
-            apply_roles: Adapts a connection that stays open to the client's current roles.
+            apply_roles: Applies the client's current roles to a connection that remains open.
         """
         if identity.role in ANONYMOUS_ROLES and is_permitted is None and apply_roles is None:
             return None
@@ -136,7 +136,7 @@ class Revocations:
                     if watch in self._watches:
                         self._check(watch)
                 except Exception:
-                    # One connection must not prevent the revocation of the others.
+                    # An error on one connection must not prevent the others from being checked.
                     log.exception("revocation_failed", who=watch.identity.name)
 
     def _check(self, watch: CredentialWatch) -> None:

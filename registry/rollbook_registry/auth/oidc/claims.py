@@ -47,7 +47,7 @@ class Person(NamedTuple):
 
 
 def verify_id_token(token: str, *, keys: list[Claims], nonce: str, settings: OidcSettings) -> Claims:
-    """Return the claims of an ID token after the checks in OpenID Connect Core 1.0, section 3.1.3.7."""
+    """Validate an ID token (OpenID Connect Core 1.0, section 3.1.3.7) and return its claims."""
     client_id = settings.oidc_client_id
     try:
         claims = _decode(token, keys=keys, settings=settings)

@@ -1,7 +1,7 @@
 """The authorization code flow with PKCE (OpenID Connect Core 1.0, section 3.1, and RFC 7636).
 
 Nothing is kept between requests. Logins are rare, so each one fetches the provider's metadata and keys again.
-As a result, key rotation takes effect immediately, and a provider that is down affects only those logins.
+As a result, key rotation takes effect immediately, and a provider outage affects only new logins.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 TIMEOUT: Final = 10.0
-"""Seconds for all the requests that start or finish one login."""
+"""The total time limit, in seconds, for the requests that start a login or finish it."""
 
 MAX_RESPONSE_BYTES: Final = 1024 * 1024
 
@@ -84,7 +84,7 @@ class OidcProvider:
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_LOGINS)
 
     async def start_login(self, attempt: LoginAttempt) -> str:
-        """Return the provider's URL to which the browser must be sent."""
+        """Return the authorization URL to redirect the browser to."""
         async with self._connect() as http:
             metadata = await self._discover(http)
         # Dex and Okta send groups only for this scope, whereas Entra ID rejects it.
@@ -104,7 +104,7 @@ class OidcProvider:
         return f"{endpoint}{'&' if '?' in endpoint else '?'}{urlencode(query)}"
 
     async def finish_login(self, attempt: LoginAttempt, code: str) -> Person:
-        """Exchange an authorization code for the person who logged in. The caller checks the state."""
+        """Redeem an authorization code and return who logged in. The caller must check the state."""
         settings = self._settings
         async with self._connect() as http:
             metadata = await self._discover(http)

@@ -117,7 +117,7 @@ class OidcSettings(AuthSettings):
 
     @property
     def oidc_series(self) -> str:
-        """A digest of the settings that decide who has access, or an empty string without single sign-on.
+        """A digest of the settings that determine access, or an empty string if single sign-on is off.
 
         Tokens contain this digest, so changing any of those settings revokes them.
         """
