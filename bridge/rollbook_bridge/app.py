@@ -15,11 +15,11 @@ from aiohttp import web
 from rollbook import Client, __version__
 from rollbook.errors import Problem, bad_value
 from rollbook_bridge.configs.sync import ConfigSync
-from rollbook_bridge.remote.listings import RemoteServer
 from rollbook_bridge.remote_is_self_check import check_sides_differ
 from rollbook_bridge.services.sync import ServiceSync
 from rollbook_bridge.status import BridgeStatus
 from rollbook_common.files.text_encoding import read_token_file
+from rollbook_common.nacos_client.listings import RemoteServer
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_common.program.health_server import create_health_app, serve_app
 

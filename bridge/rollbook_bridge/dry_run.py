@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from rollbook_bridge.configs.sync import ConfigSync
-    from rollbook_bridge.remote.listings import RemoteServer
     from rollbook_bridge.services.sync import ServiceSync
     from rollbook_bridge.settings import BridgeSettings
+    from rollbook_common.nacos_client.listings import RemoteServer
 
 DRY_RUN_CONNECT_TIMEOUT: Final = 5.0
 DRY_RUN_TIMEOUT: Final = 300.0

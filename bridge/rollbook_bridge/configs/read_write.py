@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from rollbook.configs import ConfigSubscription
     from rollbook.model.configs import ConfigKey
     from rollbook.net.http_client import HttpClient
-    from rollbook_bridge.remote.grpc_requests import RemoteConnection
-    from rollbook_bridge.remote.listings import RemoteServer
+    from rollbook_common.nacos_client.grpc_requests import RemoteConnection
+    from rollbook_common.nacos_client.listings import RemoteServer
 
 CREATE_ONLY: Final = "0"
 """Nacos accepts any expected hash for a configuration that does not exist, and no content has this hash."""

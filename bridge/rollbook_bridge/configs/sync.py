@@ -43,9 +43,9 @@ if TYPE_CHECKING:
 
     from rollbook import Client
     from rollbook_bridge.configs.core.copy_rules import Version
-    from rollbook_bridge.remote.listings import RemoteServer
     from rollbook_bridge.settings import BridgeSettings
     from rollbook_bridge.status import BridgeStatus
+    from rollbook_common.nacos_client.listings import RemoteServer
 
 log = structlog.get_logger("rollbook.bridge")
 

@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_bridge.remote.grpc_requests import RemoteConnection, RemoteService
     from rollbook_bridge.services.copy_rules import Copies, Drift
     from rollbook_bridge.services.local_sessions import LocalSide
     from rollbook_bridge.services.remote_connection_pool import Link, RemoteSide
     from rollbook_bridge.settings import BridgeSettings
+    from rollbook_common.nacos_client.grpc_requests import RemoteConnection, RemoteService
 
 
 class BridgedService:

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
     from rollbook.model.identifiers import InstanceKey, ServiceKey
-    from rollbook_bridge.remote.grpc_requests import RemoteConnection, RemoteService
-    from rollbook_bridge.remote.listings import RemoteServer
     from rollbook_bridge.services.copy_rules import Copies
+    from rollbook_common.nacos_client.grpc_requests import RemoteConnection, RemoteService
+    from rollbook_common.nacos_client.listings import RemoteServer
 
 MIN_BACKOFF: Final = 0.05
 MAX_BACKOFF: Final = 2.0

@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 
     from rollbook import Client
     from rollbook.model.identifiers import InstanceKey, ServiceKey
-    from rollbook_bridge.remote.grpc_requests import RemoteService
-    from rollbook_bridge.remote.listings import RemoteServer
     from rollbook_bridge.services.remote_connection_pool import Link
     from rollbook_bridge.settings import BridgeSettings
     from rollbook_bridge.status import BridgeStatus
+    from rollbook_common.nacos_client.grpc_requests import RemoteService
+    from rollbook_common.nacos_client.listings import RemoteServer
 
 KIND: Final = "instances"
 WORKERS: Final = 32

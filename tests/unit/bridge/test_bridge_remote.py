@@ -19,13 +19,13 @@ from tests.support.registry.servers import until
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import ServiceKey
-from rollbook_bridge.remote import grpc_channel as channel
-from rollbook_bridge.remote import grpc_requests as connection
-from rollbook_bridge.remote import http_and_login as http_api
-from rollbook_bridge.remote.listings import RemoteServer
 from rollbook_bridge.services.session_limits import SessionLimits, is_rejection
 from rollbook_bridge.settings import BridgeSettings
 from rollbook_common.nacos.messages import GrpcInstance
+from rollbook_common.nacos_client import grpc_channel as channel
+from rollbook_common.nacos_client import grpc_requests as connection
+from rollbook_common.nacos_client import http_and_login as http_api
+from rollbook_common.nacos_client.listings import RemoteServer
 from rollbook_registry.api.nacos.grpc import server as grpc_server
 from rollbook_registry.api.nacos.grpc.errors import make_error_response
 

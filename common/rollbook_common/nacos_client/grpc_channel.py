@@ -9,8 +9,8 @@ from h2.exceptions import ProtocolError
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
-from rollbook_bridge.remote.grpc_framing import ClientFraming
 from rollbook_common.grpc.framing import CallCancelled, MessageReceived, RequestEnded
+from rollbook_common.nacos_client.grpc_framing import ClientFraming
 
 if TYPE_CHECKING:
     from collections.abc import Callable

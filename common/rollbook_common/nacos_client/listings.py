@@ -22,9 +22,9 @@ from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_GROUP, ServiceKey
 from rollbook.patterns import WILDCARD
-from rollbook_bridge.remote.grpc_channel import GrpcChannel
-from rollbook_bridge.remote.grpc_requests import RemoteConnection, to_tenant
-from rollbook_bridge.remote.http_and_login import (
+from rollbook_common.nacos_client.grpc_channel import GrpcChannel
+from rollbook_common.nacos_client.grpc_requests import RemoteConnection, to_tenant
+from rollbook_common.nacos_client.http_and_login import (
     CONNECT_TIMEOUT,
     UNSUPPORTED_STATUSES,
     RemoteHttpApi,
@@ -36,8 +36,8 @@ from rollbook_common.net.tls import make_tls_context_factory
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
 
-    from rollbook_bridge.remote.grpc_requests import RemoteService
     from rollbook_bridge.settings import BridgeSettings, RemoteAddress
+    from rollbook_common.nacos_client.grpc_requests import RemoteService
 
 log = structlog.get_logger("rollbook.bridge")
 

@@ -22,8 +22,8 @@ from rollbook_common.net.lag_tolerant_timeout import lag_tolerant_timeout
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping, Sequence
 
-    from rollbook_bridge.remote.grpc_channel import GrpcChannel
-    from rollbook_bridge.remote.http_and_login import RemoteHttpApi
+    from rollbook_common.nacos_client.grpc_channel import GrpcChannel
+    from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
 
 log = structlog.get_logger("rollbook.bridge")
 
