@@ -6,42 +6,29 @@ import dataclasses
 import re
 from functools import cached_property
 from pathlib import Path  # noqa: TC003  # the settings parser evaluates type annotations at runtime
-from typing import Final, NamedTuple
-from urllib.parse import urlsplit
+from typing import Final
 
-from rollbook.errors import Problem, bad_value, missing_value
+from rollbook.errors import bad_value
 from rollbook.model import identifiers
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, MAX_HOST_LENGTH, MAX_PORT
 from rollbook.net.registry_address import (
     DEFAULT_HTTP_PORT,
-    DEFAULT_SESSION_PORT,
     check_registry_addresses,
 )
 from rollbook.patterns import WILDCARD, check_group_pattern, check_service_pattern
-from rollbook_common.files.text_encoding import read_text, read_token_file
+from rollbook_common.files.text_encoding import read_token_file
+from rollbook_common.nacos_client.remote_settings import (
+    RemoteAddress,
+    check_remote_settings,
+    parse_namespace_map,
+    parse_remote_address,
+    unusable_file,
+)
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
 from rollbook_common.settings.declarations import setting
 
-GRPC_PORT_OFFSET: Final = 1000
-
 _NAME: Final = re.compile(rf"[0-9A-Za-z._:-]{{1,{MAX_HOST_LENGTH}}}")
-_ACCEPTED_REMOTE: Final = "HOST[:PORT] or http(s)://HOST[:PORT][/PATH], with IPv6 addresses in brackets"
-_OTHER_PORTS: Final = {9848: "gRPC", 9849: "gRPC", DEFAULT_SESSION_PORT: "Raft or Rollbook sessions"}
-
-
-class RemoteAddress(NamedTuple):
-    host: str
-    port: int
-    grpc_port: int
-    tls: bool
-    path: str
-
-    @property
-    def url(self) -> str:
-        """The base URL of the HTTP API, such as ``http://nacos:8848/nacos``."""
-        scheme = "https" if self.tls else "http"
-        return f"{scheme}://{identifiers.format_url_host(self.host)}:{self.port}{self.path}"
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -162,10 +149,9 @@ class BridgeSettings:
     def __post_init__(self) -> None:
         check_registry_addresses(self.registry, "--registry")
         make_tls_context_factory(self.registry_ca, "--registry-ca")
-        if not self.remote_addresses:
-            raise missing_value("--remote", _ACCEPTED_REMOTE)
+        check_remote_settings(self)
         self._check_names()
-        self._check_files()
+        self._check_token_file()
         _ = self.service_patterns
         if not self.config_directions and self.direction == "none":
             raise bad_value("--direction", "none", "both, import or export unless --configs is set")
@@ -183,18 +169,12 @@ class BridgeSettings:
                 "--name", self.name, "different from --remote-name, which defaults to the host in --remote"
             )
 
-    def _check_files(self) -> None:
-        if self.remote_ca_file:
-            make_tls_context_factory(str(self.remote_ca_file), "--remote-ca-file")
-            if not all(address.tls for address in self.remote_addresses):
-                raise bad_value("--remote", ",".join(self.remote), "https:// URLs if --remote-ca-file is set")
-        if self.remote_credentials_file:
-            read_credentials(self.remote_credentials_file)
+    def _check_token_file(self) -> None:
         if self.token_file:
             try:
                 read_token_file(self.token_file)
             except OSError as error:
-                raise _unusable_file("--token-file", self.token_file, error, "a token or ") from None
+                raise unusable_file("--token-file", self.token_file, error, "a token or ") from None
 
     @cached_property
     def remote_addresses(self) -> list[RemoteAddress]:
@@ -203,21 +183,7 @@ class BridgeSettings:
     @cached_property
     def namespace_map(self) -> dict[str, str]:
         """The remote namespace for each Rollbook namespace."""
-        found: dict[str, str] = {}
-        for item in self.namespaces:
-            local, separator, remote = (part.strip() for part in item.partition("="))
-            try:
-                local, remote = map(identifiers.check_namespace, (local, remote if separator else local))
-            except Problem as problem:
-                accepted = f"LOCAL or LOCAL=REMOTE, where each is a namespace ID of {problem.accepted}"
-                raise bad_value("--namespaces", item, accepted) from None
-            if local in found or remote in found.values():
-                repeated = f"local namespace {local}" if local in found else f"remote namespace {remote}"
-                raise bad_value("--namespaces", item, f"a one-to-one mapping, but {repeated} is listed twice")
-            found[local] = remote
-        if not found:
-            raise missing_value("--namespaces", "one or more namespaces, as LOCAL or LOCAL=REMOTE")
-        return found
+        return parse_namespace_map(self.namespaces)
 
     @cached_property
     def config_directions(self) -> dict[str, str]:
@@ -246,44 +212,3 @@ class BridgeSettings:
             )
             for group, name in map(identifiers.split_grouped_name, self.services or (WILDCARD,))
         ]
-
-
-def parse_remote_address(text: str, grpc_port: int = 0) -> RemoteAddress:
-    if "@" in text:
-        accepted = "an address without credentials; put them in --remote-credentials-file"
-        raise bad_value("--remote", "***@" + text.rpartition("@")[2], accepted)
-    try:
-        parts = urlsplit(text if "://" in text else f"//{text}")
-        port = {"": DEFAULT_HTTP_PORT, "http": 80, "https": 443}[parts.scheme]
-        port = port if parts.port is None else identifiers.check_port(parts.port)
-        host = identifiers.check_ip(parts.hostname or "")
-    except (KeyError, ValueError, Problem):
-        raise bad_value("--remote", text, _ACCEPTED_REMOTE) from None
-    if parts.query or parts.fragment or " " in parts.path or "//" in parts.path:
-        raise bad_value("--remote", text, _ACCEPTED_REMOTE)
-    # An explicit, different gRPC port shows that an unusual HTTP port is intended.
-    if port in _OTHER_PORTS and grpc_port in {0, port}:
-        accepted = f"the HTTP port, usually 8848; port {port} normally serves {_OTHER_PORTS[port]}"
-        raise bad_value("--remote", text, f"{accepted} (if it does serve HTTP, set --remote-grpc-port)")
-    grpc_port = grpc_port or port + GRPC_PORT_OFFSET
-    if grpc_port > MAX_PORT:
-        raise missing_value("--remote-grpc-port", f"set, because {port} + {GRPC_PORT_OFFSET} is not a port")
-    return RemoteAddress(host, port, grpc_port, parts.scheme == "https", parts.path.rstrip("/") or "/nacos")
-
-
-def read_credentials(path: Path) -> tuple[str, str]:
-    """Return the user name and password for the remote side. Errors never include the file's content."""
-    try:
-        text = read_text(path).strip()
-    except (OSError, ValueError) as error:
-        raise _unusable_file("--remote-credentials-file", path, error) from None
-    name, _, password = text.partition(":")
-    if not name or not password or "\n" in text:
-        raise _unusable_file("--remote-credentials-file", path, "the content is malformed")
-    return name, password
-
-
-def _unusable_file(flag: str, path: Path, cause: object, alternative: str = "") -> Problem:
-    accepted = f"a readable file that contains {alternative}NAME:PASSWORD on a single line"
-    detail = f"cannot use {flag} {path}: {getattr(cause, 'strerror', cause)}; it must be {accepted}"
-    return Problem("bad_value", detail, field=flag, accepted=accepted)

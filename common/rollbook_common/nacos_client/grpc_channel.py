@@ -15,8 +15,8 @@ from rollbook_common.nacos_client.grpc_framing import ClientFraming
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook_bridge.settings import RemoteAddress
     from rollbook_common.grpc.framing import GrpcCall, GrpcEvent
+    from rollbook_common.nacos_client.remote_settings import RemoteAddress
 
 HANDOVER_TIME: Final = 3.0
 """Seconds that the socket stays open after the server has asked the bridge to reconnect.

@@ -17,13 +17,13 @@ import msgspec
 
 from rollbook import __version__
 from rollbook.errors import Problem, copy_problem
-from rollbook_bridge.settings import read_credentials
+from rollbook_common.nacos_client.remote_settings import read_credentials
 from rollbook_common.net.tls import make_tls_context_factory
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
-    from rollbook_bridge.settings import BridgeSettings, RemoteAddress
+    from rollbook_common.nacos_client.remote_settings import RemoteAddress, RemoteSettings
 
 T = TypeVar("T")
 
@@ -53,7 +53,7 @@ class _Login(msgspec.Struct, rename="camel"):
 
 
 class RemoteHttpApi:
-    def __init__(self, settings: BridgeSettings) -> None:
+    def __init__(self, settings: RemoteSettings) -> None:
         # Start at a random address, so that the bridge's replicas tend to use different servers.
         self._addresses = random.sample(settings.remote_addresses, len(settings.remote_addresses))
         self._credentials_file = settings.remote_credentials_file

@@ -4,7 +4,8 @@ from click.testing import CliRunner
 from rollbook.model.identifiers import ServiceKey
 from rollbook_bridge.cli import main
 from rollbook_bridge.services.copy_rules import is_service_selected
-from rollbook_bridge.settings import BridgeSettings, parse_remote_address, read_credentials
+from rollbook_bridge.settings import BridgeSettings
+from rollbook_common.nacos_client.remote_settings import parse_remote_address, read_credentials
 
 REQUIRED = {"registry": ("rollbook.invalid",), "remote": ("nacos.invalid",), "name": "east"}
 
