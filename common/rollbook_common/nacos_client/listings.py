@@ -36,8 +36,8 @@ from rollbook_common.net.tls import make_tls_context_factory
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
 
-    from rollbook_bridge.settings import BridgeSettings, RemoteAddress
     from rollbook_common.nacos_client.grpc_requests import RemoteService
+    from rollbook_common.nacos_client.remote_settings import RemoteAddress, RemoteSettings
 
 log = structlog.get_logger("rollbook.bridge")
 
@@ -90,7 +90,7 @@ class RemoteServer:
         warnings: Explanations of why the bridge currently works with reduced functionality, by subject.
     """
 
-    def __init__(self, settings: BridgeSettings) -> None:
+    def __init__(self, settings: RemoteSettings) -> None:
         self.warnings: dict[str, str] = {}
         self._api = RemoteHttpApi(settings)
         # gRPC needs its own TLS context, because it negotiates a different protocol.
