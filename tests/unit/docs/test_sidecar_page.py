@@ -36,7 +36,10 @@ def test_the_reference_mentions_only_existing_flags():
 
 
 def test_the_guide_mentions_only_existing_flags():
-    subcommands = [rollbook.get_command(click.Context(rollbook), name) for name in ("register", "dev")]
+    register, dev, user, roles = (
+        rollbook.get_command(click.Context(rollbook), name) for name in ("register", "dev", "user", "roles")
+    )
+    subcommands = [register, dev, user.commands["set"], roles.commands["set"]]
     other_programs = {"--max-time", "--silent", "--bind"}
     assert flags_in(GUIDE) <= flags_of(main, registry, *subcommands) | other_programs
 

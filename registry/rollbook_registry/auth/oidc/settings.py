@@ -74,6 +74,8 @@ class OidcSettings(AuthSettings):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        if not self.oidc_groups_claim:
+            raise missing_value("--oidc-groups-claim", "the name of a claim, such as groups")
         if self.oidc_issuer:
             self._check_oidc_provider()
             self._check_oidc_groups()
@@ -96,8 +98,6 @@ class OidcSettings(AuthSettings):
         self.make_oidc_tls_factory()
 
     def _check_oidc_groups(self) -> None:
-        if not self.oidc_groups_claim:
-            raise missing_value("--oidc-groups-claim", "the name of a claim, such as groups")
         if not self.oidc_roles_by_group and not self.oidc_administrator_groups:
             raise missing_value(
                 "--oidc-group-roles",

@@ -27,6 +27,8 @@ class Timer:
 class Talk(Subscriber):
     """A client's session, with all received frames in order: responses and pushes."""
 
+    client_ip = "127.0.0.1"
+
     def __init__(self, harness):
         super().__init__(CODEC)
         self.harness = harness

@@ -114,6 +114,7 @@ async def test_each_of_many_deregistrations_is_in_the_journal_when_it_is_answere
         else:
             target = f"/services/orders/instances/10.0.0.1:{port}"
         connection = registry.server.connections[HttpPortKind.HTTP]()
+        connection.peer = "127.0.0.1"  # only the client that registered an instance takes the fast path
         answered = asyncio.get_running_loop().create_future()
         connection.transport = Mock(
             write=lambda data: answered.set_result((data, read_removed_leases(tmp_path)))
