@@ -17,6 +17,7 @@ import msgspec
 
 from rollbook import __version__
 from rollbook.errors import Problem, copy_problem
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_common.nacos_client.remote_settings import read_credentials
 from rollbook_common.net.tls import make_tls_context_factory
 
@@ -201,6 +202,11 @@ class RemoteHttpApi:
             )
             detail = f"cannot log in: {self._describe_response(response)}; check {hint}"
             raise Problem("unauthenticated", detail) from None
+
+
+def to_tenant(namespace: str) -> str:
+    """Return the name of a namespace in configuration requests. Nacos 2 never finds ``public`` in them."""
+    return "" if namespace == DEFAULT_NAMESPACE else namespace
 
 
 def explain_connection_error(target: str, error: Exception, flags: str) -> Problem:
