@@ -23,15 +23,15 @@ _CLAIMS = os.open(
 )
 
 
-def free_port(companion: int = 0) -> int:
+def free_port(*offsets: int) -> int:
     """Return a free port of loopback that no other test or outgoing connection gets.
 
     Args:
-        companion: the port this much higher must be free too.
+        offsets: the ports at these distances must be free too.
     """
     for port in _RNG.sample(_RANGE, 200):
-        both = {port, port + companion}
-        if max(both) in _RANGE and all(is_free(p) and _claim(p) for p in both):
+        ports = {port + offset for offset in (0, *offsets)}
+        if all(p in _RANGE and is_free(p) and _claim(p) for p in ports):
             return port
     raise RuntimeError("200 ports of loopback are taken")
 

@@ -373,15 +373,15 @@ async def test_a_change_between_pages_does_not_hide_an_item(nacos, remote, monke
     configs = [CONFIG._replace(data_id=f"file-{n}") for n in range(5)]
     for config in configs[:4]:
         nacos.publish(config, "text")
-    respond = nacos._respond_to_get
+    respond = nacos.paginate
 
-    def respond_and_change(path, query):
-        page = respond(path, query)
+    def respond_and_change(items, query):
+        page = respond(items, query)
         nacos.publish(configs[0], None)
         nacos.publish(configs[4], "text")
         return page
 
-    monkeypatch.setattr(nacos, "_respond_to_get", respond_and_change)
+    monkeypatch.setattr(nacos, "paginate", respond_and_change)
     assert list(await remote.list_configs("public", group="SHOP")) == configs[1:]
 
 

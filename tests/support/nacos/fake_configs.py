@@ -1,0 +1,134 @@
+"""The configuration part of the fake Nacos server."""
+
+from __future__ import annotations
+
+import hashlib
+
+from tests.support.nacos.fake_routes import RejectedError, route, rpc
+
+from rollbook.model.configs import ConfigKey
+
+
+class FakeConfigs:
+    """A base class of ``FakeNacos``.
+
+    Attributes:
+        configs: The content of each configuration.
+        details: The ``additionMap`` of each configuration's last write.
+        history: The author of each write to a configuration, oldest first.
+    """
+
+    def __init__(self):
+        super().__init__()
+        self.configs, self.details, self.history = {}, {}, {}
+
+    def publish(self, key, content, **details):
+        """Write a configuration, or delete it if ``content`` is ``None``."""
+        self.configs[key] = content
+        self.history.setdefault(key, []).append(details.get("src_user"))
+        kept = {k: v for k, v in self.details.pop(key, {}).items() if k in {"appName", "config_tags"}}
+        if content is None:
+            del self.configs[key]
+        else:
+            self.details[key] = kept | details
+        tenant = {} if key.namespace == "public" else {"tenant": key.namespace}
+        for connection in self.connections:
+            if key in connection.subscriptions:
+                connection.push("ConfigChangeNotifyRequest", dataId=key.data_id, group=key.group, **tenant)
+
+    def _md5(self, key):
+        return hashlib.md5(self.configs[key].encode()).hexdigest() if key in self.configs else ""
+
+    # --- gRPC --------------------------------------------------------------------------------------------
+
+    @rpc("ConfigBatchListenRequest")
+    def _listen(self, connection, body):
+        contexts = {read_config_key(context): context for context in body["configListenContexts"]}
+        if not body["listen"]:
+            connection.subscriptions -= contexts.keys()
+            return {}
+        # Nacos 2 looks up "public" literally, so such a listener is never notified.
+        connection.subscriptions |= {
+            key for key, context in contexts.items() if context["tenant"] != "public" or self.version > 2
+        }
+        return {"changedConfigs": [c for key, c in contexts.items() if c["md5"] != self._md5(key)]}
+
+    @rpc("ConfigQueryRequest")
+    def _query_config(self, _, body):
+        key = read_config_key(body)
+        if key not in self.configs:
+            raise RejectedError(300, "config data not exist")
+        details = self.details.get(key, {})
+        return {
+            "content": self.configs[key],
+            "md5": self._md5(key),
+            "contentType": details.get("type", "text"),
+            "encryptedDataKey": details.get("encryptedDataKey", ""),
+        }
+
+    @rpc("ConfigPublishRequest")
+    def _publish_config(self, _, body):
+        key = read_config_key(body)
+        if not body["content"].strip():
+            raise RejectedError(400, "content is blank")
+        if body.get("casMd5") and self._md5(key) not in {"", body["casMd5"]}:
+            raise RejectedError(500, "Cas publish fail, server md5 may have changed.")
+        self.publish(key, body["content"], **body.get("additionMap", {}))
+        return {}
+
+    @rpc("ConfigRemoveRequest")
+    def _remove_config(self, _, body):
+        key = read_config_key(body)
+        if key not in self.configs and self.version > 2:
+            raise RejectedError(500, '"configAdvance" is null')
+        self.publish(key, None)
+        return {}
+
+    # --- HTTP --------------------------------------------------------------------------------------------
+
+    @route("GET /v1/cs/history/configs")
+    def _list_configs(self, query):
+        names = ("dataId", "group", "type", "appName")
+        return [{name: item[name] for name in names} for item in self._find_configs(query)]
+
+    @route("GET /v1/cs/configs", "GET /v3/admin/cs/config/list")
+    def _search_configs(self, query):
+        if "show" in query:
+            return self._show_config(query)
+        return self.paginate(self._find_configs(query), query)
+
+    @route("GET /v3/admin/cs/config")
+    def _show_config(self, query):
+        return next(iter(self._find_configs(query)), None)
+
+    @route("GET /v1/cs/history", "GET /v3/admin/cs/history/list")
+    def _list_history(self, query):
+        authors = reversed(self.history.get(read_config_key(query), ()))
+        return self.paginate([{"srcUser": author} for author in authors], query)
+
+    def _find_configs(self, query):
+        wanted = read_config_key(query)
+        return [
+            self._describe_config(key)
+            for key in self.configs
+            if all(part in {"", found} for part, found in zip(wanted, key, strict=True))
+        ]
+
+    def _describe_config(self, key):
+        details = self.details.get(key, {})
+        return {
+            "dataId": key.data_id,
+            "groupName" if self.version > 2 else "group": key.group,
+            "content": self.configs[key],
+            "md5": self._md5(key),
+            "type": details.get("type", "text"),
+            "appName": details.get("appName", ""),
+            "desc": details.get("desc"),
+            "configTags": details.get("config_tags"),
+        }
+
+
+def read_config_key(fields):
+    """Return the configuration that a gRPC body or an HTTP query names."""
+    namespace = fields.get("tenant") or fields.get("namespaceId") or "public"
+    return ConfigKey(namespace, fields.get("group") or fields.get("groupName", ""), fields.get("dataId", ""))

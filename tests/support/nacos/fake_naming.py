@@ -1,0 +1,218 @@
+"""The service discovery part of the fake Nacos server."""
+
+from __future__ import annotations
+
+import itertools
+import json
+
+import msgspec
+from tests.support.nacos.fake_routes import RejectedError, route, rpc
+
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.nacos.messages import GrpcInstance
+
+MAX_METADATA_LENGTH = 1024
+
+_DEFAULTS = {
+    "weight": 1.0,
+    "healthy": True,
+    "enabled": True,
+    "ephemeral": True,
+    "clusterName": "DEFAULT",
+    "metadata": {},
+}
+
+
+class FakeNaming:
+    """A base class of ``FakeNacos``.
+
+    Attributes:
+        batches: The instances of each service, by the client that registered them.
+        persistent: Services that reject ephemeral instances.
+        offline: The ``(ip, port)`` pairs that an operator has taken offline.
+        edits: An operator's changes, by service, IP address, port, and cluster. They outlast the instance.
+        thresholds: The protection threshold of each service whose settings have been saved.
+        service_metadata: The metadata of those services.
+        only_adds: Whether a batch only adds instances, as in r-nacos.
+    """
+
+    def __init__(self):
+        super().__init__()
+        self.batches, self.edits, self.thresholds, self.service_metadata = {}, {}, {}, {}
+        self.persistent, self.offline = set(), set()
+        self.only_adds = False
+        self._clock = itertools.count(1)
+
+    def register(self, service, instances, *, client=None):
+        """Replace the instances that a client, by default a native application, has registered."""
+        hosts = msgspec.to_builtins(list(instances))
+        self.batches.setdefault(service, {})[client] = [
+            _DEFAULTS | {name: value for name, value in host.items() if value is not None} for host in hosts
+        ]
+        self.push_service(service)
+
+    def instances(self, service):
+        """Return the instances that subscribers see."""
+        return msgspec.convert(self._describe_service(service)["hosts"], list[GrpcInstance])
+
+    def push_service(self, service):
+        """Notify subscribers. Call this after changing ``offline`` or ``thresholds``."""
+        for connection in self.connections:
+            if service in connection.subscriptions:
+                connection.push("NotifySubscriberRequest", serviceInfo=self._describe_service(service))
+
+    def remove_instances_of(self, client):
+        for service, batches in self.batches.items():
+            if batches.pop(client, None):
+                self.push_service(service)
+
+    def list_hosts(self, service):
+        """Return all instances, including disabled ones, with the operator's edits applied."""
+        hosts = {}
+        for host in itertools.chain(*self.batches.get(service, {}).values()):
+            edit = self.edits.get((service, host["ip"], host["port"], host["clusterName"]), {})
+            edited = host | edit | {"metadata": host["metadata"] | edit.get("metadata", {})}
+            edited["enabled"] &= (host["ip"], host["port"]) not in self.offline
+            hosts[json.dumps(edited, sort_keys=True)] = edited  # only identical instances are merged
+        return list(hosts.values())
+
+    def _describe_service(self, service):
+        hosts = [host for host in self.list_hosts(service) if host["enabled"]]
+        healthy = sum(host["healthy"] for host in hosts)
+        is_protected = bool(hosts) and healthy <= self.thresholds.get(service, -1) * len(hosts)
+        return {
+            "name": service.name,
+            "groupName": service.group,
+            "hosts": [host | {"healthy": is_protected or host["healthy"]} for host in hosts],
+            "lastRefTime": next(self._clock),
+            "reachProtectionThreshold": is_protected,
+        }
+
+    def _check_kind(self, service, *, persistent):
+        """Create the service if necessary. Its first instance decides whether it is persistent."""
+        if persistent and service not in self.batches:
+            self.persistent.add(service)
+        if persistent != (service in self.persistent):
+            kind, other = ("ephemeral", "persistent") if persistent else ("persistent", "ephemeral")
+            message = f"Current service {service.name} is {kind} service, can't register {other} instance."
+            raise RejectedError(400, message)
+
+    # --- gRPC --------------------------------------------------------------------------------------------
+
+    @rpc("ServiceListRequest")
+    def _list_group(self, _, body):
+        names = [key.name for key in self.batches if key[:2] == read_service_key(body)[:2]]
+        return {"count": len(names), "serviceNames": names}
+
+    @rpc("ServiceQueryRequest")
+    def _query_service(self, _, body):
+        return {"serviceInfo": self._describe_service(read_service_key(body))}
+
+    @rpc("SubscribeServiceRequest")
+    def _subscribe(self, connection, body):
+        service = read_service_key(body)
+        (connection.subscriptions.add if body["subscribe"] else connection.subscriptions.discard)(service)
+        return self._query_service(connection, body)
+
+    @rpc("InstanceRequest")
+    def _register_instance(self, connection, body):
+        service = read_service_key(body)
+        if body["type"] == "registerInstance":
+            self._check_kind(service, persistent=False)
+            self.register(service, [body["instance"]], client=connection)
+        elif self.batches.get(service, {}).pop(connection, None):  # this removes a whole batch too
+            self.push_service(service)
+        return {"type": body["type"]}
+
+    @rpc("BatchInstanceRequest")
+    def _register_batch(self, connection, body):
+        service, hosts = read_service_key(body), body["instances"]
+        if any(sum(map(len, itertools.chain(*h["metadata"].items()))) > MAX_METADATA_LENGTH for h in hosts):
+            raise RejectedError(
+                400,
+                "Param check invalid:Param 'Metadata' is illegal, the param length should not exceed 1024.",
+            )
+        self._check_kind(service, persistent=False)
+        if self.only_adds:
+            named = {(host["ip"], host["port"]) for host in hosts}
+            previous = self.batches.get(service, {}).get(connection, ())
+            kept = [host for host in previous if (host["ip"], host["port"]) not in named]
+            hosts = kept if body["type"] == "deregisterInstance" else kept + hosts
+        self.register(service, hosts, client=connection)
+        return {"type": "registerInstance" if self.only_adds else body["type"]}
+
+    # --- HTTP --------------------------------------------------------------------------------------------
+
+    @route("GET /v1/ns/catalog/services", "GET /v3/admin/ns/service/list")
+    def _list_services(self, query):
+        namespace = query.get("namespaceId") or "public"
+        items = [
+            {"name": key.name, "groupName": key.group, "ipCount": len(self.list_hosts(key))}
+            for key in self.batches
+            if key.namespace == namespace
+        ]
+        page = self.paginate(items, query)
+        return page if self.version > 2 else {"count": len(items), "serviceList": page["pageItems"]}
+
+    @route("POST /v1/ns/instance")
+    def _register_over_http(self, query):
+        service, host = read_service_key(query), _read_host(query)
+        host["ephemeral"] = query.get("ephemeral") != "false"
+        self._check_kind(service, persistent=not host["ephemeral"])
+        self.register(service, [host], client=(host["ip"], host["port"]))
+        return "ok"
+
+    @route("DELETE /v1/ns/instance")
+    def _deregister_over_http(self, query):
+        service = read_service_key(query)
+        if self.batches.get(service, {}).pop((query["ip"], int(query["port"])), None):
+            self.push_service(service)
+        return "ok"
+
+    @route("PUT /v1/ns/instance")
+    def _edit_instance(self, query):
+        service, host = read_service_key(query), _read_host(query)
+        if service not in self.batches:
+            raise RejectedError(400, f"service not found, namespace: {service.namespace}")
+        edit = {name: host[name] for name in ("weight", "enabled", "metadata")}
+        self.edits[service, host["ip"], host["port"], host["clusterName"]] = edit
+        self.push_service(service)
+        return "ok"
+
+    @route("POST /v1/ns/service")
+    def _create_service(self, query):
+        service = read_service_key(query)
+        if service in self.batches:
+            raise RejectedError(400, f"specified service {service.name} already exists!")
+        self.batches[service] = {}
+        self.persistent.add(service)
+        return self._update_service(query)
+
+    @route("PUT /v1/ns/service")
+    def _update_service(self, query):
+        service = read_service_key(query)
+        if service not in self.batches:
+            raise RejectedError(400, f"service {service.name} not found!")
+        self.thresholds[service] = float(query.get("protectThreshold", 0))
+        self.service_metadata[service] = json.loads(query.get("metadata") or "{}")
+        self.push_service(service)
+        return "ok"
+
+
+def read_service_key(fields):
+    """Return the service that a gRPC body or an HTTP query names."""
+    group, _, name = fields["serviceName"].rpartition("@@")
+    namespace = fields.get("namespace") or fields.get("namespaceId") or "public"
+    return ServiceKey(namespace, group or fields.get("groupName") or "DEFAULT_GROUP", name)
+
+
+def _read_host(query):
+    return {
+        "ip": query["ip"],
+        "port": int(query["port"]),
+        "clusterName": query.get("clusterName", "DEFAULT"),
+        "weight": float(query.get("weight", 1)),
+        "healthy": query.get("healthy") != "false",
+        "enabled": query.get("enabled") != "false",
+        "metadata": json.loads(query.get("metadata") or "{}"),
+    }
