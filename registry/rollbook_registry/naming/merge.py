@@ -18,6 +18,8 @@ depend on the order in which their entries arrive, so all replicas compute the s
   once. Every instance after the first has a digest of its lease ID appended to its key.
 - The silence of a bridge replica says nothing about the instances that it copied. Its entries are therefore
   hidden while another replica publishes identical ones, instead of being listed again as unhealthy.
+- A bridge's copy is hidden by a persistent instance at the same endpoint, even before the bridge withdraws
+  it.
 - A persistent instance takes its health from the newest check result, preferring results from live replicas.
 - Entries from a lost replica are used only if no other publisher reports the same endpoint.
 """
@@ -79,6 +81,7 @@ class MergeRule(StrEnum):
     OLDER = "not listed: a newer entry for the same instance takes precedence"
     EQUAL = "not listed: an identical entry is already registered"
     ORPHAN = "not listed: its replica is unreachable, and another publisher has registered the same instance"
+    RECREATED = "not listed: it is an imported copy, and a persistent instance takes precedence"
     VERDICT = "this entry holds the result of a health check"
 
 
@@ -232,8 +235,11 @@ def _merge_endpoint_entries(entries: Collection[LeaseEntry]) -> Iterator[MergeDe
     if len(publishers) > 1:
         # Sort by first registration, so that an instance keeps its key when it registers again.
         publishers.sort(key=lambda e: (e.first_order, e.lease))
-    live = any(not e.orphan for e in publishers)
+    live, is_persistent = any(not e.orphan for e in publishers), bool(seen)
     for lease_entry in publishers:
+        if is_persistent and ORIGIN_KEY in lease_entry.entry.metadata:
+            yield MergeDecision(lease_entry, MergeRule.RECREATED)
+            continue
         if lease_entry.orphan and live:
             yield MergeDecision(lease_entry, MergeRule.ORPHAN)
             continue

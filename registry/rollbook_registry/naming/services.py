@@ -16,6 +16,7 @@ import xxhash
 
 from rollbook.model.digest import compute_instance_digest, compute_list_digest
 from rollbook.model.identifiers import InstanceKey
+from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_registry.naming.metadata_size import metadata_size
 
 if TYPE_CHECKING:
@@ -58,8 +59,9 @@ class Service:
     """A service and its instance list.
 
     ``version`` increases with every change and is never reused until the registry restarts. ``pod_instances``
-    counts the instances that belong to a pod. The digest and the set of instance clusters are computed on
-    first use and updated incrementally from then on.
+    counts the instances that belong to a pod, and ``copies`` counts the ephemeral instances that a bridge has
+    copied from another registry. The digest and the set of instance clusters are computed on first use and
+    updated incrementally from then on.
     """
 
     __slots__ = (
@@ -68,6 +70,7 @@ class Service:
         "_clusters",
         "_digest",
         "_totals",
+        "copies",
         "empty_since",
         "healthy",
         "instances",
@@ -85,6 +88,7 @@ class Service:
         self.healthy = 0
         self.offline = 0
         self.pod_instances = 0
+        self.copies = 0
         self.persistent = 0
         self.persistent_healthy = 0
         self.version = 0
@@ -146,6 +150,8 @@ class Service:
         if not instance.ephemeral:
             self.persistent += sign
             self.persistent_healthy += sign * instance.healthy
+        elif ORIGIN_KEY in metadata:
+            self.copies += sign
 
     def log_change(self, version: int, keys: InstanceKey | tuple[InstanceKey, ...], now: float) -> None:
         """Record a change by its keys alone, so that the log does not keep replaced instances alive."""

@@ -2,6 +2,7 @@
 
 In Nacos, the first instance determines the kind of a service for as long as the service exists. The registry
 itself allows a service to mix both kinds, so the rule applies only to requests made through the Nacos APIs.
+A bridge imports instances of both kinds as ephemeral copies, so those do not determine the kind.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class ServicePersistence:
         service = self._find_service(key)
         if service is None:
             return None
-        if service.instances:
+        if len(service.instances) > service.copies:
             return not service.persistent
         settings = self._catalog.durable_records.service_settings.get(key)
         if settings is not None and settings.ephemeral is not None:

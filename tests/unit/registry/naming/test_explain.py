@@ -116,6 +116,11 @@ def equal(state):
     state.enter("b", an_entry())
 
 
+def recreated(state):
+    state.enter("a", an_entry(metadata={"sourceClusterId": "nacos"}))
+    define(state)
+
+
 def orphan(state):
     state.apply_write(a_write(an_entry(), lease="lost"))
     state.enter("a", an_entry())
@@ -172,6 +177,11 @@ REACHED = [
         "it is healthy: it is registered only by the operator, which has stopped sending heartbeats",
     ),
     (MergeRule.DEFINED, define, "it is healthy: it is a persistent instance with no health check result"),
+    (
+        MergeRule.RECREATED,
+        recreated,
+        "it is healthy: it is a persistent instance with no health check result",
+    ),
     (MergeRule.CHECKED, checked, "it is healthy: the registry's last health check passed"),
     (MergeRule.CHECK_FAILED, check_failed, "it is unhealthy: the registry's last health check failed"),
     (

@@ -70,6 +70,7 @@ class ServiceHandlers:
     # --- writing ---------------------------------------------------------------------------------------
 
     async def create_service(self, request: RequestContext) -> None:
+        """Create a service, or give settings to a service that a bridge has imported without them."""
         parameters = request.parameters
         request.codec.require(parameters, "serviceName")
         key = parameters.get_target_service()
@@ -79,10 +80,15 @@ class ServiceHandlers:
             ephemeral=request.codec is not V1 and parameters.get_boolean("ephemeral", default=False),
         )
         _check_selector(parameters)
-        if self._registry.catalog.get_service(key) is not None:
-            raise NacosError(
-                f"specified service {grouped_service_name(key)} already exists!", code=NacosErrorCode.EXISTS
-            )
+        if (service := self._registry.catalog.get_service(key)) is not None:
+            if not service.copies or key in self._registry.catalog.durable_records.service_settings:
+                raise NacosError(
+                    f"specified service {grouped_service_name(key)} already exists!",
+                    code=NacosErrorCode.EXISTS,
+                )
+            # Making the service persistent would lock out ephemeral instances that have yet to move here.
+            kind = self._context.service_persistence.is_ephemeral_service(key)
+            settings = msgspec.structs.replace(settings, ephemeral=settings.ephemeral or kind)
         await self._record_writer.write_service_settings(key, settings)
 
     async def update_service(self, request: RequestContext) -> None:
