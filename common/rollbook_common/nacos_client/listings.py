@@ -69,6 +69,16 @@ class _Item(msgspec.Struct, rename="camel", gc=False, frozen=True):
     data: _Item | None = None
 
 
+class _Details(_Item, frozen=True):
+    use: str | None = None
+    effect: str | None = None
+    schema: str | None = None
+    content: str | None = None
+    create_user: str | None = None
+    """The author of the latest change, despite its name."""
+    data: _Details | None = None
+
+
 _Items = dict[tuple[str, str], _Item]
 """Services or configurations, by group and name."""
 
@@ -196,7 +206,7 @@ class RemoteServer:
         }
 
     async def read_config_details(self, key: ConfigKey) -> dict[str, str]:
-        """Return the attributes that gRPC can write but not read, or nothing if the server cannot tell."""
+        """Return what the console shows about a configuration, or nothing if the server cannot tell."""
         namespace, group, data_id = key
         for path, query in (
             ("/v1/cs/configs", {"show": "all", "tenant": to_tenant(namespace), "group": group}),
@@ -204,10 +214,10 @@ class RemoteServer:
         ):
             body = (await self._api.get(path, {**query, "dataId": data_id})).body
             with contextlib.suppress(msgspec.DecodeError, UnicodeError):
-                item = msgspec.json.decode(body, type=_Item)
+                item = msgspec.json.decode(body, type=_Details)
                 if (item := item.data or item).data_id == data_id:
-                    details = {"desc": item.desc, "config_tags": item.config_tags, "appName": item.app_name}
-                    return {name: value or "" for name, value in details.items()}
+                    details = msgspec.to_builtins(item) | {"config_tags": item.config_tags}
+                    return {name: str(value or "") for name, value in details.items()}
         return {}
 
     async def _list_known_groups(self, namespace: str) -> list[ServiceKey]:
