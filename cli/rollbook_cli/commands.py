@@ -32,6 +32,7 @@ from rollbook_cli.login import context_commands, log_in, log_out
 from rollbook_cli.manifests.apply import apply_manifests
 from rollbook_cli.manifests.delete import delete_manifests
 from rollbook_cli.manifests.export import export_manifests
+from rollbook_cli.migration.command import migration_commands
 from rollbook_cli.old_names import OLD_COMMANDS
 from rollbook_cli.services.describe import describe_services, dismiss_outage
 from rollbook_cli.services.explain_and_events import explain_instances, list_events
@@ -105,6 +106,7 @@ def config_commands() -> None:
         apply_manifests,
         delete_manifests,
         export_manifests,
+        migration_commands,
         log_in,
         log_out,
         context_commands,

@@ -101,7 +101,7 @@ async def export_manifests(
         gaps.append(
             f"configurations may be missing: you do not have permission to read everything in {where}"
         )
-    _print_manifests(records, output)
+    print_manifests(records, output)
     for gap in gaps:
         click.echo(f"Warning: {gap}", err=True)
     if gaps and all_namespaces and has_configs:
@@ -150,7 +150,7 @@ def _find_invalid(records: list[Record]) -> Iterator[str]:
             yield f"`rollbook apply` will reject {record_id(record)}: {problem.detail}"
 
 
-def _print_manifests(records: list[Record], output: str) -> None:
+def print_manifests(records: list[Record], output: str) -> None:
     taken: dict[str, int] = {}
     manifests = [make_manifest(record, make_resource_name(record, taken)) for record in records]
     # Write bytes, so that the output is UTF-8 whatever the locale.

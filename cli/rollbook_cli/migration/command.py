@@ -1,0 +1,164 @@
+"""The options and the output of ``rollbook migration status``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from rollbook.errors import Problem
+from rollbook_cli import exit_codes
+from rollbook_cli.manifests.export import print_manifests
+from rollbook_cli.manifests.schema import KINDS
+from rollbook_cli.migration.report import UNCHECKED
+from rollbook_cli.output.formats import JSON, TABLE, WIDE, YAML, no_headers_option, print_result
+from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
+from rollbook_common.program.tables import format_table
+
+if TYPE_CHECKING:
+    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.migration.report import Finding, Report
+
+_SHOWN_ADDRESSES: Final = 5
+
+
+def _split_commas(_: click.Context, __: click.Parameter, values: tuple[str, ...]) -> list[str]:
+    return [item.strip() for value in values for item in value.split(",") if item.strip()]
+
+
+@api_command("status")
+@click.option(
+    "--remote",
+    required=True,
+    multiple=True,
+    callback=_split_commas,
+    metavar="ADDRESSES",
+    help="Comma-separated HTTP addresses of all Nacos nodes, as HOST[:PORT] with the default port 8848, or "
+    "as URLs such as https://HOST:PORT/nacos. A load balancer is not enough for a cluster.",
+)
+@click.option(
+    "--remote-credentials-file",
+    type=click.Path(path_type=Path),
+    help="File containing the NAME:PASSWORD of a Nacos administrator. Other users cannot list clients.",
+)
+@click.option(
+    "--remote-ca-file",
+    type=click.Path(path_type=Path),
+    help="PEM file with the CA certificates used to verify Nacos at https:// addresses. Defaults to the "
+    "system's trusted CAs.",
+)
+@click.option(
+    "--remote-grpc-port",
+    type=click.IntRange(0, 65535),
+    default=0,
+    help="Accepted so that you can reuse the bridge's flags. This command uses only HTTP.",
+)
+@click.option(
+    "--namespaces",
+    multiple=True,
+    callback=_split_commas,
+    metavar="LOCAL=REMOTE",
+    help="Comma-separated Rollbook namespaces that have a different ID in Nacos, as for the bridge. All "
+    "other Nacos namespaces are compared with the Rollbook namespace that has the same ID.",
+)
+@click.option(
+    "--ignore-users",
+    multiple=True,
+    callback=_split_commas,
+    metavar="NAMES",
+    help="Comma-separated Nacos users that Rollbook does not need, such as the bridge's user. The user in "
+    "--remote-credentials-file is always ignored.",
+)
+@click.option(
+    "--manifests",
+    is_flag=True,
+    help="Print the missing namespaces, persistent instances and service settings for `rollbook apply`.",
+)
+@click.option(
+    "--output",
+    "-o",
+    type=click.Choice([TABLE, WIDE, JSON, YAML]),
+    default=TABLE,
+    show_default=True,
+    help="Output format. `wide` shows every address.",
+)
+@no_headers_option
+async def show_migration_status(
+    api: ApiClient,
+    *,
+    remote: list[str],
+    remote_credentials_file: Path | None,
+    remote_ca_file: Path | None,
+    remote_grpc_port: int,
+    namespaces: list[str],
+    ignore_users: list[str],
+    manifests: bool,
+    output: str,
+) -> None:
+    """Check whether Nacos can be switched off.
+
+    Lists the instances, subscribers, listeners and other clients that still use Nacos, apart from the bridge.
+    Also lists the configurations, namespaces, persistent instances, service settings and users that Rollbook
+    lacks. The command covers all Nacos namespaces and changes nothing.
+
+    Exits with 0 if Nacos can be switched off, 1 if it is still needed, and 2 if something could not be
+    checked. This also applies with --manifests.
+    """
+    # These modules import aiohttp, which would slow down the start of every other command.
+    from rollbook_cli.migration.comparison import compare_with_nacos  # noqa: PLC0415
+    from rollbook_cli.migration.nacos_reader import NacosSettings  # noqa: PLC0415
+    from rollbook_common.nacos_client import remote_settings  # noqa: PLC0415
+
+    try:
+        addresses = [remote_settings.parse_remote_address(text, remote_grpc_port) for text in remote]
+        settings = NacosSettings(addresses, remote_credentials_file, remote_ca_file)
+        remote_settings.check_remote_settings(settings)
+        mapping = remote_settings.parse_namespace_map(namespaces) if namespaces else {}
+        if remote_credentials_file:
+            ignore_users.append(remote_settings.read_credentials(remote_credentials_file)[0])
+    except Problem as problem:
+        raise click.UsageError(problem.detail) from None
+    report = await compare_with_nacos(api, settings, {r: local for local, r in mapping.items()}, ignore_users)
+    findings = sorted(report.findings)
+    if manifests:
+        order = [*KINDS.values()]
+        print_manifests(sorted(report.records, key=lambda r: (order.index(type(r)), r.identity)), output)
+        if remaining := [each for each in findings if each.state in {UNCHECKED, "unsupported"}]:
+            click.echo(_format_findings(remaining, output), err=True)
+    else:
+        result = {
+            "can_switch_off": not findings,
+            "complete": not report.is_incomplete,
+            "namespaces": report.namespaces,
+            "findings": findings,
+        }
+        print_result(output, result, lambda: _format_findings(findings, output))
+    click.echo(_summarize(report), err=manifests or output in {JSON, YAML})
+    if findings:
+        code = exit_codes.COMPARISON_FAILED if report.is_incomplete else exit_codes.DIFFERENCES_FOUND
+        raise click.exceptions.Exit(code)
+
+
+def _format_findings(findings: list[Finding], output: str) -> str:
+    rows = [("NAMESPACE", "KIND", "NAME", "STATE", "DETAIL")]
+    for each in findings:
+        shown = each.addresses if output == WIDE else each.addresses[:_SHOWN_ADDRESSES]
+        hidden = len(each.addresses) - len(shown)
+        addresses = ", ".join(shown) + (f" and {hidden} more" if hidden else "")
+        detail = "; ".join(filter(None, (addresses, each.detail)))
+        rows.append((each.namespace or "-", each.kind, each.name or "-", each.state, detail))
+    return format_table(rows) if findings else ""
+
+
+def _summarize(report: Report) -> str:
+    if report.is_incomplete:
+        return "Do not switch Nacos off: the items marked unchecked could not be checked."
+    if report.findings:
+        return "Nacos is still needed."
+    return f"Nacos can be switched off. Checked namespaces: {', '.join(report.namespaces)}."
+
+
+@click.group("migration", cls=GroupWithGlobalOptions, commands=[show_migration_status])
+def migration_commands() -> None:
+    """Check the progress of a migration from Nacos."""
