@@ -520,6 +520,16 @@ sidecar:
     # -- Labels to add to the PodMonitor so that your Prometheus selects it.
     labels: {}
 
+# Start with values that only read from Nacos. The default direction, `both`, also writes to it, and so does any
+# entry in `configs` if you use Dubbo. See docs/guides/migrate-from-nacos.md for the later stages.
+#
+#   bridge:
+#     enabled: true
+#     name: east
+#     remote:
+#       name: nacos
+#       addresses: ["nacos.example:8848"]
+#     direction: import
 bridge:
   # -- Run the bridge, which synchronizes services and configurations with a remote Nacos or Rollbook registry. It uses the registry image. Changing this value restarts the registry.
   enabled: false

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from rollbook_cli.manifests.registry_requests import map_in_parallel
 from rollbook_cli.migration.report import UNCHECKED
@@ -15,6 +15,10 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_cli.migration.nacos_reader import Connection, NacosReader
     from rollbook_cli.migration.report import Report
+
+
+_UNKNOWN: Final = "unknown"
+"""Stands for the address of a client that declares none."""
 
 
 class NacosClients:
@@ -62,7 +66,7 @@ class NacosClients:
             name, client = item
             with self._report.checking("", "subscribers", name):
                 for usage in await self._nodes[name].read_subscriptions(client):
-                    self.subscribers[usage.service].add(usage.ip)
+                    self.subscribers[usage.service].add(usage.ip or _UNKNOWN)
                 if knows_bridge and client not in seen:
                     seen.add(client)
                     for usage in await self._nodes[name].read_registrations(client):
@@ -79,7 +83,7 @@ class NacosClients:
         for name, node in self._nodes.items():
             with self._report.checking(key.namespace, "listeners", name):
                 found |= {*await node.read_listeners(key)}
-        return {ip or "unknown" for ip in found - self._bridge_ips}
+        return {ip or _UNKNOWN for ip in found - self._bridge_ips}
 
     async def _find_nodes(self, nacos: NacosReader, addresses: Sequence[NacosReader]) -> None:
         for reader in addresses:
