@@ -16,6 +16,7 @@ from aiohttp import web
 from tests.support.nacos.fake_configs import FakeConfigs
 from tests.support.nacos.fake_naming import FakeNaming
 from tests.support.nacos.fake_routes import ROUTES, RPCS, RejectedError, route
+from tests.support.nacos.fake_usage import FakeUsage
 
 from rollbook_common.grpc.framing import CallCancelled, GrpcFraming, MessageReceived
 from rollbook_common.grpc.status import GrpcStatus
@@ -24,7 +25,7 @@ from rollbook_common.nacos.payload import Payload, decode_payload, encode_payloa
 USER = "nacos"
 
 
-class FakeNacos(FakeNaming, FakeConfigs):
+class FakeNacos(FakeNaming, FakeConfigs, FakeUsage):
     """A server on loopback, used as an async context manager. ``address`` is the value for ``--remote``.
 
     Args:
@@ -140,7 +141,7 @@ class _Connection(asyncio.Protocol):
         self._push_ids = itertools.count(1)
         self.framing = GrpcFraming(lambda: asyncio.get_running_loop().call_soon(self._flush))
         self.subscriptions = set()
-        self.setup = {}
+        self.setup, self.client_ip = {}, ""
 
     def push(self, kind, **fields):
         body = json.dumps({"requestId": str(next(self._push_ids)), **fields}).encode()
@@ -167,7 +168,7 @@ class _Connection(asyncio.Protocol):
         if call.method != "/Request/request":
             self._stream = call
             if request.type == "ConnectionSetupRequest":
-                self.setup = json.loads(request.body)
+                self.setup, self.client_ip = json.loads(request.body), request.client_ip
                 if self.setup.get("abilityTable") is not None:
                     self.push("SetupAckRequest", abilityTable={})
             return
