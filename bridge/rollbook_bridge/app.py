@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import signal
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 import structlog
@@ -16,6 +16,7 @@ from rollbook import Client, __version__
 from rollbook.errors import Problem, bad_value
 from rollbook_bridge.configs.sync import ConfigSync
 from rollbook_bridge.remote_is_self_check import check_sides_differ
+from rollbook_bridge.remote_namespace_check import check_remote_namespaces
 from rollbook_bridge.services.sync import ServiceSync
 from rollbook_bridge.status import BridgeStatus
 from rollbook_common.files.text_encoding import read_token_file
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
     from rollbook_bridge.settings import BridgeSettings
 
 log = structlog.get_logger("rollbook.bridge")
+
+NAMESPACE_RETRY_DELAY: Final = 3.0
 
 
 class BridgeApp:
@@ -75,6 +78,7 @@ class BridgeApp:
                     "started", version=__version__, port=port, name=settings.name, remote=settings.remote
                 )
                 await self.check_registry(timeout=None)
+                await self._wait_for_remote_namespaces()
                 async with self.remote, asyncio.TaskGroup() as tasks:
                     for sync in self.syncs:
                         tasks.create_task(_run_forever(sync))
@@ -93,6 +97,16 @@ class BridgeApp:
                 ) from None
             peer = client.peer
         await check_sides_differ(self._settings, peer)
+
+    async def _wait_for_remote_namespaces(self) -> None:
+        """Report a failed check as a link that is down, because it can be corrected on the remote side."""
+        link = "remote-configs" if self._settings.direction == "none" else "remote"
+        while True:
+            try:
+                return await check_remote_namespaces(self._settings)
+            except Problem as problem:
+                self._status.set_connected(link, problem.detail)
+            await asyncio.sleep(NAMESPACE_RETRY_DELAY)
 
     def _create_http_app(self) -> web.Application:
         async def report_status(_: web.Request) -> web.Response:

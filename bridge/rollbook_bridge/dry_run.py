@@ -8,6 +8,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
+from rollbook_bridge.remote_namespace_check import check_remote_namespaces
 from rollbook_bridge.status import Planned
 from rollbook_common.program.tables import format_table
 
@@ -36,6 +37,7 @@ async def make_plan(
         with _explain_failure(f"cannot connect to --remote {','.join(settings.remote)}"):
             await (await remote.connect("naming")).aclose()
         with _explain_failure("cannot read both sides completely"):
+            await check_remote_namespaces(settings)
             async with asyncio.timeout(DRY_RUN_TIMEOUT):
                 plan = [item for sync in syncs for item in await sync.plan()]
     warnings = remote.warnings.items()

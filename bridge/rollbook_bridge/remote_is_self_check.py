@@ -33,9 +33,7 @@ async def check_sides_differ(settings: BridgeSettings, session_url: str) -> None
         return  # Copying between different namespaces of one registry is safe.
     port = settings.registry_http_port
     urls = [make_http_url(session_url, port)] if port else guess_http_urls(session_url)
-    ca, credentials = str(settings.remote_ca_file or ""), settings.remote_credentials_file
-    remote_urls = [address._replace(path="").url for address in settings.remote_addresses]
-    remote = await asyncio.gather(*(_fetch_boot_ids(url, ca, credentials) for url in remote_urls))
+    remote = await fetch_remote_boot_ids(settings)
     if not any(remote):
         return
     for url in urls:
@@ -44,6 +42,13 @@ async def check_sides_differ(settings: BridgeSettings, session_url: str) -> None
     for address, boot_ids in zip(settings.remote, remote, strict=True):
         if boot_ids & local:
             raise bad_value("--remote", address, "another registry, but it is the same one as --registry")
+
+
+async def fetch_remote_boot_ids(settings: BridgeSettings) -> list[set[str]]:
+    """Return the boot IDs behind each remote address. Only Rollbook has them."""
+    ca, credentials = str(settings.remote_ca_file or ""), settings.remote_credentials_file
+    urls = [address._replace(path="").url for address in settings.remote_addresses]
+    return await asyncio.gather(*(_fetch_boot_ids(url, ca, credentials) for url in urls))
 
 
 async def _fetch_boot_ids(url: str, ca: str, token_file: Path | None) -> set[str]:

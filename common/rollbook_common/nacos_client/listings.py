@@ -20,15 +20,14 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
-from rollbook.model.identifiers import DEFAULT_GROUP, ServiceKey
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey
 from rollbook.patterns import WILDCARD
-from rollbook_common.nacos_client.grpc_channel import GrpcChannel
-from rollbook_common.nacos_client.grpc_requests import RemoteConnection, to_tenant
 from rollbook_common.nacos_client.http_and_login import (
     CONNECT_TIMEOUT,
     UNSUPPORTED_STATUSES,
     RemoteHttpApi,
     explain_connection_error,
+    to_tenant,
 )
 from rollbook_common.net.lag_tolerant_timeout import lag_tolerant_timeout
 from rollbook_common.net.tls import make_tls_context_factory
@@ -36,7 +35,7 @@ from rollbook_common.net.tls import make_tls_context_factory
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
 
-    from rollbook_common.nacos_client.grpc_requests import RemoteService
+    from rollbook_common.nacos_client.grpc_requests import RemoteConnection, RemoteService
     from rollbook_common.nacos_client.remote_settings import RemoteAddress, RemoteSettings
 
 log = structlog.get_logger("rollbook.bridge")
@@ -93,6 +92,15 @@ class _Page(msgspec.Struct, rename="camel"):
     data: _Page | None = None
 
 
+class _Namespace(msgspec.Struct, rename="camel"):
+    namespace: str | None = None
+    namespace_show_name: str | None = None
+
+
+class _Namespaces(msgspec.Struct):
+    data: list[_Namespace]
+
+
 class RemoteServer:
     """The remote side. Leaving the ``async with`` block closes all connections to it.
 
@@ -130,6 +138,9 @@ class RemoteServer:
         on_config: Callable[[ConfigKey], object] | None = None,
     ) -> RemoteConnection:
         """Log in and open a gRPC connection, trying each address once."""
+        # The CLI uses the listings where h2 is not installed.
+        from rollbook_common.nacos_client.grpc_channel import GrpcChannel  # noqa: PLC0415
+        from rollbook_common.nacos_client.grpc_requests import RemoteConnection  # noqa: PLC0415
 
         async def attempt(address: RemoteAddress) -> RemoteConnection:
             channel, tls = GrpcChannel(address), self._tls() if address.tls else None
@@ -161,6 +172,15 @@ class RemoteServer:
             self._api.demote_address(self._last_connected.pop(module))  # it failed or is shutting down
         return await self._api.try_addresses(attempt)
 
+    async def list_namespaces(self) -> dict[str, str]:
+        """Return the display name of each namespace, by ID."""
+        for path in ("/v1/console/namespaces", "/v3/admin/core/namespace/list"):
+            response = await self._api.get(path, {})
+            with contextlib.suppress(msgspec.DecodeError, UnicodeError):
+                items = msgspec.json.decode(response.body, type=_Namespaces).data
+                return {i.namespace or DEFAULT_NAMESPACE: i.namespace_show_name or "" for i in items}
+        raise Problem("not_found", f"{response.url} did not return a list of namespaces")
+
     async def list_services(self, namespace: str) -> list[ServiceKey]:
         """List the services in all groups, or only in the known groups if ``warnings`` says so."""
         subject, query = f"services in {namespace}", {"namespaceId": namespace, "withInstances": "false"}
@@ -190,7 +210,8 @@ class RemoteServer:
 
     async def list_configs(self, namespace: str, *, group: str = "") -> dict[ConfigKey, Hashable]:
         """List configurations, each with a value that changes when its listed attributes do."""
-        tenant, search = to_tenant(namespace), {"search": "blur", "dataId": ""}
+        # A "blur" search would include other namespaces, because it treats an underscore as a wildcard.
+        tenant, search = to_tenant(namespace), {"search": "accurate", "dataId": ""}
         endpoints = [
             _Endpoint("/v1/cs/configs", {**search, "tenant": tenant, "group": group}),
             _Endpoint("/v3/admin/cs/config/list", {**search, "namespaceId": namespace, "groupName": group}),

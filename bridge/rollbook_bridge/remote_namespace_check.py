@@ -1,0 +1,69 @@
+"""Detects a remote namespace in ``--namespaces`` that does not exist, such as a display name.
+
+Nacos accepts writes to any namespace ID, but its console shows only the namespaces that have been created.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import structlog
+
+from rollbook.errors import Problem, bad_value
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
+from rollbook_bridge.remote_is_self_check import fetch_remote_boot_ids
+from rollbook_common.nacos_client.listings import RemoteServer
+
+if TYPE_CHECKING:
+    from rollbook_bridge.settings import BridgeSettings
+
+log = structlog.get_logger("rollbook.bridge")
+
+
+async def check_remote_namespaces(settings: BridgeSettings) -> None:
+    """Raise a ``Problem`` unless every remote namespace is known to exist."""
+    wanted = {id_: local for local, id_ in settings.namespace_map.items() if id_ != DEFAULT_NAMESPACE}
+    if not wanted:
+        return
+    # A separate client keeps the warnings about these listings out of the bridge's status.
+    async with RemoteServer(settings) as remote:
+        try:
+            names = await remote.list_namespaces()
+        except Problem as problem:
+            if problem.code not in {"forbidden", "not_found"}:
+                raise
+            for id_ in wanted:
+                await _check_unlisted(remote, id_)
+            log.warning("remote_namespaces_not_verified", namespaces=list(wanted), reason=problem.detail)
+            return
+    for id_, local in wanted.items():
+        if id_ in names:
+            continue
+        if meant := [key for key, name in names.items() if id_.lower() in {key.lower(), name.lower()}]:
+            advice = "did you mean " + " or ".join(f"{local}={key}" for key in meant) + "?"
+        elif any(await fetch_remote_boot_ids(settings)):
+            continue  # The remote side is Rollbook, where namespaces do not need to be created.
+        else:
+            advice = "create it there, or use one of these IDs: " + ", ".join(sorted(names)[:20])
+        raise bad_value("--namespaces", id_, f"the ID of a namespace on the remote side; {advice}")
+
+
+async def _check_unlisted(remote: RemoteServer, namespace: str) -> None:
+    """Accept a namespace in which the user may list something, or which contains a service.
+
+    Only administrators can list namespaces in Nacos 3. Other users are granted permissions by namespace ID.
+    """
+    try:
+        await remote.list_configs(namespace)
+    except Problem as problem:
+        if problem.code != "forbidden":
+            raise
+        remote.warnings.clear()
+        try:
+            if await remote.list_services(namespace) or not remote.warnings:
+                return
+        except Problem as other:
+            if other.code != "forbidden":
+                raise
+        detail = f"cannot verify that {namespace} in --namespaces is a namespace ID and not a display name"
+        raise Problem("forbidden", f"{detail}: {problem.detail}") from None

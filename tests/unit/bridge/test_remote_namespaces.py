@@ -1,0 +1,103 @@
+"""The bridge works only in namespaces that exist on the remote side."""
+
+from __future__ import annotations
+
+import aiohttp
+from tests.support.kubernetes.rollbook_processes import until
+from tests.support.nacos.bridged_registries import COMMAND, Sides, run_to_completion
+from tests.support.registry.fixtures import start, tls  # noqa: F401
+
+from rollbook import Entry
+from rollbook.errors import Problem
+from rollbook.model.identifiers import ServiceKey
+from rollbook_bridge.remote_namespace_check import check_remote_namespaces
+from rollbook_bridge.settings import BridgeSettings
+from rollbook_common.nacos.messages import GrpcInstance
+
+
+async def check(address, *namespaces, **settings):
+    """Return the error message, or an empty string if the namespaces are accepted."""
+    settings = BridgeSettings(
+        registry=("127.0.0.1",), remote=(address,), name="east", namespaces=namespaces, **settings
+    )
+    try:
+        await check_remote_namespaces(settings)
+    except Problem as problem:
+        return problem.detail
+    return ""
+
+
+async def test_nothing_is_exported_until_the_namespace_exists(nacos, tmp_path):
+    name = f"shop-{nacos.namespace}"
+    id_ = await nacos.create_namespace(name)
+    service, config = nacos.service()._replace(namespace=name), nacos.config()._replace(namespace=name)
+    async with Sides(tmp_path, with_remote=False) as sides:
+        client = await sides.client(sides.local)
+        client.put(Entry(service=service.name, ip="127.0.0.9", port=80))
+        await client.publish_config(config.data_id, "a: 1")
+        flags = (f"--remote={nacos.address}", f"--namespaces=public={name}", "--configs=public=export")
+
+        status, _, errors = await run_to_completion(*COMMAND, *sides.flags, *flags, "--dry-run")
+        assert status == 2
+        assert f"did you mean public={id_}?" in errors
+
+        bridge = await sides.bridge(*flags, ready=False)
+        assert f"did you mean public={id_}?" in (await bridge.says("link_down", 30))["error"]
+        assert (await bridge.get("/readyz"))[0] == 503
+        assert (await nacos.instances(service), await nacos.content(config)) == ([], None)
+
+        names = dict.fromkeys(("customNamespaceId", "namespaceId", "namespaceName"), name)
+        await nacos.call("POST", "/v1/console/namespaces", **names)
+        await bridge.wait_ready()
+        await until(lambda: nacos.instances(service), bool, "the instance is exported")
+        await until(lambda: nacos.content(config), bool, "the configuration is exported")
+        assert all(link["connected"] for link in (await bridge.status())["links"].values())
+
+
+async def test_an_unknown_id_is_rejected_with_the_alternatives(nacos):
+    assert await check(nacos.address, "public", nacos.namespace) == ""
+    assert "create it there, or use one of these IDs: " in await check(nacos.address, "public", "unknown")
+    assert f"did you mean a={nacos.namespace}?" in await check(nacos.address, f"a={nacos.namespace.upper()}")
+    name = f"shared-{nacos.namespace}"
+    ids = [await nacos.create_namespace(name) for _ in range(2)]
+    message = await check(nacos.address, f"a={name}")
+    assert all(f"a={id_}" in message for id_ in ids)
+
+
+async def test_an_id_takes_precedence_over_a_display_name(nacos):
+    await nacos.create_namespace(nacos.namespace)
+    assert await check(nacos.address, nacos.namespace) == ""
+
+
+async def test_a_user_who_cannot_list_namespaces_needs_a_permission_in_them(fake_nacos, tmp_path):
+    (file := tmp_path / "credentials").write_text("nacos:any")
+    fake_nacos.version = 3
+    for path in ("/v3/admin/core/namespace/list", "/v3/admin/cs/config/list"):
+        fake_nacos.denied.add(path)
+        assert await check(fake_nacos.address, "shop", remote_credentials_file=file) == ""
+    for denied in ("/v3/admin/ns/service/list", "ServiceListRequest"):
+        fake_nacos.denied.add(denied)
+        assert "cannot verify that shop" in await check(
+            fake_nacos.address, "shop", remote_credentials_file=file
+        )
+
+
+async def test_nacos_3_without_a_login_needs_a_service_in_the_namespace(fake_nacos):
+    fake_nacos.version = 3
+    assert "set --remote-credentials-file" in await check(fake_nacos.address, "shop")
+    fake_nacos.register(ServiceKey("shop", "DEFAULT_GROUP", "orders"), [GrpcInstance(ip="127.0.0.9", port=1)])
+    assert await check(fake_nacos.address, "shop") == ""
+
+
+async def test_an_outage_does_not_pass_the_check(fake_nacos):
+    fake_nacos.is_failing = True
+    assert "status 500" in await check(fake_nacos.address, "shop")
+
+
+async def test_rollbook_accepts_a_new_namespace_but_not_a_display_name(start):  # noqa: F811
+    registry = await start()
+    names = {"customNamespaceId": "id-1", "namespaceName": "Shop"}
+    async with aiohttp.request("POST", f"{registry.url}/nacos/v1/console/namespaces", data=names) as response:
+        assert response.status == 200
+    assert await check(registry.url, "new", "id-1") == ""
+    assert "did you mean shop=id-1?" in await check(registry.url, "shop")
