@@ -155,16 +155,16 @@ class Application:
     """A gRPC connection that acknowledges pushes. Closing it removes its instances and subscriptions."""
 
     def __init__(self, raw):
-        self._raw, self._reader = raw, None
+        self._raw, self._tasks = raw, []
 
     async def start(self, module):
         labels = {"source": "sdk", "module": module}
         await self._raw.set_up(clientVersion="Nacos-Java-Client:v2.5.1", labels=labels)
-        self._reader = asyncio.create_task(self._acknowledge_pushes())
+        self._tasks = [asyncio.create_task(run()) for run in (self._acknowledge_pushes, self._keep_alive)]
 
     async def close(self):
-        if self._reader is not None:
-            self._reader.cancel()
+        for task in self._tasks:
+            task.cancel()
         await self._raw.close()
 
     async def request(self, kind, key=None, **body):
@@ -195,6 +195,13 @@ class Application:
     async def listen(self, key):
         contexts = [_name_config(key) | {"md5": ""}]
         await self.request("ConfigBatchListenRequest", listen=True, configListenContexts=contexts)
+
+    async def _keep_alive(self):
+        """Nacos can drop an idle connection even if the client responds to its probe."""
+        while True:
+            await asyncio.sleep(5)
+            with contextlib.suppress(grpc.aio.AioRpcError):
+                await self._raw.ask("HealthCheckRequest")
 
     async def _acknowledge_pushes(self):
         with contextlib.suppress(grpc.aio.AioRpcError):
