@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 import hashlib
 
 from tests.support.nacos.fake_routes import RejectedError, route, rpc
@@ -108,10 +109,13 @@ class FakeConfigs:
 
     def _find_configs(self, query):
         wanted = read_config_key(query)
+        # A "blur" search uses the SQL operator LIKE, even for the namespace.
+        wildcards = str.maketrans({"_": "?"} if query.get("search") == "blur" else {})
+        patterns = [part.translate(wildcards) or "*" for part in wanted]
         return [
             self._describe_config(key)
             for key in self.configs
-            if all(part in {"", found} for part, found in zip(wanted, key, strict=True))
+            if all(map(fnmatch.fnmatchcase, key, patterns))
         ]
 
     def _describe_config(self, key):
