@@ -21,6 +21,11 @@ MAX_PENDING_SECONDS: Final = 30
 # A link's error often quotes OpenSSL or the remote server, so this is only a guess at the most useful advice.
 _LINK_ADVICE: Final = (
     (
+        "invalid --namespaces",
+        "",
+        "Correct --namespaces, or create the namespace on the remote side. Nothing is copied until then.",
+    ),
+    (
         r"unauthenticated|forbidden|credentials|password|permission|token|log in|(?<!:)\b40[13]\b",
         "Check the bridge's --token-file and, in Kubernetes, the registry's --bridge-account.",
         (
