@@ -267,6 +267,7 @@ async def test_a_dry_run_and_a_real_run_respect_the_direction_the_patterns_and_t
     east = await local_only.client(local_only.local)
     east.put(entry(1), entry(2, STOCK))
     remote_orders, remote_stock = ORDERS._replace(namespace="prod"), STOCK._replace(namespace="prod")
+    nacos.namespaces["prod"] = "Production"
     nacos.register(remote_orders, [host(3), host(4, cluster_name="not_valid")])
     nacos.register(remote_stock, [host(5)])
     flags = f"--remote={nacos.address}", "--namespaces=public=prod", "--services=ord*"
