@@ -143,7 +143,7 @@ async def test_nacos_rejects_hides_loses_and_protects_instances(local_only, naco
     await bridge.wait_for_metric("rollbook_bridge_skipped", 1)
 
     # The server forgets the bridge's batch, and tells nobody.
-    nacos._batches[ORDERS] = {None: nacos._batches[ORDERS][None]}
+    nacos.batches[ORDERS] = {None: nacos.batches[ORDERS][None]}
     await wait_listed(nacos, {1: "east", 2: "east", 3: "east", 4: "", 5: "", 7: ""})
 
     batches = nacos.requests["BatchInstanceRequest"]
