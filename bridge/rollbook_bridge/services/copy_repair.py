@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from rollbook_common.api.bridge_report import ORIGIN_KEY
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -12,30 +14,49 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import InstanceKey
     from rollbook_bridge.services.copy_rules import Copies, Drift
 
-REPAIR_DELAYS: Final = (1.5, 3.0, 15.0, 60.0, 300.0)
+REPAIR_DELAYS: Final = (1.5, 3.0, 15.0, 60.0)
 """Seconds before each attempt to repair the same drift. The first allows for the delay of a push."""
+
+MAX_REPAIRS: Final = len(REPAIR_DELAYS)
+"""Repairs of a copy stop after this many, even if each of them appears to help for a moment."""
+
+STABLE_TIME: Final = 60.0
+"""Seconds without drift after which the earlier repairs of a copy no longer count."""
 
 REJECTION_RETRY_INTERVAL: Final = 30.0
 """Rejected copies are offered again, because limits and permissions can change."""
 
 _REASONS: Final = {"forbidden": "forbidden", "limit_reached": "limit"}
 _HIDDEN: Final = "the copy was accepted but is not listed; check whether its address was taken offline there"
+_NOT_CONVERGING: Final = (
+    f"the bridge stopped after {MAX_REPAIRS} attempts to correct this copy; check whether something else "
+    f"changes it there, or whether a native instance at its address has the metadata key {ORIGIN_KEY}"
+)
 
 
 class Publication:
-    """The copies that a side has accepted, and the ones that it has rejected."""
+    """The copies that a side has accepted, and the ones that it has rejected.
+
+    Attributes:
+        handover_ends: When to remove the copies from a connection that they have left, if there is one.
+    """
 
     def __init__(self) -> None:
         self.copies: Copies = {}
+        self.handover_ends: float | None = None
         self._rejected: dict[InstanceKey, tuple[Instance, Problem]] = {}
         self._drift: Drift | None = None
+        self._drifting: set[InstanceKey] = set()
+        self._repairs: dict[
+            InstanceKey, tuple[int, float]
+        ] = {}  # their number, and when the copy last drifted
         self._hidden: tuple[InstanceKey, ...] = ()
         self._attempts = self._counted = 0
         self._repair_at = self._retry_at = 0.0
 
     @property
     def is_intact(self) -> bool:
-        return self._drift is None and not self._rejected
+        return self._drift is None and not self._rejected and self.handover_ends is None
 
     def take_count_change(self) -> int:
         """Return how much the number of copies has changed since the last call."""
@@ -43,8 +64,17 @@ class Publication:
         return self._counted - before
 
     def is_due(self, now: float) -> bool:
-        """Return whether it is time to repair the drift or to retry the rejected copies."""
-        return bool((self._drift and now >= self._repair_at) or (self._rejected and now >= self._retry_at))
+        """Return whether it is time to repair the drift, retry the rejected copies, or end a handover."""
+        is_handed_over = self.handover_ends is not None and now >= self.handover_ends
+        return self._is_repair_due(now) or bool(self._rejected and now >= self._retry_at) or is_handed_over
+
+    def _is_repair_due(self, now: float) -> bool:
+        return now >= self._repair_at and any(
+            self._count_repairs(key) < MAX_REPAIRS for key in self._drifting
+        )
+
+    def _count_repairs(self, key: InstanceKey) -> int:
+        return self._repairs.get(key, (0, 0.0))[0]
 
     def has_lost_copies(self, drift: Drift | None) -> bool:
         """Return whether copies that were listed at the last comparison are now missing."""
@@ -52,14 +82,21 @@ class Publication:
 
     def record_drift(self, drift: Drift | None, now: float, *, is_urgent: bool = False) -> None:
         if drift != self._drift:
+            self._repairs = {
+                key: (count, now if key in self._drifting else drifted_at)
+                for key, (count, drifted_at) in self._repairs.items()
+                if key in self._drifting or now < drifted_at + STABLE_TIME
+            }
+            self._drifting = {*drift.missing, *drift.doubled, *drift.strays} if drift else set()
             self._drift, self._attempts = drift, 0
             self._repair_at = now if is_urgent else now + REPAIR_DELAYS[0]
             self._hidden = tuple(set(self._hidden).intersection(drift.missing)) if drift else ()
 
     def start_repair(self, now: float) -> Drift | None:
         """Return the drift if it is time to repair it."""
-        if self._drift is None or now < self._repair_at:
+        if self._drift is None or not self._is_repair_due(now):
             return None
+        self._repairs |= {key: (self._count_repairs(key) + 1, now) for key in self._drifting}
         if self._attempts:
             # Sending these copies again has not helped, so they were not simply lost.
             self._hidden = tuple(self._drift.missing)
@@ -81,11 +118,14 @@ class Publication:
         return {key: i for key, i in wanted.items() if key not in self._rejected}
 
     def list_problems(self) -> Iterator[tuple[InstanceKey, str, str]]:
-        """Yield the key, the reason, and an explanation for each copy that the side does not list."""
+        """Yield the key, the reason, and an explanation for each copy that is not listed as published."""
         for key, (_, problem) in self._rejected.items():
             yield key, name_reason(problem), problem.detail
         for key in self._hidden:
             yield key, "hidden", _HIDDEN
+        for key in sorted(self._drifting.difference(self._hidden)):
+            if self._count_repairs(key) >= MAX_REPAIRS:
+                yield key, "not_converging", _NOT_CONVERGING
 
 
 def name_reason(problem: Problem) -> str:

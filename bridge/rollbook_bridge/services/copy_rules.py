@@ -1,6 +1,6 @@
 """Decides which services are copied, and which copies of their instances each side should list, without I/O.
 
-A copy names its origin in the metadata key ``sourceClusterId``, and a bridge never copies another bridge's
+A copy names its origin, as described in ``copy_marks``, and a bridge never copies another bridge's
 copy. Every instance therefore crosses at most one bridge, which rules out loops in any topology, however the
 bridges are named. Copies that nacos-sync has brought to the remote side are imported, because applications
 that move to Rollbook would otherwise lose them. nacos-sync does not forward the result.
@@ -21,6 +21,14 @@ from rollbook.model import TIMING_KEYS, Instance
 from rollbook.model.identifiers import NO_PORT, InstanceKey, ServiceKey, format_instance_key
 from rollbook.patterns import matches_wildcards
 from rollbook_common.api.bridge_report import ORIGIN_KEY
+from rollbook_common.nacos_client.copy_marks import (
+    MARK_KEYS,
+    find_bridge_origin,
+    is_marked_export,
+    is_nacos_sync_copy,
+    is_native,
+    mark_export,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -28,10 +36,8 @@ if TYPE_CHECKING:
 Address = tuple[str, int]
 Copies = dict[InstanceKey, Instance]
 
-_NACOS_SYNC_KEYS: Final = frozenset({"destClusterId", "syncSource", "sync.instance.tag"})
-_MARKS: Final = _NACOS_SYNC_KEYS | {ORIGIN_KEY}
 # The timeouts would apply to the bridge's heartbeats, and generated IDs would differ between replicas.
-_DROPPED_KEYS: Final = _MARKS | {*TIMING_KEYS, "preserved.instance.id.generator"}
+_DROPPED_KEYS: Final = MARK_KEYS | {*TIMING_KEYS, "preserved.instance.id.generator"}
 
 
 def is_service_selected(service: ServiceKey, patterns: Iterable[tuple[str, str]]) -> bool:
@@ -84,25 +90,37 @@ class RemoteList:
     ) -> Copies:
         """Return the copies that Rollbook should list. ``previous`` is what this replica has published."""
         known = [*self.instances, *(i for i, _ in self._retained)]
-        sources = [i for i in known if _is_native(i)]
-        forwarded = [i for i in known if _is_nacos_sync_copy(i) and i.metadata.get(ORIGIN_KEY) != name]
+        sources = [i for i in known if is_native(i)]
+        forwarded = [i for i in known if is_nacos_sync_copy(i) and i.metadata.get(ORIGIN_KEY) != name]
         if forwarded or self._echoes:
             # nacos-sync may be copying from either of these sides. Its copy then outlives the instance for a
             # moment, and must not bring the instance back.
-            echoes = {(i.ip, i.port) for i in (*local, *sources) if _is_native(i)}.union(self._echoes)
+            echoes = {(i.ip, i.port) for i in (*local, *sources) if is_native(i)}.union(self._echoes)
             self._echoes = tuple((i.ip, i.port) for i in forwarded if (i.ip, i.port) in echoes)
             sources += [i for i in forwarded if (i.ip, i.port) not in echoes]
         if self.is_protected:
             # Nacos now reports every instance as healthy, so the last known health is the better answer. A
             # replica that has just started takes it from the other replica's copies.
-            health = {_key(i): i.healthy for i in local if _is_copy_from(i, remote_name)}
+            health = {copy_key(i): i.healthy for i in local if is_copy_from(i, remote_name)}
             health |= {key: i.healthy for key, i in previous.items()}
             sources = [msgspec.structs.replace(i, healthy=health.get(i.key, i.healthy)) for i in sources]
-        return _select_copies(sources, local, remote_name)
+        # If the remote side runs a bridge too, its exports would be listed next to these copies.
+        exported = {
+            copy_key(i) for i in local if is_marked_export(i) and is_copy_from(i, remote_name) and i.healthy
+        }
+        return {
+            key: i for key, i in _select_copies(sources, local, remote_name).items() if key not in exported
+        }
 
     def select_exports(self, local: Sequence[Instance], *, name: str) -> Copies:
-        """Return the copies that the remote side should list."""
-        return _select_copies(filter(_is_native, local), self.instances, name)
+        """Return the copies that the remote side should list.
+
+        Unhealthy instances are left out. They would count toward the service's protection threshold, and a
+        side that reaches it sends traffic to all instances. With saved settings, even a threshold of 0 is
+        reached when no instance is healthy.
+        """
+        sources = (i for i in local if i.healthy and is_native(i))
+        return {key: mark_export(i) for key, i in _select_copies(sources, self.instances, name).items()}
 
 
 def _select_copies(sources: Iterable[Instance], target: Sequence[Instance], origin: str) -> Copies:
@@ -110,18 +128,19 @@ def _select_copies(sources: Iterable[Instance], target: Sequence[Instance], orig
     for source in sources:
         # Consumers register without a port only to announce themselves. Nobody can call them.
         if source.port != NO_PORT:
-            key = _key(source)
+            key = copy_key(source)
             best[key] = max(best[key], source, key=_preference) if key in best else source
     if not best:
         return best
     # A copy turns unhealthy when its publisher stops, so a usable copy outranks any copy that is not.
     blocks_usable, blocks_unusable = set(), set()
     for i in target:
-        is_usable = _is_native(i) or (i.healthy and i.enabled)
-        has_priority = not _is_bridge_copy(i) or i.metadata[ORIGIN_KEY] < origin
+        is_usable = is_native(i) or (i.healthy and i.enabled)
+        other = find_bridge_origin(i)
+        has_priority = other is None or other < origin
         if is_usable and has_priority:
             blocks_usable.add((i.ip, i.port))
-        if has_priority or (is_usable and i.metadata[ORIGIN_KEY] != origin):
+        if has_priority or (is_usable and other != origin):
             blocks_unusable.add((i.ip, i.port))
     return {
         key: Instance(
@@ -156,7 +175,7 @@ class Drift(NamedTuple):
 
 
 def find_drift(published: Copies, target: Sequence[Instance], origin: str) -> Drift | None:
-    own = [(_key(i), i) for i in target if _is_copy_from(i, origin)]
+    own = [(copy_key(i), i) for i in target if is_copy_from(i, origin)]
     counts = Counter(key for key, _ in own)
     drift = Drift(
         missing=[key for key, i in published.items() if i.enabled and key not in counts],
@@ -170,7 +189,7 @@ def find_drift(published: Copies, target: Sequence[Instance], origin: str) -> Dr
     return drift if any(drift) else None
 
 
-def _key(instance: Instance) -> InstanceKey:
+def copy_key(instance: Instance) -> InstanceKey:
     if instance.owner or "~" in instance.key:
         return format_instance_key(ip=instance.ip, port=instance.port, cluster=instance.cluster)
     return instance.key
@@ -181,17 +200,9 @@ def _preference(instance: Instance) -> tuple[object, ...]:
     return instance.enabled, instance.healthy, instance.weight, sorted(instance.metadata.items())
 
 
-def _is_native(instance: Instance) -> bool:
-    return _MARKS.isdisjoint(instance.metadata)
-
-
-def _is_nacos_sync_copy(instance: Instance) -> bool:
-    return not _NACOS_SYNC_KEYS.isdisjoint(instance.metadata)
-
-
 def _is_bridge_copy(instance: Instance) -> bool:
-    return ORIGIN_KEY in instance.metadata and not _is_nacos_sync_copy(instance)
+    return find_bridge_origin(instance) is not None
 
 
-def _is_copy_from(instance: Instance, origin: str) -> bool:
-    return instance.metadata.get(ORIGIN_KEY) == origin and not _is_nacos_sync_copy(instance)
+def is_copy_from(instance: Instance, origin: str) -> bool:
+    return find_bridge_origin(instance) == origin

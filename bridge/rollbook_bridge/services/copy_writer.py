@@ -14,10 +14,19 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
+from rollbook_bridge.services.batch_size import (
+    MAX_CONNECTION_BYTES,
+    MAX_SERVICE_BYTES,
+    BatchSize,
+    find_excess,
+    measure_batch,
+)
 from rollbook_bridge.services.copy_repair import Publication
 from rollbook_bridge.services.copy_rules import RemoteList, find_drift
 from rollbook_bridge.services.remote_connection_pool import decode_instance, encode_instances, send_accepted
 from rollbook_bridge.services.session_limits import is_rejection
+from rollbook_common.nacos_client.copy_marks import is_marked_export
+from rollbook_common.nacos_client.grpc_channel import HANDOVER_TIME
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -55,11 +64,13 @@ class BridgedService:
         self._subscribed_on: RemoteConnection | None = None
         self._published_on: RemoteConnection | None = None
         self._is_batch_unknown = False
+        self._former_batches: dict[Link, tuple[RemoteConnection, Copies]] = {}
 
     @property
     def is_exported(self) -> bool:
         """Whether an open connection lists copies, or is about to. Those of a closed one go by themselves."""
-        return bool(self._writer and self._writer.connection and self.key in self._writer.batch_sizes)
+        links = filter(None, (self._writer, *self._former_batches))
+        return any(link.connection and self.key in link.batch_sizes for link in links)
 
     def update_remote_list(self, found: RemoteService) -> None:
         self.remote.update([*map(decode_instance, found.instances)], is_protected=found.is_protected)
@@ -105,7 +116,8 @@ class BridgedService:
         """Update the copies in Rollbook, and return whether any of them changed."""
         now, imports, origin = time.monotonic(), self.imports, self._settings.remote_name
         local = self._local_side.get_instances(self.key)
-        imports.record_drift(find_drift(imports.copies, local, origin), now)
+        listed = [i for i in local if not is_marked_export(i)]  # exports belong to the remote side's bridge
+        imports.record_drift(find_drift(imports.copies, listed, origin), now)
         drift = imports.start_repair(now) if can_repair else None
         before, wanted = imports.copies, imports.omit_rejected(self.select_imports(local), now)
         if wanted == before and drift is None:
@@ -117,7 +129,7 @@ class BridgedService:
         removed = [i for key, i in (before | strays).items() if key not in wanted]
         self._local_side.publish(self.key, [*changed, *strays.values()])
         self._local_side.withdraw(self.key, removed)
-        imports.record_drift(find_drift(imports.copies, local, origin), now)
+        imports.record_drift(find_drift(imports.copies, listed, origin), now)
         return wanted != before
 
     async def export_copies(self, local: Sequence[Instance], *, can_repair: bool) -> bool:
@@ -131,16 +143,27 @@ class BridgedService:
         exports.record_drift(drift, now, is_urgent=exports.has_lost_copies(drift))
         drift = exports.start_repair(now) if can_repair else None
         wanted = exports.omit_rejected(self.remote.select_exports(local, name=origin), now)
-        limit = self._remote_side.limits.entries
-        for key in sorted(wanted)[limit:] if len(wanted) > limit else ():
-            problem = Problem("limit_reached", f"the bridge exports at most {limit} instances of a service")
-            exports.record_rejection(wanted.pop(key), problem, now)
-        if wanted != exports.copies or drift or self._is_batch_unknown:
-            await self._replace_batch(wanted, drift.strays if drift else None)
-            exports.record_drift(self._find_export_drift(), time.monotonic())
-        elif self._writer is not None:
-            self._writer.set_batch_size(self.key, len(wanted))
+        if wanted != exports.copies:
+            self._reject_excess(wanted, now)
+        try:
+            if wanted != exports.copies or drift or self._is_batch_unknown:
+                await self._replace_batch(wanted, drift.strays if drift else None)
+                exports.record_drift(self._find_export_drift(), time.monotonic())
+            elif self._writer is not None and not wanted:
+                self._writer.set_batch_size(self.key, BatchSize())
+        finally:
+            await self._trim_former_batches(wanted)
         return exports.copies != before
+
+    def _reject_excess(self, wanted: Copies, now: float) -> None:
+        limit = self._remote_side.limits.entries
+        problem = Problem(
+            "limit_reached",
+            f"the bridge exports at most {limit} instances or {MAX_SERVICE_BYTES >> 20} MiB of one service, "
+            "because Nacos limits the size of its messages",
+        )
+        for copy in find_excess(self.key, wanted, limit):
+            self.exports.record_rejection(wanted.pop(copy.key), problem, now)
 
     def _find_export_drift(self) -> Drift | None:
         if self.read_problem:
@@ -148,37 +171,59 @@ class BridgedService:
         return find_drift(self.exports.copies, self.remote.instances, self._settings.name)
 
     async def _replace_batch(self, wanted: Copies, strays: Copies | None) -> None:
-        old_link, old_connection = self._writer, self._published_on
-        link = self._remote_side.find_writer(self.key, len(wanted), old_link)
+        size = measure_batch(self.key, wanted)
+        link = self._remote_side.find_writer(self.key, size, self._writer)
         connection = link.connection
         if connection is None:
             raise Problem("registry_unreachable", link.error)
-        if link is not old_link:
-            self.exports.copies = {}
+        if link is not self._writer:
+            if self._writer is not None and self._published_on is not None:
+                self._former_batches[self._writer] = self._published_on, self.exports.copies
+            self._is_batch_unknown = self._former_batches.pop(link, None) is not None
+            self.exports.copies, self.exports.handover_ends = {}, None
         self._writer, self._published_on = link, connection
-        link.set_batch_size(self.key, max(len(wanted), len(self.exports.copies)))
-        send = partial(self._send_batch, connection)
-        try:
-            if strays is not None or self._is_batch_unknown:
-                try:
-                    await send((strays or {}) | {k: i for k, i in self.exports.copies.items() if k in wanted})
-                except Problem as problem:
-                    if not is_rejection(problem):
-                        raise
-            for key, rejection in (await send_accepted(send, wanted, self.exports.copies)).items():
-                self.exports.record_rejection(wanted[key], rejection, time.monotonic())
-            link.set_batch_size(self.key, len(self.exports.copies))
-        finally:
-            # A service that has outgrown its link leaves it only now, so that it is listed throughout.
-            if old_link is not None and old_link is not link:
-                old_link.set_batch_size(self.key, 0)
-                if old_connection is not None and old_connection is old_link.connection:
-                    try:
-                        await old_connection.set_instances(self._remote_key, [])
-                    except Problem:
-                        await old_connection.aclose()
+        # Other services must not take the room while either version of the batch may be registered.
+        link.set_batch_size(self.key, BatchSize(*map(max, size, link.batch_sizes.get(self.key, size))))
+        send = partial(self._send_batch, link, connection)
+        if strays is not None or self._is_batch_unknown:
+            try:
+                await send((strays or {}) | {k: i for k, i in self.exports.copies.items() if k in wanted})
+            except Problem as problem:
+                if not is_rejection(problem):
+                    raise
+        for key, rejection in (await send_accepted(send, wanted, self.exports.copies)).items():
+            self.exports.record_rejection(wanted[key], rejection, time.monotonic())
+        is_complete = self.exports.copies == wanted
+        link.set_batch_size(self.key, size if is_complete else measure_batch(self.key, self.exports.copies))
+        if self._former_batches and self.exports.handover_ends is None:
+            self.exports.handover_ends = time.monotonic() + HANDOVER_TIME
 
-    async def _send_batch(self, connection: RemoteConnection, batch: Copies) -> None:
+    async def _trim_former_batches(self, wanted: Copies) -> None:
+        """Keep a service on the links that it has outgrown until every Nacos node knows about the new link.
+
+        A node applies a removal at once, but learns of a registration on another node a second later.
+        Instances that must no longer receive traffic are removed without waiting.
+        """
+        ends = self.exports.handover_ends
+        usable = {key for key, i in wanted.items() if i.enabled} if self._former_batches else set()
+        if ends is not None and time.monotonic() >= ends:
+            usable, self.exports.handover_ends = set(), None
+        for link, (connection, copies) in list(self._former_batches.items()):
+            kept = {key: i for key, i in copies.items() if key in usable and connection is link.connection}
+            if connection is link.connection and (kept != copies or not kept):
+                try:
+                    await connection.set_instances(self._remote_key, encode_instances(kept.values()))
+                except Problem:
+                    kept = {}
+                    await connection.aclose()
+            self._former_batches[link] = connection, kept
+            if not kept:
+                del self._former_batches[link]
+                link.set_batch_size(self.key, BatchSize())
+
+    async def _send_batch(self, link: Link, connection: RemoteConnection, batch: Copies) -> None:
+        if link.measure_with(self.key, measure_batch(self.key, batch)).size > MAX_CONNECTION_BYTES:
+            raise Problem("bad_value", "the batch is too large for Nacos to replicate")
         try:
             await connection.set_instances(self._remote_key, encode_instances(batch.values()))
         except Problem as problem:

@@ -13,6 +13,7 @@ from rollbook.errors import Problem
 from rollbook.model import Instance
 from rollbook.model.identifiers import DEFAULT_CLUSTER, check_ip, format_instance_key
 from rollbook.model.limits import MAX_WEIGHT
+from rollbook_bridge.services.batch_size import MAX_SHARED_BYTES, BatchSize
 from rollbook_bridge.services.session_limits import SessionLimits, is_rejection
 from rollbook_common.nacos.messages import GrpcInstance
 
@@ -32,7 +33,7 @@ class Link:
     """One connection that is kept open, and the services that use it.
 
     Attributes:
-        batch_sizes: The number of instances that the connection publishes for each service.
+        batch_sizes: The size of the batch that the connection publishes for each service.
         error: Why the connection is down. It is empty until the first attempt has failed.
         down_since: When the connection was lost, or ``None`` if a list has been read since then.
     """
@@ -40,15 +41,21 @@ class Link:
     def __init__(self) -> None:
         self.connection: RemoteConnection | None = None
         self.subscriptions: set[ServiceKey] = set()
-        self.batch_sizes: dict[ServiceKey, int] = {}
-        self.entry_count = 0
+        self.batch_sizes: dict[ServiceKey, BatchSize] = {}
+        self._total = BatchSize()
         self.error = ""
         self.down_since: float | None = None
 
-    def set_batch_size(self, key: ServiceKey, size: int) -> None:
-        self.entry_count += size - self.batch_sizes.pop(key, 0)
-        if size:
-            self.batch_sizes[key] = size
+    def measure_with(self, key: ServiceKey, batch: BatchSize) -> BatchSize:
+        """Return the total size that would result from replacing the batch of a service."""
+        total, old = self._total, self.batch_sizes.get(key, BatchSize())
+        return BatchSize(total.entries - old.entries + batch.entries, total.size - old.size + batch.size)
+
+    def set_batch_size(self, key: ServiceKey, batch: BatchSize) -> None:
+        self._total = self.measure_with(key, batch)
+        self.batch_sizes[key] = batch
+        if not batch.entries:
+            del self.batch_sizes[key]
 
     async def keep_connected(
         self,
@@ -80,7 +87,7 @@ class Link:
 
 
 class RemoteSide:
-    """Opens as many links as the limits of a remote Rollbook require. ``start_link`` must run each one."""
+    """Opens as many links as the limits of the remote side require. ``start_link`` must run each one."""
 
     def __init__(self, start_link: Callable[[Link], None]) -> None:
         self.links: list[Link] = []
@@ -98,10 +105,12 @@ class RemoteSide:
         link.subscriptions.add(key)
         return link
 
-    def find_writer(self, key: ServiceKey, size: int, current: Link | None) -> Link:
+    def find_writer(self, key: ServiceKey, batch: BatchSize, current: Link | None) -> Link:
         """Return a link with room for a batch, preferring the one that already publishes the service."""
-        for link in (current, *self.links):
-            if link and link.entry_count - link.batch_sizes.get(key, 0) + size <= self.limits.entries:
+        for link in filter(None, (current, *self.links)):
+            total = link.measure_with(key, batch)
+            has_room = total.entries <= self.limits.entries and total.size <= MAX_SHARED_BYTES
+            if has_room or total == batch or not batch.entries:
                 return link
         return self.add_link()
 
@@ -157,6 +166,7 @@ def encode_instances(instances: Iterable[Instance]) -> list[GrpcInstance]:
             enabled=i.enabled,
             cluster_name=i.cluster,
             metadata=dict(i.metadata),
+            instance_id=i.instance_id or None,
         )
         for i in instances
     ]
@@ -176,5 +186,6 @@ def decode_instance(instance: GrpcInstance) -> Instance:
         weight=1.0 if instance.weight is None else min(max(instance.weight, 0.0), MAX_WEIGHT),
         enabled=instance.enabled is not False,
         healthy=instance.healthy is not False,
+        instance_id=instance.instance_id or "",
         metadata={k: v for k, v in (instance.metadata or {}).items() if v is not None},
     )

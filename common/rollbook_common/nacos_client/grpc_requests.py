@@ -43,6 +43,8 @@ READ_LAG: Final = 0.3
 LISTEN_BATCH_SIZE: Final = 3000
 """Configurations per listen request, as in the Nacos SDKs."""
 
+_DEREGISTER: Final = "deregisterInstance"
+
 
 class RemoteService(NamedTuple):
     """An instance list. If ``is_protected`` is set, the server reports every instance as healthy."""
@@ -157,6 +159,15 @@ class RemoteConnection:
 
     async def set_instances(self, service: ServiceKey, instances: Sequence[GrpcInstance]) -> None:
         """Replace this connection's instances of a service. Calls for one service must not overlap."""
+        if not instances and service not in self._added_instances:
+            # An empty batch would remain registered, and keep the service ephemeral. A deregistration removes
+            # the connection's whole batch, whichever instance it names.
+            placeholder = _fill_defaults(GrpcInstance(ip="0.0.0.0", port=0))  # noqa: S104
+            request = messages.InstanceRequest(
+                **_name_service(service), type=_DEREGISTER, instance=placeholder
+            )
+            await self._request("InstanceRequest", request, service)
+            return
         if await self._send_batch(service, BATCH_REGISTER, instances) == BATCH_REGISTER:
             return
         # r-nacos, which responds with a different type, only adds and updates instances. It also ignores a
@@ -167,7 +178,7 @@ class RemoteConnection:
         reset = [i for i in previous if i.weight != weights.get((i.ip, i.port)) == 1]
         self._added_instances[service] = [*removed, *instances]
         if removed or reset:
-            await self._send_batch(service, "deregisterInstance", removed + reset)
+            await self._send_batch(service, _DEREGISTER, removed + reset)
         if reset:
             await self._send_batch(service, BATCH_REGISTER, instances)
         self._added_instances[service] = list(instances)
