@@ -1,0 +1,67 @@
+"""Reports native instances on the remote side that have inherited an edit of a copy.
+
+Nacos keeps an edit for the address, and never expires it after a batch. An instance that registers there
+later gets the copy's weight and metadata, and is invisible if the copy was taken offline. The bridge does not
+undo such an edit, because an operator may since have edited the native instance too, and Nacos does not
+record which of the two a setting was meant for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Final
+
+from rollbook.errors import Problem
+from rollbook_bridge.services.copy_rules import is_service_selected
+from rollbook_bridge.services.remote_connection_pool import decode_instance
+from rollbook_bridge.status import Skipped
+from rollbook_common.api.bridge_report import ORIGIN_KEY
+from rollbook_common.nacos_client.copy_marks import EXPORT_KEY, has_leftover_edit
+from rollbook_common.nacos_client.instance_catalog import list_all_instances
+
+if TYPE_CHECKING:
+    from rollbook.model import Instance
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook_bridge.settings import BridgeSettings
+    from rollbook_bridge.status import BridgeStatus
+    from rollbook_common.nacos_client.listings import RemoteServer
+
+POLLS_PER_PASS: Final = 6
+SERVICES_PER_POLL: Final = 20
+"""Offline instances are never pushed, so the bridge polls for them at this fraction of ``--poll-interval``."""
+
+
+async def report_leftover_edits(settings: BridgeSettings, server: RemoteServer, status: BridgeStatus) -> None:
+    """Check all selected services in turn, until canceled. A failed check keeps the previous report."""
+    checked: set[ServiceKey] = set()
+    while True:
+        await asyncio.sleep(settings.poll_interval * POLLS_PER_PASS)
+        try:
+            services = {
+                key._replace(namespace=ours): key
+                for ours, theirs in settings.namespace_map.items()
+                for key in await server.list_services(theirs)
+                if is_service_selected(key, settings.service_patterns)
+            }
+        except Problem:
+            continue
+        for key in checked - services.keys():
+            status.set_skipped((__name__, key), ())
+        checked = set(services)
+        for key, remote_key in services.items():
+            with contextlib.suppress(Problem):
+                instances = map(decode_instance, await list_all_instances(server.api, remote_key))
+                found = [_describe(key, i) for i in instances if has_leftover_edit(i)]
+                status.set_skipped((__name__, key), found)
+            await asyncio.sleep(settings.poll_interval / SERVICES_PER_POLL)
+
+
+def _describe(service: ServiceKey, instance: Instance) -> Skipped:
+    state = f"online with weight {instance.weight:g}" if instance.enabled else "offline, so no caller sees it"
+    detail = (
+        f"this native instance has inherited an edit of an earlier copy at its address, and is {state}; in "
+        f"the remote side's console, check its state, weight, and metadata, and remove the keys {EXPORT_KEY} "
+        f"and {ORIGIN_KEY}"
+    )
+    return Skipped("instances", "import", f"{service} {instance.key}", "leftover_edit", detail)
