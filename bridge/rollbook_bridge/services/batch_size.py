@@ -38,9 +38,8 @@ class BatchSize(NamedTuple):
 def measure_batch(service: ServiceKey, copies: Copies) -> BatchSize:
     if not copies:
         return BatchSize()
-    return BatchSize(
-        len(copies), _measure_service(service) + sum(_measure(service, i) for i in copies.values())
-    )
+    size = sum(_measure(service, copy) for copy in copies.values())
+    return BatchSize(len(copies), _measure_service(service) + size)
 
 
 def find_excess(service: ServiceKey, copies: Copies, max_entries: int) -> list[Instance]:

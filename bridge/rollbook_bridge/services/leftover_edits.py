@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from rollbook_bridge.status import BridgeStatus
     from rollbook_common.nacos_client.listings import RemoteServer
 
+# Offline instances are never pushed, so they are polled, at a slow pace that follows --poll-interval.
 POLLS_PER_PASS: Final = 6
 SERVICES_PER_POLL: Final = 20
-"""Offline instances are never pushed, so the bridge polls for them at this fraction of ``--poll-interval``."""
 
 
 async def report_leftover_edits(settings: BridgeSettings, server: RemoteServer, status: BridgeStatus) -> None:

@@ -16,6 +16,7 @@ from rollbook.model.limits import MAX_WEIGHT
 from rollbook_bridge.services.batch_size import MAX_SHARED_BYTES, BatchSize
 from rollbook_bridge.services.session_limits import SessionLimits, is_rejection
 from rollbook_common.nacos.messages import GrpcInstance
+from rollbook_common.nacos_client.copy_marks import measure_metadata
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -149,11 +150,6 @@ async def send_accepted(
     if batch != listed:
         await send(batch)
     return rejected
-
-
-def measure_metadata(instance: Instance) -> int:
-    """Return the number of characters that count toward the metadata limit of Nacos."""
-    return sum(len(key) + len(value) for key, value in instance.metadata.items())
 
 
 def encode_instances(instances: Iterable[Instance]) -> list[GrpcInstance]:

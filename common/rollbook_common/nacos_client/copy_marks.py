@@ -24,13 +24,22 @@ NACOS_SYNC_KEYS: Final = frozenset({"destClusterId", "syncSource", "sync.instanc
 EXPORT_KEY: Final = "rollbook.copy"
 MARK_KEYS: Final = NACOS_SYNC_KEYS | {ORIGIN_KEY, EXPORT_KEY}
 
+NACOS_METADATA_LIMIT: Final = 1024
+
 _ID_SEPARATOR: Final = "#copy-from:"
+
+
+def measure_metadata(instance: Instance) -> int:
+    """Return the number of characters that count toward the metadata limit of Nacos."""
+    return sum(len(key) + len(value) for key, value in instance.metadata.items())
 
 
 def mark_export(copy: Instance) -> Instance:
     """Repeat the origin of a copy in its ID."""
     instance_id = f"{copy.ip}#{copy.port}#{copy.cluster}{_ID_SEPARATOR}{copy.metadata[ORIGIN_KEY]}"
     metadata = copy.metadata | {EXPORT_KEY: "1"}
+    if 0 <= NACOS_METADATA_LIMIT - measure_metadata(copy) <= len(EXPORT_KEY):
+        metadata = copy.metadata  # the key must not cause Nacos to reject the copy
     return msgspec.structs.replace(copy, instance_id=instance_id[:MAX_ID_LENGTH], metadata=metadata)
 
 

@@ -17,6 +17,7 @@ from rollbook_common.grpc.framing import MAX_MESSAGE_BYTES
 from rollbook_common.nacos import messages
 from rollbook_common.nacos.messages import BATCH_REGISTER, ErrorCode, GrpcInstance
 from rollbook_common.nacos.payload import InvalidPayload, Payload, decode_payload, encode_payload
+from rollbook_common.nacos_client.http_and_login import to_tenant
 from rollbook_common.net.lag_tolerant_timeout import lag_tolerant_timeout
 
 if TYPE_CHECKING:
@@ -445,11 +446,6 @@ def _fill_defaults(instance: GrpcInstance) -> GrpcInstance:
 
 def _name_service(service: ServiceKey) -> dict[str, Any]:
     return {"namespace": service.namespace, "group_name": service.group, "service_name": service.name}
-
-
-def to_tenant(namespace: str) -> str:
-    """Return the name of a namespace in configuration requests. Nacos 2 never finds ``public`` in them."""
-    return "" if namespace == DEFAULT_NAMESPACE else namespace
 
 
 def _name_config(key: ConfigKey) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import itertools
 import json
 
@@ -12,6 +13,7 @@ from rollbook.model.identifiers import ServiceKey
 from rollbook_common.nacos.messages import GrpcInstance
 
 MAX_METADATA_LENGTH = 1024
+MAX_MESSAGE_BYTES = 10 * 2**20
 
 _DEFAULTS = {
     "weight": 1.0,
@@ -34,6 +36,8 @@ class FakeNaming:
         thresholds: The protection threshold of each service whose settings have been saved.
         service_metadata: The metadata of those services.
         only_adds: Whether a batch only adds instances, as in r-nacos.
+        largest_replication: The size of the largest message that would have replicated a client.
+            Other nodes reject a message above ``MAX_MESSAGE_BYTES``.
     """
 
     def __init__(self):
@@ -41,6 +45,8 @@ class FakeNaming:
         self.batches, self.edits, self.thresholds, self.service_metadata = {}, {}, {}, {}
         self.persistent, self.offline = set(), set()
         self.only_adds = False
+        self.largest_replication = 0
+        self._replicated_sizes = {}
         self._clock = itertools.count(1)
 
     def register(self, service, instances, *, client=None):
@@ -90,7 +96,8 @@ class FakeNaming:
 
     def _check_kind(self, service, *, persistent):
         """Create the service if necessary. Its first instance decides whether it is persistent."""
-        if persistent and service not in self.batches:
+        # Nacos removes an ephemeral service after a minute without clients. An empty batch prevents that.
+        if persistent and not self.batches.get(service):
             self.persistent.add(service)
         if persistent != (service in self.persistent):
             kind, other = ("ephemeral", "persistent") if persistent else ("persistent", "ephemeral")
@@ -138,7 +145,12 @@ class FakeNaming:
             previous = self.batches.get(service, {}).get(connection, ())
             kept = [host for host in previous if (host["ip"], host["port"]) not in named]
             hosts = kept if body["type"] == "deregisterInstance" else kept + hosts
+            hosts = [host | {"instanceId": f"{host['ip']}#{host['port']}"} for host in hosts]
         self.register(service, hosts, client=connection)
+        self._replicated_sizes[connection, service] = measure_replication(service, hosts)
+        published = (key for key, batches in self.batches.items() if connection in batches)
+        size = sum(self._replicated_sizes.get((connection, key), 0) for key in published)
+        self.largest_replication = max(self.largest_replication, size)
         return {"type": "registerInstance" if self.only_adds else body["type"]}
 
     # --- HTTP --------------------------------------------------------------------------------------------
@@ -153,6 +165,11 @@ class FakeNaming:
         ]
         page = self.paginate(items, query)
         return page if self.version > 2 else {"count": len(items), "serviceList": page["pageItems"]}
+
+    @route("GET /v2/ns/catalog/instances")
+    def _list_all_instances(self, query):
+        hosts = self.list_hosts(read_service_key(query))
+        return {"code": 0, "data": {"count": len(hosts)} | ({"instances": hosts} if hosts else {})}
 
     @route("POST /v1/ns/instance")
     def _register_over_http(self, query):
@@ -204,6 +221,18 @@ def read_service_key(fields):
     group, _, name = fields["serviceName"].rpartition("@@")
     namespace = fields.get("namespace") or fields.get("namespaceId") or "public"
     return ServiceKey(namespace, group or fields.get("groupName") or "DEFAULT_GROUP", name)
+
+
+def measure_replication(service, hosts):
+    """Return the bytes that a batch adds to its client's replication message. Only ASCII text is exact."""
+    records = []
+    for host in hosts:
+        ip, port, cluster = host["ip"], host["port"], host["clusterName"]
+        id_ = host.get("instanceId") or f"{ip}#{port}#{cluster}#{service.group}@@{service.name}"
+        data = host["metadata"] | {"customInstanceId": id_}
+        record = {"ip": ip, "port": port, "healthy": True, "cluster": cluster, "extendDatum": data}
+        records.append(record | {"metadataId": f"{ip}:{port}:{cluster}"})
+    return len(base64.b64encode(json.dumps([service, records], separators=(",", ":")).encode()))
 
 
 def _read_host(query):

@@ -5,14 +5,21 @@ from __future__ import annotations
 import dataclasses
 import random
 
+import msgspec
 import pytest
 
 from rollbook.errors import Problem
 from rollbook.model import Instance
 from rollbook.model.identifiers import format_instance_key
-from rollbook_bridge.services.copy_repair import REJECTION_RETRY_INTERVAL, REPAIR_DELAYS, Publication
+from rollbook_bridge.services.copy_repair import (
+    MAX_REPAIRS,
+    REJECTION_RETRY_INTERVAL,
+    STABLE_TIME,
+    Publication,
+)
 from rollbook_bridge.services.copy_rules import RemoteList, find_drift
 from rollbook_bridge.services.remote_connection_pool import send_accepted
+from rollbook_common.nacos_client.copy_marks import EXPORT_KEY, mark_export
 
 NACOS_SYNC = {"sourceClusterId": "third", "destClusterId": "west", "syncSource": "NACOS"}
 
@@ -22,6 +29,15 @@ def make(n, origin="", **fields):
     fields = {"port": 80, "metadata": {"sourceClusterId": origin} if origin else {}} | fields
     key = format_instance_key(ip=ip, port=fields["port"], cluster=cluster, owner=owner)
     return Instance(key=key, ip=ip, **fields)
+
+
+def exported(n, origin="east", **fields):
+    return mark_export(make(n, origin, **fields))
+
+
+def edited(instance, edit):
+    """Apply the metadata that an edit of another instance has saved for the address."""
+    return msgspec.structs.replace(instance, metadata=instance.metadata | edit.metadata)
 
 
 def by_key(*instances):
@@ -44,17 +60,53 @@ def exports(remote, *local):
 
 
 def test_a_copy_has_the_values_of_its_instance_and_nothing_specific_to_a_pod_or_a_replica():
-    values = {"cluster": "zone-a", "weight": 3.0, "healthy": False, "enabled": False}
+    values = {"cluster": "zone-a", "weight": 3.0, "enabled": False}
     kept = {"v": "1", "preserved.register.source": "SPRING_CLOUD"}
     dropped = {"preserved.ip.delete.timeout": "5", "preserved.instance.id.generator": "snowflake"}
     pod = make(1, owner="uid", instance_id="pod-1", metadata=kept | dropped, **values)
-    assert exports(listing(), pod) == [make(1, metadata=kept | {"sourceClusterId": "east"}, **values)]
+    assert exports(listing(), pod) == [exported(1, metadata=kept | {"sourceClusterId": "east"}, **values)]
     assert imports(listing(pod)) == [make(1, metadata=kept | {"sourceClusterId": "west"}, **values)]
 
 
 def test_copies_of_bridges_and_instances_without_a_port_are_not_copied():
     others = make(1, "east"), make(2, "west"), make(3, "north"), make(4, port=0)
     assert imports(listing(*others)) == exports(listing(), *others) == []
+
+
+def test_unhealthy_instances_are_imported_but_not_exported():
+    assert imports(listing(make(1, healthy=False))) == [make(1, "west", healthy=False)]
+    assert exports(listing(), make(1, healthy=False)) == []
+
+
+@pytest.mark.parametrize("instance_id", ["", "10.0.0.1#80#DEFAULT#DEFAULT_GROUP@@orders", "custom"])
+@pytest.mark.parametrize("origin", ["east", "north"])
+def test_an_instance_that_inherits_the_edit_of_a_copy_is_native(instance_id, origin):
+    remote = listing(edited(make(1, instance_id=instance_id), exported(1, origin)))
+    assert imports(remote) == [make(1, "west")]
+    assert exports(remote, make(1)) == []
+    assert find_drift({}, remote.instances, "east") is None
+
+
+@pytest.mark.parametrize("earlier", [exported(1, "a"), make(1, metadata=NACOS_SYNC)])
+def test_a_copy_that_inherits_the_edit_of_another_copy_keeps_its_origin(earlier):
+    remote = listing(edited(exported(1), earlier))
+    assert imports(remote) == []
+    assert exports(remote, make(1)) == [exported(1)]
+    assert find_drift(by_key(exported(1)), remote.instances, "east") is None
+
+
+def test_a_copy_is_recognized_if_its_id_is_truncated_or_replaced_by_r_nacos():
+    name = "n" * 253
+    for copy in exported(1, name), msgspec.structs.replace(exported(1, name), instance_id="10.0.0.1#80"):
+        assert len(copy.instance_id) <= 256
+        assert imports(listing(copy)) == []
+        assert find_drift(by_key(copy), [copy], name) is None
+
+
+@pytest.mark.parametrize(("size", "has_key"), [(1010, True), (1011, False), (1024, False), (1025, True)])
+def test_the_export_key_never_pushes_metadata_over_the_limit_of_nacos(size, has_key):
+    (copy,) = exports(listing(), make(1, metadata={"v": "x" * (size - len("vsourceClusterIdeast"))}))
+    assert (EXPORT_KEY in copy.metadata) == has_key
 
 
 def test_an_address_that_registered_on_the_target_is_not_copied_in_any_cluster_or_state():
@@ -64,7 +116,7 @@ def test_an_address_that_registered_on_the_target_is_not_copied_in_any_cluster_o
 
 def test_replicas_choose_the_same_version_of_an_instance_that_is_listed_twice():
     versions = [make(1, owner="old", healthy=False), make(1, owner="new"), make(1, owner="x", weight=0.5)]
-    assert exports(listing(), *versions) == exports(listing(), *reversed(versions)) == [make(1, "east")]
+    assert exports(listing(), *versions) == exports(listing(), *reversed(versions)) == [exported(1)]
 
 
 def test_a_copy_from_nacos_sync_is_imported_unless_it_came_from_here():
@@ -80,7 +132,7 @@ def test_a_copy_from_nacos_sync_does_not_bring_back_the_instance_that_it_was_mad
 
 
 def test_the_bridge_takes_over_when_a_copy_from_nacos_sync_turns_unhealthy():
-    assert exports(listing(make(1, metadata=NACOS_SYNC, healthy=False)), make(1)) == [make(1, "east")]
+    assert exports(listing(make(1, metadata=NACOS_SYNC, healthy=False)), make(1)) == [exported(1)]
 
 
 def test_the_last_known_health_applies_while_the_protection_threshold_is_reached():
@@ -105,14 +157,33 @@ def test_drift_ignores_overrides_and_the_copies_of_other_origins():
     assert find_drift(published, [make(1, "east", weight=9.0), make(3, "north"), make(4)], "east") is None
 
 
-def test_a_hidden_copy_is_reported_after_one_repair_has_failed_and_repairs_back_off():
+def test_a_hidden_copy_is_reported_after_one_repair_has_failed_and_repairs_stop():
     publication, copy = Publication(), make(1, "east")
     repairs = []
-    for now in range(100):
+    for now in range(10_000):
         publication.record_drift(find_drift(by_key(copy), [], "east"), now)
         if publication.start_repair(now):
             repairs.append([reason for _, reason, _ in publication.list_problems()])
-    assert repairs == [[], *[["hidden"]] * (len(REPAIR_DELAYS) - 2)]
+    assert repairs == [[], *[["hidden"]] * (MAX_REPAIRS - 1)]
+
+
+def test_repairs_that_help_only_for_a_moment_stop_without_affecting_other_copies():
+    publication, repairs = Publication(), 0
+    lost = find_drift(by_key(make(1, "east")), [], "east")
+    for now in range(1000):
+        publication.record_drift(None, now)
+        publication.record_drift(lost, now, is_urgent=True)
+        repairs += bool(publication.start_repair(now))
+    assert repairs == MAX_REPAIRS
+    assert [reason for _, reason, _ in publication.list_problems()] == ["not_converging"]
+    assert not publication.is_due(2000)
+
+    publication.record_drift(find_drift(by_key(make(1, "east"), make(2, "east")), [], "east"), 2000)
+    assert publication.start_repair(2010)
+
+    publication.record_drift(None, 2011)
+    publication.record_drift(lost, 2011 + STABLE_TIME, is_urgent=True)
+    assert publication.start_repair(2011 + STABLE_TIME)
 
 
 def test_a_rejected_copy_is_offered_again_when_it_changes_or_after_a_while():
@@ -206,7 +277,9 @@ def test_random_changes_converge_without_loops_or_duplicates(topology, seed):
                 step()
         for n, registry in enumerate(registries):
             neighbors = [registries[a + b - n] for a, b in edges if n in {a, b}]
-            expected = {i.ip for r in (registry, *neighbors) for i in r.native.values()}
+            expected = {i.ip for r in neighbors for i in r.native.values() if i.healthy}
+            imported = [registries[b] for a, b in edges if a == n]
+            expected |= {i.ip for r in (registry, *imported) for i in r.native.values()}
             assert sorted(i.ip for i in registry.instances) == sorted(expected)
             for copy in (i for i in registry.instances if i.metadata):
                 sources = [(i.weight, i.healthy) for r in neighbors if (i := r.native.get(copy.key))]

@@ -98,10 +98,11 @@ async def test_two_replicas_copy_both_ways_and_one_can_stop_without_a_trace(side
     values = {"cluster": "a", "weight": 2.5, "metadata": {"v": "1", "preserved.ip.delete.timeout": "90000"}}
     for source, target, n, origin in (east, west, 4, "east"), (west, east, 5, "west"):
         source.put(entry(n, STOCK, **values))
-        await wait_listed(target, {n: {"v": "1", "sourceClusterId": origin}}, STOCK, field="metadata")
+        marks = {"sourceClusterId": origin} | ({"rollbook.copy": "1"} if source is east else {})
+        await wait_listed(target, {n: {"v": "1"} | marks}, STOCK, field="metadata")
         assert [(i.cluster, i.weight) for i in target.follow(STOCK).view.instances] == [("a", 2.5)]
         source.put(entry(n, STOCK, alive=False, **values))
-        await wait_listed(target, {n: False}, STOCK, field="healthy")
+        await wait_listed(target, {} if source is east else {n: False}, STOCK, field="healthy")
         source.remove(entry(n, STOCK, **values).ref)
         await wait_listed(target, {}, STOCK)
 
