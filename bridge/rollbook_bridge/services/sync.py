@@ -17,10 +17,12 @@ from rollbook_bridge.services.copy_repair import name_reason
 from rollbook_bridge.services.copy_rules import RemoteList, is_service_selected
 from rollbook_bridge.services.copy_writer import BridgedService
 from rollbook_bridge.services.drain_acks import HeldAcks
+from rollbook_bridge.services.leftover_edits import report_leftover_edits
 from rollbook_bridge.services.local_sessions import LocalSide, find_invalid_value
 from rollbook_bridge.services.outage_grace import OutageGrace
-from rollbook_bridge.services.remote_connection_pool import RemoteSide, measure_metadata
+from rollbook_bridge.services.remote_connection_pool import RemoteSide
 from rollbook_bridge.status import Planned, Skipped
+from rollbook_common.nacos_client.copy_marks import NACOS_METADATA_LIMIT, measure_metadata
 from rollbook_common.program.pacing import Pacer
 
 if TYPE_CHECKING:
@@ -39,7 +41,6 @@ WORKERS: Final = 32
 TICK: Final = 0.25
 STARTUP_TICK: Final = 0.05
 RETRY_DELAY: Final = 1.0
-NACOS_METADATA_LIMIT: Final = 1024
 
 COMPARE_INTERVAL: Final = 120.0
 """Each remote list is read again at about this interval, in case the server has changed it without a push."""
@@ -87,6 +88,7 @@ class ServiceSync:
             for _ in range(WORKERS):
                 self._spawn(self._work())
             self._spawn(self._compare_remote_lists())
+            self._spawn(report_leftover_edits(self._settings, self._server, self._status))
             raise await self._crashes.get()
 
     async def plan(self) -> list[Planned]:

@@ -121,6 +121,10 @@ class RemoteServer:
         self._missing_paths: set[str] = set()
         self._groups = {DEFAULT_GROUP, *(g for g, _ in settings.service_patterns if WILDCARD not in g)}
 
+    @property
+    def api(self) -> RemoteHttpApi:
+        return self._api
+
     async def __aenter__(self) -> Self:
         return self
 
