@@ -2,5 +2,6 @@
 
 ``copy_rules`` decides which instances should be registered on each side, without performing I/O.
 ``copy_writer`` sends the difference for one service, and ``sync`` schedules that work. ``local_sessions`` and
-``remote_connection_pool`` manage the connections.
+``remote_connection_pool`` manage the connections. ``stale_copies`` corrects the copies of a replica that is
+cut off.
 """

@@ -2,8 +2,7 @@
 
 Rollbook keeps a dead replica's copies until they expire, and lists them separately once they differ from the
 survivor's. Registering the same address again supersedes them. A *repair* does this, and it also restores
-copies that a side has lost. To remove a copy that only the dead replica has, the survivor registers it as
-disabled and then withdraws it.
+copies that a side has lost. ``stale_copies`` explains how a copy that only another replica has is removed.
 """
 
 from __future__ import annotations
@@ -12,6 +11,8 @@ import contextlib
 import time
 from functools import partial
 from typing import TYPE_CHECKING
+
+import msgspec
 
 from rollbook.errors import Problem
 from rollbook_bridge.services.batch_size import (
@@ -25,6 +26,7 @@ from rollbook_bridge.services.copy_repair import Publication
 from rollbook_bridge.services.copy_rules import RemoteList, find_drift
 from rollbook_bridge.services.remote_connection_pool import decode_instance, encode_instances, send_accepted
 from rollbook_bridge.services.session_limits import is_rejection
+from rollbook_bridge.services.stale_copies import Corrections
 from rollbook_common.nacos_client.copy_marks import is_marked_export
 from rollbook_common.nacos_client.grpc_channel import HANDOVER_TIME
 
@@ -47,6 +49,7 @@ class BridgedService:
         is_read: Whether the remote side has ever answered the subscription.
         needs_read: Whether to read the remote list again although the subscription exists.
         read_problem: The error with which the remote side has rejected the subscription.
+        unreadable_since: When reading the remote list began to fail, or ``None`` if the last read succeeded.
     """
 
     def __init__(
@@ -57,6 +60,9 @@ class BridgedService:
         self.imports, self.exports = Publication(), Publication()
         self.is_read = self.needs_read = False
         self.read_problem: Problem | None = None
+        self.unreadable_since: float | None = None
+        self.import_corrections = Corrections(settings.remote_name, shows_disabled=True)
+        self.export_corrections = Corrections(settings.name, shows_disabled=False)
         self._remote_key = key._replace(namespace=settings.namespace_map[key.namespace])
         self._settings, self._local_side, self._remote_side = settings, local_side, remote_side
         self._reader: Link | None = None
@@ -72,8 +78,17 @@ class BridgedService:
         links = filter(None, (self._writer, *self._former_batches))
         return any(link.connection and self.key in link.batch_sizes for link in links)
 
+    @property
+    def _is_remote_stale(self) -> bool:
+        connection = self._reader and self._reader.connection
+        return not connection or connection is not self._subscribed_on or self.unreadable_since is not None
+
+    def has_been_unreadable_too_long(self, now: float) -> bool:
+        return self.unreadable_since is not None and now - self.unreadable_since >= self._settings.keep_for
+
     def update_remote_list(self, found: RemoteService) -> None:
         self.remote.update([*map(decode_instance, found.instances)], is_protected=found.is_protected)
+        self.import_corrections.confirm(self.remote.instances)
 
     def select_imports(self, local: Sequence[Instance]) -> Copies:
         name, remote_name = self._settings.name, self._settings.remote_name
@@ -87,21 +102,32 @@ class BridgedService:
         connection = link.connection
         if connection is None:
             return False
-        if self.needs_read or connection is not self._subscribed_on:
-            try:
+        try:
+            if self.needs_read or connection is not self._subscribed_on:
                 self.update_remote_list(await connection.subscribe(self._remote_key))
-                self.read_problem = link.down_since = None
-            except Problem as problem:
-                if self._remote_side.limits.learn_from(problem):
-                    link.subscriptions.discard(self.key)
-                    self._reader = None
-                if not is_rejection(problem):
-                    raise
-                self.read_problem = problem
-                self.remote.update(())
-            self._subscribed_on, self.is_read, self.needs_read = connection, True, False
-        self.remote.expire(time.monotonic())
+                self.read_problem = self.unreadable_since = link.down_since = None
+            if self.remote.is_protected and not self.read_problem:
+                await self._read_true_health(connection)
+        except Problem as problem:
+            # Like any other outage, this leaves the last known list in effect for --keep-for.
+            self.unreadable_since = self.unreadable_since or link.down_since or time.monotonic()
+            if self._remote_side.limits.learn_from(problem):
+                link.subscriptions.discard(self.key)
+                self._reader = None
+            if not is_rejection(problem):
+                self.needs_read = True
+                raise
+            self.read_problem = problem
+        self._subscribed_on, self.is_read, self.needs_read = connection, True, False
+        if not self.read_problem:
+            self.remote.expire(time.monotonic())
         return True
+
+    async def _read_true_health(self, connection: RemoteConnection) -> None:
+        listed = self.remote.instances
+        healthy = {decode_instance(i).key for i in await connection.query_healthy(self._remote_key)}
+        if self.remote.instances is listed:  # otherwise, a push has queued the service again
+            self.remote.update([msgspec.structs.replace(i, healthy=i.key in healthy) for i in listed])
 
     async def unsubscribe(self) -> None:
         link, connection = self._reader, self._subscribed_on
@@ -119,22 +145,25 @@ class BridgedService:
         listed = [i for i in local if not is_marked_export(i)]  # exports belong to the remote side's bridge
         imports.record_drift(find_drift(imports.copies, listed, origin), now)
         drift = imports.start_repair(now) if can_repair else None
-        before, wanted = imports.copies, imports.omit_rejected(self.select_imports(local), now)
+        selected = {} if self.has_been_unreadable_too_long(now) else self.select_imports(local)
+        selected = self.import_corrections.apply(
+            selected, listed if can_repair else (), is_stale=self._is_remote_stale, now=now
+        )
+        before, wanted = imports.copies, imports.omit_rejected(selected, now)
         if wanted == before and drift is None:
             return False
         imports.copies = wanted
-        strays = {key: i for key, i in drift.strays.items() if key not in wanted} if drift else {}
         again = {*drift.missing, *drift.doubled} if drift else ()
         changed = [i for key, i in wanted.items() if before.get(key) != i or key in again]
-        removed = [i for key, i in (before | strays).items() if key not in wanted]
-        self._local_side.publish(self.key, [*changed, *strays.values()])
+        removed = [i for key, i in before.items() if key not in wanted]
+        self._local_side.publish(self.key, changed)
         self._local_side.withdraw(self.key, removed)
         imports.record_drift(find_drift(imports.copies, listed, origin), now)
         return wanted != before
 
     async def export_copies(self, local: Sequence[Instance], *, can_repair: bool) -> bool:
         """Update the copies on the remote side, and return whether any of them changed."""
-        now, exports, origin = time.monotonic(), self.exports, self._settings.name
+        now, exports = time.monotonic(), self.exports
         before = exports.copies
         if self._writer is None or self._writer.connection is not self._published_on:
             exports.copies, self._is_batch_unknown = {}, False
@@ -142,7 +171,7 @@ class BridgedService:
         drift = self._find_export_drift()
         exports.record_drift(drift, now, is_urgent=exports.has_lost_copies(drift))
         drift = exports.start_repair(now) if can_repair else None
-        wanted = exports.omit_rejected(self.remote.select_exports(local, name=origin), now)
+        wanted = exports.omit_rejected(self._select_exports(local, can_repair=can_repair, now=now), now)
         if wanted != exports.copies:
             self._reject_excess(wanted, now)
         try:
@@ -154,6 +183,18 @@ class BridgedService:
         finally:
             await self._trim_former_batches(wanted)
         return exports.copies != before
+
+    def _select_exports(self, local: Sequence[Instance], *, can_repair: bool, now: float) -> Copies:
+        is_stale = bool(self._local_side.read_error)
+        self.export_corrections.confirm(() if is_stale else local)
+        # An instance without the mark may be a native one that has inherited the metadata of a copy.
+        listed = (i for i in self.remote.instances if i.healthy and is_marked_export(i))
+        return self.export_corrections.apply(
+            self.remote.select_exports(local, name=self._settings.name),
+            listed if can_repair and not self.read_problem else (),
+            is_stale=is_stale,
+            now=now,
+        )
 
     def _reject_excess(self, wanted: Copies, now: float) -> None:
         limit = self._remote_side.limits.entries

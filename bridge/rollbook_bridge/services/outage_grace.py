@@ -16,8 +16,11 @@ class OutageGrace:
         self._local_down_since: float | None = None
         self.after_restart = min(RESTART_GRACE, keep_for)
 
-    def record_local_state(self, now: float, *, is_down: bool) -> None:
+    def record_local_state(self, now: float, *, is_down: bool) -> bool:
+        """Return whether the state has changed."""
+        was_down = self._local_down_since is not None
         self._local_down_since = (self._local_down_since or now) if is_down else None
+        return is_down != was_down
 
     def has_local_expired(self, now: float) -> bool:
         return self.has_expired(self._local_down_since, now)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
 from rollbook_bridge.services.copy_repair import name_reason
-from rollbook_bridge.services.copy_rules import RemoteList, is_service_selected
+from rollbook_bridge.services.copy_rules import RemoteList, is_copy_from, is_service_selected
 from rollbook_bridge.services.copy_writer import BridgedService
 from rollbook_bridge.services.drain_acks import HeldAcks
 from rollbook_bridge.services.leftover_edits import report_leftover_edits
@@ -78,6 +78,7 @@ class ServiceSync:
         self._failures: dict[ServiceKey, str] = {}
         self._unpublished: set[ServiceKey] = set()  # services that have never been brought up to date
         self._damaged: set[BridgedService] = set()
+        self._unreadable: set[BridgedService] = set()  # services whose imports await the end of --keep-for
         self._acks = HeldAcks()
         self._counts = Counter({"import": 0, "export": 0})
         self._tasks: set[asyncio.Task[None]] = set()
@@ -156,7 +157,11 @@ class ServiceSync:
     # --- events ------------------------------------------------------------------------------------------
 
     def on_local_change(self, key: ServiceKey) -> None:
-        if self._is_exporting:
+        # A stale replica may have copies in a service that the remote side no longer lists.
+        origin = self._settings.remote_name
+        if self._is_exporting or (
+            key not in self._services and any(is_copy_from(i, origin) for i in self._local.get_instances(key))
+        ):
             self._track(key)
         self._enqueue(key)
 
@@ -201,6 +206,10 @@ class ServiceSync:
             self._pending.setdefault(key, time.monotonic())
             if key not in self._busy:
                 self._queue.put_nowait(key)
+
+    def _read_again(self, service: BridgedService) -> None:
+        service.needs_read = True
+        self._enqueue(service.key)
 
     def _enqueue_all(self, keys: Iterable[ServiceKey]) -> None:
         for key in keys:
@@ -250,7 +259,8 @@ class ServiceSync:
         acks = self._acks.list_held(key)
         if self._is_exporting and (is_connected or service.is_exported):
             local = self._local.get_instances(key) if self._is_local_usable else ()
-            if await service.export_copies(local, can_repair=can_repair and is_connected):
+            can_repair = can_repair and is_connected and self._is_local_usable
+            if await service.export_copies(local, can_repair=can_repair):
                 self._observe_lag(key, "export")
         for send in acks:
             self._acks.release(key, send)
@@ -269,6 +279,7 @@ class ServiceSync:
         return (
             service.key not in (self._remote_names or ())
             and service.remote.is_empty
+            and not (service.imports.copies or service.exports.copies)
             and service not in self._damaged
             and not (self._is_exporting and self._local.get_instances(service.key))
         )
@@ -284,7 +295,12 @@ class ServiceSync:
         if problem and self._is_importing and not self._is_obsolete(service):
             skipped.append(Skipped(KIND, "import", str(key), name_reason(problem), problem.detail))
         self._status.set_skipped(key, skipped)
-        if service.imports.is_intact and service.exports.is_intact:
+        if service.unreadable_since is not None and service.imports.copies:
+            self._unreadable.add(service)
+        else:
+            self._unreadable.discard(service)
+        is_disputed = service.import_corrections.due_at or service.export_corrections.due_at
+        if service.imports.is_intact and service.exports.is_intact and not is_disputed:
             self._damaged.discard(service)
         else:
             self._damaged.add(service)
@@ -295,6 +311,7 @@ class ServiceSync:
         if not self._is_importing:
             self._remote_names = set()
         while self._is_importing:
+            was_denied = self._is_listing_denied
             try:
                 names = {
                     key if ours == theirs else key._replace(namespace=ours)
@@ -310,7 +327,16 @@ class ServiceSync:
                     if is_service_selected(key, self._settings.service_patterns):
                         self._track(key)
                         self._enqueue(key)
+            if self._is_listing_denied != was_denied:
+                # Existing subscriptions do not reveal that the permissions have changed.
+                for service in self._services.values():
+                    self._read_again(service)
             await asyncio.sleep(self._settings.poll_interval)
+
+    @property
+    def _is_listing_denied(self) -> bool:
+        problem = self._listing_problem
+        return problem is not None and problem.code in {"forbidden", "unauthenticated"}
 
     async def _compare_remote_lists(self) -> None:
         while True:
@@ -320,8 +346,7 @@ class ServiceSync:
             for key in keys:
                 await asyncio.sleep(min(self._settings.poll_interval, COMPARE_INTERVAL / len(keys)))
                 if key in self._services:
-                    self._services[key].needs_read = True
-                    self._enqueue(key)
+                    self._read_again(self._services[key])
 
     async def _maintain_local_side(self) -> None:
         while True:
@@ -334,16 +359,23 @@ class ServiceSync:
             now = time.monotonic()
             self._check_outages(now)
             for service in self._damaged if self._can_repair else ():
-                is_import_due = service.imports.is_due(now) and not self._local.read_error
-                if (is_import_due or service.exports.is_due(now)) and service.key not in self._pending:
-                    # A push may only be late, so a repair starts from a fresh list.
-                    service.needs_read = True
-                    self._enqueue(service.key)
+                if self._is_repair_due(service, now):
+                    self._read_again(service)  # a push may only be late, so a repair starts from a fresh list
             self._publish_status()
 
+    def _is_repair_due(self, service: BridgedService, now: float) -> bool:
+        if service.import_corrections.is_due(now) and service.key not in self._busy:
+            return True  # even if the service is pending because the remote side is unreachable
+        return service.key not in self._pending and (
+            (service.imports.is_due(now) and not self._local.read_error)
+            or service.exports.is_due(now)
+            or service.export_corrections.is_due(now)
+        )
+
     def _check_outages(self, now: float) -> None:
-        """Withdraw the copies from a side that has been unreachable for ``--keep-for``."""
-        self._grace.record_local_state(now, is_down=bool(self._local.read_error))
+        """Withdraw the copies from a side that has been unreachable or unreadable for ``--keep-for``."""
+        if self._grace.record_local_state(now, is_down=bool(self._local.read_error)):
+            self._enqueue_all(self._services)  # whether the exports are stale has changed
         if self._is_local_usable:
             is_usable = not self._grace.has_local_expired(now)
         else:
@@ -356,8 +388,10 @@ class ServiceSync:
                 link.down_since = None
                 for key in link.subscriptions:
                     self._services[key].remote = RemoteList()
-                    self._services[key].needs_read = True
-                    self._enqueue(key)
+                    self._read_again(self._services[key])
+        for service in [s for s in self._unreadable if s.has_been_unreadable_too_long(now)]:
+            self._unreadable.remove(service)
+            self._read_again(service)
 
     def _publish_status(self) -> None:
         errors = [link.error for link in self._remote.links]

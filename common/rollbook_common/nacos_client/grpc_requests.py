@@ -218,6 +218,11 @@ class RemoteConnection:
         request = messages.SubscribeRequest(**_name_service(service), subscribe=False, clusters="")
         await self._request("SubscribeServiceRequest", request, service)
 
+    async def query_healthy(self, service: ServiceKey) -> list[GrpcInstance]:
+        """Return the instances that really are healthy. This filter precedes the protection threshold."""
+        request = messages.ServiceQueryRequest(**_name_service(service), cluster="", healthy_only=True)
+        return (await self._request_list("ServiceQueryRequest", request, service)).hosts or []
+
     async def list_group(self, namespace: str, group: str) -> list[ServiceKey]:
         # Nacos cuts pages from an unordered set, so only a single page is reliable.
         request = messages.ServiceListRequest(

@@ -82,8 +82,9 @@ class FakeNaming:
             hosts[json.dumps(edited, sort_keys=True)] = edited  # only identical instances are merged
         return list(hosts.values())
 
-    def _describe_service(self, service):
+    def _describe_service(self, service, *, healthy_only=False):
         hosts = [host for host in self.list_hosts(service) if host["enabled"]]
+        hosts = [host for host in hosts if host["healthy"] or not healthy_only]
         healthy = sum(host["healthy"] for host in hosts)
         is_protected = bool(hosts) and healthy <= self.thresholds.get(service, -1) * len(hosts)
         return {
@@ -113,7 +114,11 @@ class FakeNaming:
 
     @rpc("ServiceQueryRequest")
     def _query_service(self, _, body):
-        return {"serviceInfo": self._describe_service(read_service_key(body))}
+        return {
+            "serviceInfo": self._describe_service(
+                read_service_key(body), healthy_only=body.get("healthyOnly")
+            )
+        }
 
     @rpc("SubscribeServiceRequest")
     def _subscribe(self, connection, body):

@@ -1,0 +1,171 @@
+"""One address moves between the sides in every order, while replicas of the bridge lag or are cut off."""
+
+from __future__ import annotations
+
+import itertools
+import random
+
+import msgspec
+import pytest
+
+from rollbook.model import Instance
+from rollbook_bridge.services.copy_rules import RemoteList
+from rollbook_bridge.services.stale_copies import DISPUTE_DELAY, TOMBSTONE_KEY, Corrections
+
+SIDES = ("rollbook", "nacos")
+STATES = {
+    "registered": Instance(key="10.0.0.1:80:DEFAULT", ip="10.0.0.1", port=80),
+    "changed": Instance(key="10.0.0.1:80:DEFAULT", ip="10.0.0.1", port=80, weight=2.0),
+    "crashed": Instance(key="10.0.0.1:80:DEFAULT", ip="10.0.0.1", port=80, healthy=False),
+    "deregistered": None,
+}
+EVENTS = list(itertools.product(SIDES, STATES))
+
+
+class Replica:
+    """Applies the rules as ``BridgedService`` does. It cannot read or write the side in ``cut_off_from``."""
+
+    def __init__(self, world):
+        self.world, self.cut_off_from = world, None
+        self.local, self.remote = [], RemoteList()
+        self.copies = {side: {} for side in SIDES}
+        self.imports = Corrections("nacos", shows_disabled=True)
+        self.exports = Corrections("rollbook", shows_disabled=False)
+        self.steps = [self.read_rollbook, self.read_nacos, self.write_rollbook, self.write_nacos]
+
+    def cut_off(self, side):
+        self.cut_off_from = side
+        if side:
+            self.copies[side] = {}
+
+    def read_rollbook(self):
+        if self.cut_off_from != "rollbook":
+            self.local = self.world.list_instances("rollbook")
+            self.exports.confirm(self.local)
+
+    def read_nacos(self):
+        if self.cut_off_from != "nacos":
+            self.remote.update(self.world.list_instances("nacos"))
+            self.imports.confirm(self.remote.instances)
+
+    def write_rollbook(self):
+        previous = self.copies["rollbook"]
+        selected = self.remote.select_imports(
+            self.local, name="rollbook", remote_name="nacos", previous=previous
+        )
+        self._write("rollbook", self.imports, selected, self.local)
+
+    def write_nacos(self):
+        selected = self.remote.select_exports(self.local, name="rollbook")
+        self._write("nacos", self.exports, selected, self.remote.instances)
+
+    def _write(self, side, corrections, selected, target):
+        if self.cut_off_from != side:
+            is_stale = self.cut_off_from is not None
+            self.copies[side] = corrections.apply(selected, target, is_stale=is_stale, now=self.world.now)
+
+
+class World:
+    def __init__(self, replicas, seed=0):
+        self.random, self.now = random.Random(seed), 0.0
+        self.native = dict.fromkeys(SIDES)
+        self.replicas = [Replica(self) for _ in range(replicas)]
+        self.steps = [step for replica in self.replicas for step in replica.steps]
+
+    def list_instances(self, side):
+        """Both sides merge only identical instances, and Nacos hides disabled ones."""
+        found = [self.native[side], *(i for r in self.replicas for i in r.copies[side].values())]
+        found = [i for i in found if i and (i.enabled or side == "rollbook")]
+        return [i for n, i in enumerate(found) if i not in found[:n]]
+
+    def run(self, count):
+        for step in self.random.sample(self.steps, count):
+            step()
+
+    def settle(self):
+        for _ in range(12):
+            self.now += DISPUTE_DELAY
+            self.run(len(self.steps))
+
+    def check(self):
+        """Each side lists the address once: its own instance, or else the other side's."""
+        for side, other in SIDES, SIDES[::-1]:
+            expected = self.native[side] or self.native[other]
+            if side == "nacos" and not self.native[side] and expected and not expected.healthy:
+                expected = None  # unhealthy instances are not exported
+            listed = [
+                msgspec.structs.replace(i, metadata={}, instance_id="") for i in self.list_instances(side)
+            ]
+            assert listed == ([expected] if expected else []), side
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("first", EVENTS, ids="-".join)
+def test_every_order_of_three_events_converges(first, replicas):
+    for seed, rest in enumerate(itertools.product(EVENTS, repeat=2)):
+        world = World(replicas, seed)
+        for side, state in first, *rest:
+            world.native[side] = STATES[state]
+            world.run(world.random.randrange(len(world.steps) + 1))
+        world.settle()
+        world.check()
+
+
+@pytest.mark.parametrize("lost_side", SIDES)
+@pytest.mark.parametrize("before", list(itertools.product(STATES, repeat=2)), ids="-".join)
+def test_a_replica_that_is_cut_off_follows_the_other_replica(before, lost_side):
+    for seed, events in enumerate(itertools.product(EVENTS, repeat=2)):
+        world = World(2, seed)
+        world.native = {side: STATES[state] for side, state in zip(SIDES, before, strict=True)}
+        world.settle()
+        world.replicas[0].cut_off(lost_side)
+        for side, state in events:
+            world.native[side] = STATES[state]
+            world.settle()
+            world.check()
+        world.replicas[0].cut_off(None)
+        world.settle()
+        world.check()
+
+
+@pytest.mark.parametrize(("source", "target"), [SIDES, SIDES[::-1]])
+@pytest.mark.parametrize("seed", range(10))
+def test_replicas_that_are_all_cut_off_keep_the_instance_even_if_they_disagree(source, target, seed):
+    world = World(2, seed)
+    for replica, state in zip(world.replicas, ("registered", "changed"), strict=True):
+        world.native[source] = STATES[state]
+        for step in replica.steps:
+            step()
+        replica.cut_off(source)
+    for _ in range(10):
+        world.now += DISPUTE_DELAY
+        world.run(len(world.steps))
+        assert all(replica.copies[target] for replica in world.replicas)
+
+
+@pytest.mark.parametrize(("source", "target"), [SIDES, SIDES[::-1]])
+def test_a_tombstone_waits_for_late_pushes_and_receives_no_traffic(source, target):
+    world = World(2)
+    world.native[source] = STATES["registered"]
+    world.settle()
+    world.native[source], replica = None, world.replicas[0]
+    for step in replica.steps:
+        step()
+    assert not replica.copies[target]
+    world.now += DISPUTE_DELAY
+    for step in replica.steps:
+        step()
+    (tombstone,) = replica.copies[target].values()
+    assert (tombstone.weight, tombstone.metadata[TOMBSTONE_KEY]) == (0, "true")
+
+
+@pytest.mark.parametrize(("source", "target"), [SIDES, SIDES[::-1]])
+def test_an_instance_that_moves_and_stops_during_an_outage_does_not_return_as_a_copy(source, target):
+    world = World(1)
+    world.native[source] = STATES["registered"]
+    world.settle()
+    world.replicas[0].cut_off(source)
+    for state in "registered", "deregistered":
+        world.native = {source: None, target: STATES[state]}
+        world.settle()
+    assert world.list_instances(target) == []
