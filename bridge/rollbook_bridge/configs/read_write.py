@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -15,12 +16,13 @@ from rollbook.model.configs import (
     IF_VERSION_HEADER,
     SOURCE_HEADER,
     VERSION_HEADER,
+    compute_md5,
     make_config_key,
     make_precondition,
 )
 from rollbook.net.http_client import config_url_path, make_scope_query
 from rollbook.net.http_requests import choose_http_client
-from rollbook_bridge.configs.core.copy_rules import MAPPING_GROUP, Version
+from rollbook_bridge.configs.core.copy_rules import CLOCK_MARGIN, MAPPING_GROUP, Version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
@@ -40,6 +42,12 @@ MAX_WATCHED: Final = 10_000
 
 def make_stamp(info: ConfigInfo) -> Hashable:
     return hash((info.version, info.md5))
+
+
+def _parse_change_time(milliseconds: str) -> float:
+    """Ignore a time in the future, which Nacos reports if its database is in another time zone."""
+    seconds = int(milliseconds) / 1000 if milliseconds.isdecimal() else 0.0
+    return seconds if seconds < time.time() + CLOCK_MARGIN / 2 else 0.0
 
 
 class LocalConfigs:
@@ -175,8 +183,19 @@ class RemoteConfigs:
         tags = None
         if "config_tags" in details:
             tags = tuple(dict.fromkeys(filter(None, map(str.strip, details["config_tags"].split(",")))))
+        # gRPC returns the stored content, whereas HTTP decrypts it if the server has the plugin.
+        shown = details.get("content", "").encode() if config.encrypted_data_key else b""
         content = config.content, config.md5, config.type, config.encrypted_data_key
-        return Version(*content, details.get("desc"), tags, details.get("appName"))
+        return Version(
+            *content,
+            details.get("desc"),
+            tags,
+            details.get("appName"),
+            extras=tuple((name, details.get(name, "")) for name in ("use", "effect", "schema")),
+            author=details.get("createUser", ""),
+            changed_at=_parse_change_time(details.get("modifyTime", "")),
+            plaintext_md5=compute_md5(shown) if shown not in {b"", config.content} else "",
+        )
 
     async def write(self, key: ConfigKey, version: Version | None, replaced: Version | None) -> None:
         connection, key = self._get_connection(), self._translate(key)
@@ -184,6 +203,8 @@ class RemoteConfigs:
             await connection.delete_config(key)
             return
         details = {
+            **dict(version.extras),
+            "src_user": version.author,
             "desc": version.description,
             "config_tags": ",".join(version.tags or ()),
             "appName": version.app,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import random
 import time
 from typing import TYPE_CHECKING, Final
@@ -34,6 +35,7 @@ from rollbook_bridge.configs.core.retries import (
     compute_retry_delay,
 )
 from rollbook_bridge.configs.core.write_delays import SETTLE_TIME, WriteGuard
+from rollbook_bridge.configs.core.write_limit import WriteLimit
 from rollbook_bridge.configs.read_write import LocalConfigs, RemoteConfigs, make_stamp
 from rollbook_bridge.status import Planned, Skipped
 from rollbook_common.program.waiting import wait_for_event
@@ -80,6 +82,9 @@ class _Namespace:
 @dataclasses.dataclass(slots=True)
 class _Config:
     guard: WriteGuard
+    limits: dict[str, WriteLimit] = dataclasses.field(
+        default_factory=lambda: {IMPORT: WriteLimit(), EXPORT: WriteLimit()}
+    )
     is_changed: bool = False
     is_urgent: bool = False
     is_running: bool = False
@@ -369,7 +374,9 @@ class ConfigSync:
             namespace.next_poll = min(namespace.next_poll, namespace.listed_at + SETTLE_TIME)
             self._wake.set()
             return [], SETTLE_TIME + self._poll_interval
-        for step in steps:
+        config.limits[EXPORT].observe(local, remote, time.monotonic(), is_in_sync=not steps)
+        config.limits[IMPORT].observe(remote, local, time.monotonic(), is_in_sync=not steps)
+        for step in (config.limits[step.direction].check(step) for step in steps):
             if step.action == "skip":
                 return [step], UNAVAILABLE_DELAY if step.reason == "source_missing" else 0.0
             replaced, now = remote if step.writes_remote else local, time.monotonic()
@@ -379,25 +386,32 @@ class ConfigSync:
             jitter = random.random()  # noqa: S311  # not used for cryptography
             if (delay := guard.find_settle_delay(step, replaced.md5 if replaced else "", now, jitter)) > 0:
                 return [], delay
-            if not guard.is_repeated(step):
-                await self._write(key, config, step, replaced)
+            await self._write(key, config, step, replaced)
         if not steps:
             guard.record_agreement(remote.md5 if remote and local else "")
         return [], 0.0
 
     async def _write(self, key: ConfigKey, config: _Config, step: Step, replaced: Version | None) -> None:
-        if step.writes_remote:
-            await self._remote.write(key, step.version, replaced)
-        else:
-            config.local_stamp = await self._local.write(key, step.version, replaced)
+        try:
+            if step.writes_remote:
+                await self._remote.write(key, step.version, replaced)
+            else:
+                config.local_stamp = await self._local.write(key, step.version, replaced)
+        except Problem:
+            config.limits[step.direction].record_failure()
+            raise
         config.guard.record_write(step)
+        config.limits[step.direction].record_write()
         self._status.observe_lag(KIND, step.direction, time.monotonic() - self._pending[key])
-        report = log.warning if step.action == "overwrite" and step.detail else log.info
-        report(
+        log.info(
             "config_copied", config=str(key), direction=step.direction, action=step.action, detail=step.detail
         )
         if step.action == "detach":
             self._mark_changed(key, is_urgent=False)
+        else:
+            # Check the result, because a write that is ignored or only changes metadata causes no push.
+            recheck = functools.partial(self._mark_changed, key, is_urgent=False)
+            config.timer = asyncio.get_running_loop().call_later(SETTLE_TIME, recheck)
 
     async def _watch(
         self, key: ConfigKey, config: _Config, local: Version | None, remote: Version | None

@@ -82,7 +82,7 @@ def check_bridge(subject: str, report: BridgeReport) -> Iterator[ClusterFinding]
             for item in report.skipped[:MAX_NAMED_ITEMS]
         )
         advice = (
-            "Correct each item at its source, or exclude it with --services. Everything else is still "
+            "Correct each item, or exclude its service with --services. Everything else is still "
             "copied. The bridge's /status endpoint lists up to 100 skipped items."
         )
         yield "warning", subject, f"{format_count(report.skipped_count, 'item')} skipped:{items}", advice

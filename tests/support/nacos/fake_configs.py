@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import base64
 import fnmatch
 import hashlib
+import secrets
+import time
 
 from tests.support.nacos.fake_routes import RejectedError, route, rpc
 
@@ -17,11 +20,14 @@ class FakeConfigs:
         configs: The content of each configuration.
         details: The ``additionMap`` of each configuration's last write.
         history: The author of each write to a configuration, oldest first.
+        encrypts: Whether the server has an encryption plugin for data IDs that start with ``cipher-``.
+        alter: Turns the content of a publish request into what is stored, or into ``None`` to ignore it.
     """
 
     def __init__(self):
         super().__init__()
         self.configs, self.details, self.history = {}, {}, {}
+        self.encrypts, self.alter = False, lambda content: content
 
     def publish(self, key, content, **details):
         """Write a configuration, or delete it if ``content`` is ``None``."""
@@ -31,7 +37,7 @@ class FakeConfigs:
         if content is None:
             del self.configs[key]
         else:
-            self.details[key] = kept | details
+            self.details[key] = kept | details | {"modifyTime": int(time.time() * 1000)}
         tenant = {} if key.namespace == "public" else {"tenant": key.namespace}
         for connection in self.connections:
             if key in connection.subscriptions:
@@ -39,6 +45,9 @@ class FakeConfigs:
 
     def _md5(self, key):
         return hashlib.md5(self.configs[key].encode()).hexdigest() if key in self.configs else ""
+
+    def _is_encrypted(self, key):
+        return self.encrypts and key.data_id.startswith("cipher-")
 
     # --- gRPC --------------------------------------------------------------------------------------------
 
@@ -74,7 +83,14 @@ class FakeConfigs:
             raise RejectedError(400, "content is blank")
         if body.get("casMd5") and self._md5(key) not in {"", body["casMd5"]}:
             raise RejectedError(500, "Cas publish fail, server md5 may have changed.")
-        self.publish(key, body["content"], **body.get("additionMap", {}))
+        content, details = self.alter(body["content"]), body.get("additionMap", {})
+        if len(details.get("config_tags", "").split(",")) > 5:
+            raise RejectedError(400, "too much config_tags, over 5")
+        if self._is_encrypted(key) and not details.get("encryptedDataKey"):
+            details["encryptedDataKey"] = secrets.token_hex(4)
+            content = f"{details['encryptedDataKey']}:{base64.b64encode(content.encode()).decode()}"
+        if content is not None:
+            self.publish(key, content, **details)
         return {}
 
     @rpc("ConfigRemoveRequest")
@@ -120,10 +136,16 @@ class FakeConfigs:
 
     def _describe_config(self, key):
         details = self.details.get(key, {})
+        content = self.configs[key]
+        if self._is_encrypted(key):
+            content = base64.b64decode(content.removeprefix(details["encryptedDataKey"] + ":")).decode()
+        extras = ("use", "effect", "schema") if self.version == 2 else ()
         return {
+            **{name: details.get(name) for name in ("modifyTime", *extras)},
+            "createUser": details.get("src_user"),
             "dataId": key.data_id,
             "groupName" if self.version > 2 else "group": key.group,
-            "content": self.configs[key],
+            "content": content,
             "md5": self._md5(key),
             "type": details.get("type", "text"),
             "appName": details.get("appName", ""),

@@ -1,9 +1,10 @@
 """Decides what to write for one configuration, given its state on both sides.
 
 The bridge stores nothing, so ownership is recorded in the configurations themselves. An imported copy has a
-source, which also makes it read-only. Nacos has no such field, so an exported copy carries a tag, which Nacos
-keeps when someone edits the content. Content that the bridge did not write is replaced only if it can still
-be restored from Rollbook's history. Any other difference is a conflict, and both sides are left as they are.
+source, which also makes it read-only. Nacos has no such field, so the bridge names itself as the author of an
+exported copy, and adds a tag if there is room for one. Content that the bridge did not write is replaced only
+by a later version, and only if it can be restored from Rollbook's history. Any other difference, such as a
+hotfix to an exported copy, is a conflict, and both sides are left as they are.
 
 Dubbo providers write configurations on whichever side they run. Those must stay writable everywhere, so they
 never receive a source and are never overwritten or deleted.
@@ -35,10 +36,15 @@ IMPORT: Final = "import"
 EXPORT: Final = "export"
 HANDOVER: Final = "handover"
 """The reason of a step that reverses the ownership of a configuration."""
+DIVERGED: Final = "diverged"
+"""The reason for a skip when writing does not make both sides equal."""
 MAPPING_GROUP: Final = "mapping"
 
 MAX_NACOS_DESCRIPTION: Final = 128
+CLOCK_MARGIN: Final = 2.0
+"""Seconds by which a remote change must follow a local change to count as the later of the two."""
 
+_DEFAULT_TYPES: Final = {DEFAULT_CONFIG_TYPE, "unset"}
 _APPLICATION_NAMES: Final = re.compile(r"\s*+[\w.-]*+\s*+(?:,\s*+[\w.-]*+\s*+)*+")
 _DUBBO_DEFINITION: Final = re.compile(r"[^:]+:[^:]*:[^:]*:(?:provider|consumer)(?::.*)?")
 """Matches the data ID of a service definition, which is INTERFACE:VERSION:GROUP:SIDE:APPLICATION."""
@@ -47,7 +53,14 @@ _DUBBO_REVISION: Final = re.compile(r"[0-9a-f]{32}")
 
 
 class Version(NamedTuple):
-    """A configuration on one side. ``description`` and ``tags`` are ``None`` if the side cannot tell."""
+    """A configuration on one side. ``description`` and ``tags`` are ``None`` if the side cannot tell.
+
+    Attributes:
+        extras: The remote attributes that are not copied, but that every write must repeat to preserve them.
+        author: Who wrote this version on the remote side.
+        changed_at: When this version was written, in Unix seconds, or 0 if that is unknown.
+        plaintext_md5: The hash of the decrypted content, if the remote server itself can decrypt it.
+    """
 
     content: bytes
     md5: str
@@ -58,6 +71,10 @@ class Version(NamedTuple):
     app: str | None = None
     source: str = ""
     number: int = 0
+    extras: tuple[tuple[str, str], ...] = ()
+    author: str = ""
+    changed_at: float = 0.0
+    plaintext_md5: str = ""
 
     def __repr__(self) -> str:
         return f"Version({self.md5})"  # the content may contain secrets
@@ -77,6 +94,7 @@ class Policy(NamedTuple):
 
     @property
     def tag(self) -> str:
+        """The tag of exported copies, which is also their author."""
         return f"rollbook:{self.name}"[:MAX_SEARCH_TAG_LENGTH]
 
     @property
@@ -118,7 +136,13 @@ def plan_config(
         plan = {IMPORT: _plan_import, EXPORT: _plan_export}.get(policy.direction)
         step = plan(local, remote, history, policy) if plan else None
         steps = [step] if step else []
-    return [_validate(key, step) for step in steps]
+    return [_validate(key, _sign(step, policy)) for step in steps]
+
+
+def _sign(step: Step, policy: Policy) -> Step:
+    if step.writes_remote and step.version:
+        return step._replace(version=step.version._replace(author=policy.tag))
+    return step
 
 
 def _plan_dubbo(
@@ -174,8 +198,8 @@ def _plan_import(
     if is_copy:
         action = "update" if local.md5 == remote.md5 else "overwrite"
         return None if wanted == local else Step(IMPORT, action, wanted)
-    if local.md5 == remote.md5:
-        was_bridged = policy.tag in (remote.tags or ()) or any(v.source == policy.source for v in history)
+    if local.md5 in {remote.md5, remote.plaintext_md5}:
+        was_bridged = _is_exported(remote, policy) or any(v.source == policy.source for v in history)
         reason = HANDOVER if was_bridged else ""
         step = Step(IMPORT, "adopt", wanted, "is identical and becomes read-only", reason)
         return None if local.source else step
@@ -185,82 +209,135 @@ def _plan_import(
     return Step(IMPORT, "skip", detail=detail, reason="conflict")
 
 
+def _is_exported(remote: Version, policy: Policy) -> bool:
+    return policy.tag in (remote.author, *(remote.tags or ()))
+
+
 def _make_imported(remote: Version, local: Version | None, policy: Policy) -> Version:
     local = local or Version(b"", "")
-    description = local.description if remote.description is None else remote.description
-    tags = local.tags
+    description, tags = remote.description, local.tags
     if remote.tags is not None:
-        tags = tuple(tag for tag in remote.tags if tag != policy.tag and len(tag) <= MAX_SEARCH_TAG_LENGTH)[
-            :MAX_TAGS
-        ]
-    if policy.tag in (remote.tags or ()):
-        # This was an exported copy. Keep the metadata that did not fit into it.
-        exported = _make_exported(local, policy)
-        description = local.description if description == exported.description else description
-        tags = local.tags if {*(remote.tags or ())} == {*(exported.tags or ())} else tags
-    app = local.app if remote.app is None else remote.app
-    return remote._replace(
-        description=description, tags=tags, app=app, source=policy.source, number=local.number
+        tags = tuple(tag for tag in remote.tags if tag != policy.tag and len(tag) <= MAX_SEARCH_TAG_LENGTH)
+    if _is_exported(remote, policy):
+        # Keep the metadata that did not fit into the copy. Older bridges replaced the last tag.
+        if description == (local.description or "")[:MAX_NACOS_DESCRIPTION]:
+            description = local.description
+        if {*(remote.tags or ())} == {*(local.tags or ())[: MAX_TAGS - 1], policy.tag}:
+            tags = local.tags
+    return local._replace(
+        content=remote.content,
+        md5=remote.md5,
+        type=remote.type,
+        encrypted_data_key=remote.encrypted_data_key,
+        description=local.description if description is None else description,
+        tags=tags and tags[:MAX_TAGS],
+        app=local.app if remote.app is None else remote.app,
+        source=policy.source,
     )
 
 
 def _plan_export(
     local: Version | None, remote: Version | None, history: Sequence[ConfigInfo], policy: Policy
 ) -> Step | None:
-    is_copy = remote is not None and policy.tag in (remote.tags or ())
-    is_restorable = remote is not None and any(old.md5 == remote.md5 for old in history)
     if local is None:
-        return _plan_remote_deletion(history, policy, is_copy=is_copy, is_restorable=is_restorable)
+        return _plan_remote_deletion(remote, history, policy) if remote else None
     if local.source == policy.source:
         # The remote side was the source until now, so its latest change is taken over first.
         last = _make_imported(remote, local, policy) if remote else local
         return Step(
             EXPORT, "detach", last._replace(source=""), "the imported copy becomes writable", HANDOVER
         )
-    wanted = _make_exported(local, policy)
+    wanted = _make_exported(local, remote or Version(b"", ""), history, policy)
     if remote is None:
         return Step(EXPORT, "create", wanted)
-    if remote.md5 == local.md5:
-        return Step(EXPORT, "update", wanted) if _lacks_metadata(remote, wanted, policy) else None
-    if is_restorable or is_copy:
-        edit = "replaces an edit of the copy, which remains in the remote side's history"
-        return Step(EXPORT, "overwrite", wanted, "" if is_restorable else edit)
-    detail = (
-        "the remote side already has different content; to export the local content, delete the remote one"
-    )
-    return Step(EXPORT, "skip", detail=detail, reason="conflict")
+    if local.md5 in {remote.md5, remote.plaintext_md5} and _lacks_metadata(remote, wanted, policy):
+        return Step(EXPORT, "update", wanted)
+    if local.md5 == remote.md5:
+        return None
+    return _refuse_overwrite(local, remote, history, policy) or Step(EXPORT, "overwrite", wanted)
 
 
-def _plan_remote_deletion(
-    history: Sequence[ConfigInfo], policy: Policy, *, is_copy: bool, is_restorable: bool
+def _refuse_overwrite(
+    local: Version, remote: Version, history: Sequence[ConfigInfo], policy: Policy
 ) -> Step | None:
+    if local.md5 == remote.plaintext_md5:
+        detail = (
+            "the remote side has this content, but encrypted, whereas Rollbook stores and serves it as "
+            "plaintext; publish it in Rollbook from a Nacos client that has the encryption plugin"
+        )
+        return Step(EXPORT, "skip", detail=detail, reason=DIVERGED)
+    if not _is_replaceable(remote, history, policy):
+        detail = (
+            "the remote side has a change that Rollbook lacks, so nothing is exported; publish the same "
+            "content on both sides, or delete the remote configuration to discard the change"
+        )
+        return Step(EXPORT, "skip", detail=detail, reason="conflict")
+    if remote.encrypted_data_key and not (remote.plaintext_md5 or local.encrypted_data_key):
+        detail = (
+            "plaintext would replace content that clients encrypt; publish it in Rollbook from a Nacos "
+            "client that has the encryption plugin"
+        )
+        return Step(EXPORT, "skip", detail=detail, reason="rejected")
+    return None
+
+
+def _is_replaceable(remote: Version, history: Sequence[ConfigInfo], policy: Policy) -> bool:
+    """Return whether the remote content is merely outdated, as opposed to a hotfix or a rollback.
+
+    Clocks only help to recognize a rollback, so a wrong clock cannot cause the loss of any content.
+    """
+    if remote.author == policy.tag:
+        return True
+    is_restorable = any(old.md5 in {remote.md5, remote.plaintext_md5} for old in history if old.md5)
+    return is_restorable and remote.changed_at <= history[0].changed_at + CLOCK_MARGIN
+
+
+def _plan_remote_deletion(remote: Version, history: Sequence[ConfigInfo], policy: Policy) -> Step:
+    is_copy = _is_exported(remote, policy)
+    # A registry that has lost its data has no record of a deletion.
+    if is_copy and not history:
+        detail = "the copy is kept, because Rollbook has no record that the original was deleted"
+        return Step(EXPORT, "skip", detail=detail, reason="source_missing")
     # After a reversal, the former original counts as a copy, although it has no tag yet.
     was_detached = len(history) > 1 and not history[1].source.startswith(BRIDGE_SOURCE_PREFIX)
-    if not is_copy and not (
-        is_restorable and was_detached and any(v.source == policy.source for v in history)
-    ):
-        return None
-    # A registry that has lost its data has no record of a deletion.
-    if history:
+    is_copy = is_copy or (was_detached and any(old.source == policy.source for old in history))
+    if is_copy and _is_replaceable(remote, history, policy):
         return Step(EXPORT, "delete", detail="the original was deleted")
-    detail = "the copy is kept, because Rollbook has no record that the original was deleted"
-    return Step(EXPORT, "skip", detail=detail, reason="source_missing")
+    detail = (
+        "it exists only on the remote side and would be lost with it; publish the same content in Rollbook, "
+        "or delete the remote configuration"
+    )
+    return Step(EXPORT, "skip", detail=detail, reason="remote_only")
 
 
-def _make_exported(local: Version, policy: Policy) -> Version:
-    tags = [tag for tag in local.tags or () if tag != policy.tag][: MAX_TAGS - 1]
-    description = (local.description or "")[:MAX_NACOS_DESCRIPTION]
-    return local._replace(description=description, tags=(*tags, policy.tag))
+def _make_exported(local: Version, remote: Version, history: Sequence[ConfigInfo], policy: Policy) -> Version:
+    """Return what to write. Nacos erases omitted attributes, so it repeats those that Rollbook lacks."""
+    removed = {tag for old in history for tag in old.tags}.difference(local.tags or ())
+    tags = (tag for tag in (*(remote.tags or ()), *(local.tags or ())) if tag not in {*removed, policy.tag})
+    description = local.description
+    if not description and all(old.description != remote.description for old in history):
+        description = remote.description
+    # A data key belongs to one ciphertext. Without its key, Nacos would encrypt that ciphertext again.
+    data_key = local.encrypted_data_key or (remote.encrypted_data_key if local.md5 == remote.md5 else "")
+    is_untyped = local.type in _DEFAULT_TYPES and all(old.type != remote.type for old in history)
+    return local._replace(
+        type=remote.type if is_untyped else local.type,
+        encrypted_data_key=data_key,
+        description=(description or "")[:MAX_NACOS_DESCRIPTION],
+        tags=(*dict.fromkeys(tags), policy.tag)[:MAX_TAGS],
+        extras=remote.extras,
+    )
 
 
 def _lacks_metadata(remote: Version, wanted: Version, policy: Policy) -> bool:
     """Compare the metadata. Servers treat an empty value or the default type as omitted, so those match."""
-    tags = {*(wanted.tags or ())}
+    description = (remote.description or "")[:MAX_NACOS_DESCRIPTION]
+    tags, remote_tags = {*(wanted.tags or ())} - {policy.tag}, {*(remote.tags or ())} - {policy.tag}
     return (
-        wanted.type not in {remote.type, DEFAULT_CONFIG_TYPE, "unset"}
+        wanted.type not in {remote.type, *_DEFAULT_TYPES}
         or wanted.encrypted_data_key not in {remote.encrypted_data_key, ""}
-        or (remote.description is not None and wanted.description not in {remote.description, ""})
-        or (remote.tags is not None and tags != {*remote.tags, policy.tag})
+        or (remote.description is not None and wanted.description not in {description, ""})
+        or (remote.tags is not None and len(remote_tags) <= MAX_TAGS and tags != remote_tags)
     )
 
 

@@ -43,7 +43,6 @@ class WriteGuard:
     _seen_md5: str = ""
     _seen_since: float = -math.inf
     _update_due: float | None = None
-    _exported: tuple[int, str] | None = None
 
     def record_agreement(self, md5: str) -> None:
         """Note that both sides have this content, or that the configuration exists on neither side."""
@@ -53,14 +52,6 @@ class WriteGuard:
 
     def record_write(self, step: Step) -> None:
         self.record_agreement(step.version.md5 if step.version else "")
-        if step.writes_remote and step.version:
-            self._exported = step.version.number, step.version.md5
-
-    def is_repeated(self, step: Step) -> bool:
-        """Return whether this metadata has been exported already, so that the server must be ignoring it."""
-        if not step.writes_remote or step.action != "update" or step.version is None:
-            return False
-        return self._exported == (step.version.number, step.version.md5)
 
     def find_handover_delay(self, step: Step, now: float) -> float:
         if step.reason == HANDOVER and not self.can_claim and self.contested_since is None:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import pytest
 
 from rollbook.model.configs import ConfigKey, compute_md5
 from rollbook_bridge.configs.core.copy_rules import HANDOVER, Policy, Step, Version, plan_config
 from rollbook_bridge.configs.core.deletion_safety import is_mass_deletion
 from rollbook_bridge.configs.core.write_delays import HANDOVER_TIME, MAX_NODE_LAG, SETTLE_TIME, WriteGuard
+from rollbook_bridge.configs.core.write_limit import MAX_WRITES, STABLE_TIME, WriteLimit
 
 KEY = ConfigKey("public", "DEFAULT_GROUP", "app")
 MAPPING = ConfigKey("public", "mapping", "shop.Greeter")
@@ -35,7 +34,7 @@ def test_a_reversal_first_takes_over_the_last_remote_change():
 
 @pytest.mark.parametrize(("previous", "action"), [("old", "overwrite"), ("other", "skip")])
 def test_untagged_remote_content_is_replaced_only_if_the_local_history_has_it(previous, action):
-    history = [SimpleNamespace(md5=make_version(text).md5, source="") for text in ("new", previous)]
+    history = [make_version(text, tags=()) for text in ("new", previous)]
 
     [step] = plan_config(KEY, make_version("new"), make_version("old"), history, EXPORTING)
 
@@ -48,9 +47,83 @@ def test_metadata_that_does_not_fit_into_nacos_survives_a_round_trip():
     [exported] = plan_config(KEY, local, None, [], EXPORTING)
     [adopted] = plan_config(KEY, local, exported.version, [], IMPORTING)
 
-    assert (len(exported.version.description), exported.version.tags) == (128, (*"abcd", "rollbook:east"))
+    assert (len(exported.version.description), exported.version.tags) == (128, tuple("abcde"))
     assert adopted.version == local._replace(source=IMPORTING.source)
     assert plan_config(KEY, local, exported.version, [], EXPORTING) == []
+
+
+@pytest.mark.parametrize(
+    ("text", "author", "changed_at", "action"),
+    [
+        ("old", "", 50, "overwrite"),
+        ("old", "", 150, "skip"),
+        ("old", EXPORTING.tag, 150, "overwrite"),
+        ("hotfix", "", 50, "skip"),
+        ("hotfix", "", 150, "skip"),
+        ("pruned", EXPORTING.tag, 50, "overwrite"),
+    ],
+)
+def test_a_remote_hotfix_or_rollback_is_neither_overwritten_nor_deleted(text, author, changed_at, action):
+    history = [make_version(content, tags=(), changed_at=100) for content in ("new", "old")]
+    remote = make_version(text, tags=(EXPORTING.tag,), author=author, changed_at=changed_at)
+
+    [changed] = plan_config(KEY, history[0], remote, history, EXPORTING)
+    [deleted] = plan_config(KEY, None, remote, [history[0]._replace(md5=""), *history], EXPORTING)
+
+    assert (changed.action, deleted.action) == (action, "skip" if action == "skip" else "delete")
+
+
+def test_an_export_removes_only_the_attributes_that_were_removed_in_rollbook():
+    old = make_version("1", tags=("kept", "removed"), description="removed")
+    local = make_version("2", tags=("kept", "added"), description="")
+    remote = old._replace(tags=(*old.tags, "remote"), type="yaml")
+
+    [step] = plan_config(KEY, local, remote, [local, old], EXPORTING)
+
+    assert step.version.tags == ("kept", "remote", "added", EXPORTING.tag)
+    assert (step.version.description, step.version.type) == ("", "yaml")
+
+
+def test_plaintext_does_not_replace_content_that_only_clients_can_encrypt():
+    local, remote = make_version("plain", tags=()), make_version("cipher", tags=(), encrypted_data_key="key")
+
+    [step] = plan_config(KEY, local, remote, [local, remote], EXPORTING)
+
+    assert (step.action, step.reason) == ("skip", "rejected")
+
+
+def test_a_metadata_update_keeps_the_data_key_of_the_ciphertext():
+    local = make_version("cipher", tags=(), type="yaml")
+
+    [step] = plan_config(KEY, local, make_version("cipher", encrypted_data_key="key"), [local], EXPORTING)
+
+    assert (step.action, step.version.encrypted_data_key) == ("update", "key")
+
+
+@pytest.mark.parametrize(
+    ("source", "pause", "is_reached"), [("a", 1, True), ("b", 1, False), ("a", STABLE_TIME, False)]
+)
+def test_undone_writes_resume_after_a_change_or_a_long_time_in_sync(source, pause, is_reached):
+    limit = WriteLimit()
+    for _ in range(MAX_WRITES):
+        limit.observe("a", "undone", 0, is_in_sync=False)
+        limit.record_write()
+        limit.observe("a", "a", 0, is_in_sync=True)
+
+    limit.observe(source, "undone", pause, is_in_sync=False)
+
+    assert (limit.check(Step("export", "create")).reason == "diverged") == is_reached
+
+
+@pytest.mark.parametrize("takes_effect", [False, True])
+def test_a_failed_write_counts_only_if_it_changed_the_destination(takes_effect):
+    limit = WriteLimit()
+    for attempt in range(MAX_WRITES + 1):
+        destination = attempt if takes_effect else 0
+        limit.observe("a", destination, 0, is_in_sync=False)
+        limit.record_failure()
+
+    assert (limit.check(Step("export", "create")).reason == "diverged") == takes_effect
 
 
 def test_content_in_another_encoding_is_skipped_with_the_cause():

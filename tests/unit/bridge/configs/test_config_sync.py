@@ -127,14 +127,11 @@ async def test_exported_copies_name_their_source_and_only_they_are_overwritten_o
 
     [info] = await history(remote, "app")
     assert (info["type"], info["description"], info["tags"]) == ("yaml", "Orders", ["a", "rollbook:east"])
-    await wait_for_skipped(bridge, differs="conflict", managed="forbidden")
+    await wait_for_skipped(bridge, differs="conflict", managed="conflict", own="remote_only")
     await put(remote, "app", "edited")
+    await wait_for_skipped(bridge, app="conflict", differs="conflict", managed="conflict", own="remote_only")
+    await send(remote, "DELETE", "app")
     await wait_for_text(remote, "app", "1")
-
-    async def read_levels():
-        return [entry["level"] for entry in bridge.said("config_copied")]
-
-    await until(read_levels, lambda levels: "warning" in levels, "the overwritten edit is logged")
 
     for name in ("same", "differs", "app"):
         await send(local, "DELETE", name)
