@@ -69,7 +69,7 @@ class ConfigSearchHandlers:
             **_describe_config_v3(config),
             "content": config.content.decode(),
             "encryptedDataKey": config.record.encrypted_data_key,
-            "createUser": config.record.created_by or None,
+            "createUser": config.record.changed_by or None,
             "createIp": config.record.created_ip,
         }
 
@@ -269,7 +269,7 @@ def _describe_details(config: StoredConfig) -> dict[str, Any]:
     return {
         "createTime": round(record.created_at * 1000),
         "modifyTime": _to_milliseconds(config),
-        "createUser": record.created_by or None,
+        "createUser": record.changed_by or None,  # Nacos also reports the latest author here
         "createIp": record.created_ip,
         "desc": record.description or None,
         "use": record.use or None,
