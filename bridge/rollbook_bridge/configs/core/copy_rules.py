@@ -36,7 +36,7 @@ IMPORT: Final = "import"
 EXPORT: Final = "export"
 HANDOVER: Final = "handover"
 """The reason of a step that reverses the ownership of a configuration."""
-DIVERGED: Final = "diverged"
+NOT_CONVERGING: Final = "not_converging"
 """The reason for a skip when writing does not make both sides equal."""
 MAPPING_GROUP: Final = "mapping"
 
@@ -265,7 +265,7 @@ def _refuse_overwrite(
             "the remote side has this content, but encrypted, whereas Rollbook stores and serves it as "
             "plaintext; publish it in Rollbook from a Nacos client that has the encryption plugin"
         )
-        return Step(EXPORT, "skip", detail=detail, reason=DIVERGED)
+        return Step(EXPORT, "skip", detail=detail, reason=NOT_CONVERGING)
     if not _is_replaceable(remote, history, policy):
         detail = (
             "the remote side has a change that Rollbook lacks, so nothing is exported; publish the same "

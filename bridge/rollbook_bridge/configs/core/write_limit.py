@@ -10,7 +10,7 @@ import dataclasses
 import math
 from typing import TYPE_CHECKING, Final
 
-from rollbook_bridge.configs.core.copy_rules import DIVERGED, Step
+from rollbook_bridge.configs.core.copy_rules import NOT_CONVERGING, Step
 
 if TYPE_CHECKING:
     from collections.abc import Hashable
@@ -46,7 +46,7 @@ class WriteLimit:
             f"the destination still differs after {MAX_WRITES} writes, so the bridge waits for the source to "
             "change; check whether a plugin or another program alters the copy"
         )
-        return Step(step.direction, "skip", detail=detail, reason=DIVERGED)
+        return Step(step.direction, "skip", detail=detail, reason=NOT_CONVERGING)
 
     def record_write(self) -> None:
         self._writes += 1

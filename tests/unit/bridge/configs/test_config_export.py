@@ -113,13 +113,13 @@ async def test_a_configuration_that_nacos_encrypts_is_written_once_per_change(si
     key = nacos.config(f"cipher-{os.environ.get('NACOS_CIPHER', 'aes')}-app")
     await put(sides.local, key.data_id, "secret")
     first = await start_bridge(sides, nacos, "export")
-    await wait_for_skipped(first, **{key.data_id: "diverged"})
+    await wait_for_skipped(first, **{key.data_id: "not_converging"})
     await put(sides.local, key.data_id, "rotated")
     await until(lambda: nacos.details(key), lambda seen: seen["content"] == "rotated", "it is exported")
     await first.end()
 
     second = await start_bridge(sides, nacos, "export")
-    await wait_for_skipped(second, **{key.data_id: "diverged"})
+    await wait_for_skipped(second, **{key.data_id: "not_converging"})
     assert "encrypted" in await read_warnings(second)
     assert len(await nacos.history(key)) == 2
     await second.end()
@@ -137,8 +137,8 @@ async def test_an_export_that_does_not_converge_stops_until_the_source_changes(s
     flags = "--direction=none", "--configs=public=export", f"--remote={fake_nacos.address}"
     bridges = await asyncio.gather(sides.bridge(*flags), sides.bridge(*flags))
     for bridge in bridges:
-        await wait_for_skipped(bridge, app="diverged")
-        assert "/app (diverged)" in await read_warnings(bridge)
+        await wait_for_skipped(bridge, app="not_converging")
+        assert "/app (not_converging)" in await read_warnings(bridge)
     writes = fake_nacos.requests["ConfigPublishRequest"]
     assert all(len(bridge.said("config_copied")) <= MAX_WRITES for bridge in bridges)
 
@@ -172,7 +172,7 @@ async def test_an_import_that_keeps_being_undone_stops_until_the_source_changes(
         await wait_for_text(sides.local, "app", "1")
         await send(sides.local, "DELETE", "app", headers={"Rollbook-Source": SOURCE})
 
-    await wait_for_skipped(bridge, app="diverged")
+    await wait_for_skipped(bridge, app="not_converging")
     await nacos.publish(key, "2")
     await wait_for_text(sides.local, "app", "2")
     await wait_for_skipped(bridge)

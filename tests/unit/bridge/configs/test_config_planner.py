@@ -112,7 +112,7 @@ def test_undone_writes_resume_after_a_change_or_a_long_time_in_sync(source, paus
 
     limit.observe(source, "undone", pause, is_in_sync=False)
 
-    assert (limit.check(Step("export", "create")).reason == "diverged") == is_reached
+    assert (limit.check(Step("export", "create")).reason == "not_converging") == is_reached
 
 
 @pytest.mark.parametrize("takes_effect", [False, True])
@@ -123,7 +123,7 @@ def test_a_failed_write_counts_only_if_it_changed_the_destination(takes_effect):
         limit.observe("a", destination, 0, is_in_sync=False)
         limit.record_failure()
 
-    assert (limit.check(Step("export", "create")).reason == "diverged") == takes_effect
+    assert (limit.check(Step("export", "create")).reason == "not_converging") == takes_effect
 
 
 def test_content_in_another_encoding_is_skipped_with_the_cause():
