@@ -36,7 +36,7 @@ def run_nacos(home, directory):
     properties = _make_properties(port)
     (directory / "conf/application.properties").write_text("".join(f"{k}={v}\n" for k, v in properties))
     command = [
-        *(java, "-Xmx1g", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"),
+        *(java, "-Xmx1g", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Dderby.system.durability=test"),
         *(f"--add-opens=java.base/java.{name}=ALL-UNNAMED" for name in ("lang", "lang.reflect", "util")),
         *("-Dnacos.standalone=true", "-Dnacos.deployment.type=server", f"-Dnacos.home={directory}"),
         *(f"-Duser.home={directory}", f"-Dloader.path={home / 'plugins'}", "-jar", home / JAR),
@@ -65,6 +65,7 @@ def _make_properties(port):
         "server.servlet.contextPath": "/nacos",
         "server.tomcat.basedir": "file:.",
         "server.error.include-message": "ALWAYS",
+        "db.pool.config.connectionTimeout": START_TIMEOUT * 1000,  # includes creating the database
         "nacos.server.main.port": port,
         "nacos.server.contextPath": "/nacos",
         "nacos.inetutils.ip-address": "127.0.0.1",
