@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import os
+import re
 import secrets
 import shutil
 import subprocess
@@ -16,6 +17,9 @@ from tests.support.network.ports import free_port
 
 JAR = "target/nacos-server.jar"
 START_TIMEOUT = 280
+
+# Nacos 3 reports the start of its core, with "alone mode with", before it starts its API.
+STARTED = re.compile(r"started successfully in stand alone mode\.|Server API started successfully")
 
 
 @contextlib.contextmanager
@@ -49,7 +53,7 @@ def run_nacos(home, directory):
     ):
         try:
             deadline = time.monotonic() + START_TIMEOUT
-            while "started successfully" not in log.read_text(errors="replace"):
+            while not STARTED.search(log.read_text(errors="replace")):
                 if nacos.poll() is not None or time.monotonic() > deadline:
                     pytest.exit(f"the Nacos server in NACOS_HOME did not start; see {log}")
                 time.sleep(0.5)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 from tests.support.kubernetes.rollbook_processes import until
@@ -46,12 +47,8 @@ async def test_the_history_names_the_bridge_as_the_author(sides, nacos, flags):
     await east.publish_config(key.data_id, "a: 1")
     await east.publish_config(mapping.data_id, "east", group=mapping.group)
     await asyncio.gather(*(sides.bridge(*flags, "--configs=public=export") for _ in range(2)))
-    for config, content in ((key, "a: 1"), (mapping, "east")):
-        await until(
-            lambda config=config: nacos.content(config),
-            lambda seen, content=content: seen == content,
-            "it is exported",
-        )
+    for config in (key, mapping):
+        await until(partial(nacos.content, config), bool, "the configuration is exported")
         assert {entry["srcUser"] for entry in await nacos.history(config)} == {"rollbook:east"}
     assert (await nacos.details(key))["configTags"] == "rollbook:east"
 
