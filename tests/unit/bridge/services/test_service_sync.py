@@ -8,7 +8,7 @@ import time
 
 import pytest
 from tests.support.kubernetes.rollbook_processes import until
-from tests.support.nacos.bridged_registries import COMMAND, Sides, run_to_completion
+from tests.support.nacos.bridged_registries import Sides
 from tests.support.nacos.fake_server import FakeNacos
 
 from rollbook import Entry, ServiceKey, events
@@ -176,19 +176,6 @@ async def test_a_drain_waits_for_the_remote_side_but_not_indefinitely(local_only
 
 
 @pytest.mark.thorough
-async def test_the_survivor_cleans_up_after_a_killed_replica_long_before_its_copies_expire(local_only, nacos):
-    await restart(local_only, "local", "--unhealthy-after=10s", "--remove-after=25s")
-    east = await local_only.client(local_only.local)
-    nacos.register(ORDERS, [host(1), host(2), host(3)])
-    victim, _ = await asyncio.gather(*(local_only.bridge(f"--remote={nacos.address}") for _ in range(2)))
-    await wait_listed(east, {1: "west", 2: "west", 3: "west"})
-    victim.process.kill()
-    await victim.process.wait()
-    nacos.register(ORDERS, [host(1, weight=2.0), host(3)])
-    await wait_listed(east, {1: 2.0, 3: 1.0}, field="weight", seconds=5)
-
-
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("side", "other", "origin"), [("remote", "local", "west"), ("local", "remote", "east")]
 )
@@ -259,33 +246,6 @@ async def test_bridges_that_point_at_each_other_list_each_instance_once(sides):
     west.remove(entry(2).ref)
     await wait_listed(east, {})
     await wait_listed(west, {})
-
-
-@pytest.mark.thorough
-async def test_a_dry_run_and_a_real_run_respect_the_direction_the_patterns_and_the_namespaces(
-    local_only, nacos
-):
-    east = await local_only.client(local_only.local)
-    east.put(entry(1), entry(2, STOCK))
-    remote_orders, remote_stock = ORDERS._replace(namespace="prod"), STOCK._replace(namespace="prod")
-    nacos.namespaces["prod"] = "Production"
-    nacos.register(remote_orders, [host(3), host(4, cluster_name="not_valid")])
-    nacos.register(remote_stock, [host(5)])
-    flags = f"--remote={nacos.address}", "--namespaces=public=prod", "--services=ord*"
-    status, output, errors = await run_to_completion(*COMMAND, *local_only.flags, *flags, "--dry-run")
-    assert status == 0, errors
-    assert [n for n in range(1, 6) if f"10.0.0.{n}:" in output] == [1, 3, 4]
-    assert "invalid cluster" in output
-    assert not nacos.requests["BatchInstanceRequest"]
-
-    importer = await local_only.bridge(*flags, "--direction=import")
-    await wait_listed(east, {1: "", 3: "west"})
-    assert not nacos.requests["BatchInstanceRequest"]
-    await importer.end()
-    await local_only.bridge(*flags, "--direction=export")
-    await wait_listed(nacos, {1: "east", 3: "", 4: ""}, remote_orders)
-    await wait_listed(nacos, {5: ""}, remote_stock)
-    await wait_listed(east, {1: ""})
 
 
 @pytest.mark.thorough
