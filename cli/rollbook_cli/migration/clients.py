@@ -50,8 +50,15 @@ class NacosClients:
         for each in connections.values():
             # Such a client may use a configuration that it does not listen to, or that does not exist yet.
             if not each.is_bridge:
-                address, app = each.client_ip or each.remote_ip, each.app_name.strip("-")
-                self._report.add("", "clients", app, "connected", addresses=[address], detail=each.version)
+                address, app = each.client_ip or each.remote_ip, each.app_name
+                self._report.add(
+                    "",
+                    "clients",
+                    app if app not in {"-", _UNKNOWN} else "",
+                    "connected",
+                    addresses=[address],
+                    detail=each.version,
+                )
         knows_bridge = not self._report.is_incomplete
         bridge = {id_ for id_, each in connections.items() if each.is_bridge}
         # Nacos identifies a listener only by the address that it declares, which clients can share.

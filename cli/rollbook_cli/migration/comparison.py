@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from rollbook.errors import Problem, bad_value
+from rollbook.model import Instance
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, format_url_host
 from rollbook_cli.api_client import RefusedError
 from rollbook_cli.configs.content import fetch_formal_text
@@ -26,8 +27,9 @@ from rollbook_cli.manifests.validation import check_record
 from rollbook_cli.migration.clients import NacosClients
 from rollbook_cli.migration.nacos_reader import NacosReader
 from rollbook_cli.migration.report import UNCHECKED, Report
-from rollbook_common.api.bridge_report import ORIGIN_KEY
+from rollbook_cli.output.formats import select_fields
 from rollbook_common.api.responses import UserList
+from rollbook_common.nacos_client.copy_marks import MARK_KEYS, find_bridge_origin
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -126,7 +128,7 @@ class _Comparison:
                         persistent.add(address)
                         record = _make_instance(place, instance, cluster)
                         self._compare_record(record, key.namespace, "persistent-instance", name)
-                    elif ORIGIN_KEY not in instance.metadata:
+                    elif not _is_bridge_copy(instance):
                         native.add(address)
             if addresses := [_format_address(*address) for address in native - persistent]:
                 report.add(key.namespace, "service", name, "instances", addresses=addresses)
@@ -207,6 +209,11 @@ class _Comparison:
         return {*map(str.strip, content.split(","))} <= {*map(str.strip, local.split(","))}
 
 
+def _is_bridge_copy(instance: NacosInstance) -> bool:
+    marks = select_fields(instance, "ip", "port", "instance_id", "metadata")
+    return find_bridge_origin(Instance(key="", **marks)) is not None
+
+
 def _make_instance(place: dict[str, Any], instance: NacosInstance, cluster: NacosCluster) -> ExternalInstance:
     is_set_by_hand = cluster.health_checker.type.lower() == "none"
     return ExternalInstance(
@@ -217,8 +224,8 @@ def _make_instance(place: dict[str, Any], instance: NacosInstance, cluster: Naco
         weight=instance.weight,
         enabled=instance.enabled,
         alive=False if is_set_by_hand and not instance.healthy else None,
-        # The bridge would take an instance with this key for a copy.
-        metadata={name: value for name, value in instance.metadata.items() if name != ORIGIN_KEY},
+        # The bridge would take an instance with these keys for a copy.
+        metadata={name: value for name, value in instance.metadata.items() if name not in MARK_KEYS},
     )
 
 

@@ -64,6 +64,7 @@ class NacosInstance(_Response):
     port: int
     cluster_name: str
     ephemeral: bool
+    instance_id: str = ""
     weight: float = 1.0
     enabled: bool = True
     healthy: bool = True
