@@ -1,0 +1,235 @@
+"""Tests ``rollbook migration status`` against a registry process and Nacos."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+
+import pytest
+import yaml
+from click.testing import CliRunner
+from tests.support.kubernetes.rollbook_processes import until
+from tests.support.nacos.bridged_registries import run_to_completion
+from tests.support.nacos.driver import NacosDriver
+from tests.support.nacos.fake_server import FakeNacos
+from tests.support.nacos.http_client import Nacos
+from tests.support.network.ports import free_port
+from tests.support.programs.processes import RegistryProcess
+
+from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import ServiceKey
+from rollbook_cli.commands import main
+from rollbook_common.nacos.messages import GrpcInstance
+
+ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
+SETTINGS = ConfigKey("public", "DEFAULT_GROUP", "orders.yaml")
+
+
+class Cli:
+    def __init__(self, registry):
+        self.registry = registry
+
+    async def run(self, *words, **options):
+        words = ("--at", self.registry.url, *words)
+        return await asyncio.to_thread(CliRunner().invoke, main, words, catch_exceptions=False, **options)
+
+    async def status(self, remote, *flags):
+        return await self.run("migration", "status", "--remote", remote, *flags)
+
+    async def findings(self, remote, *flags, namespace=None):
+        """Return the exit status and the findings as (kind, name, state, addresses...)."""
+        result = await self.status(remote, *flags, "-o", "json")
+        report = json.loads(result.stdout)
+        assert report["can_switch_off"] == (result.exit_code == 0)
+        found = [each for each in report["findings"] if namespace in {None, each["namespace"]}]
+        return result.exit_code, {(f["kind"], f["name"], f["state"], *f["addresses"]) for f in found}
+
+    async def wait_for(self, nacos, expected, *flags):
+        async def look():
+            return (await self.findings(nacos.address, *flags, namespace=nacos.namespace))[1]
+
+        await until(look, lambda seen: seen == expected, f"the findings are {expected}")
+
+    async def publish(self, key, content):
+        form = {"tenant": key.namespace, "group": key.group, "dataId": key.data_id, "content": content}
+        await Nacos(self.registry).ok("POST", "/cs/configs", form=form)
+
+
+@pytest.fixture
+async def cli(tmp_path):
+    async with RegistryProcess(tmp_path, "--host=127.0.0.1") as registry:
+        yield Cli(registry)
+
+
+@pytest.fixture
+def login(tmp_path):
+    (tmp_path / "login").write_text("nacos:secret\r\n")
+    return f"--remote-credentials-file={tmp_path / 'login'}"
+
+
+async def test_clients_and_configurations_are_reported_until_they_have_moved(cli, nacos):
+    mapping = f"--namespaces=public={nacos.namespace}"
+    service, app, listener = nacos.service(), await nacos.connect(), await nacos.connect("config")
+    instances = [
+        GrpcInstance(ip="127.0.0.2", port=80, enabled=False, cluster_name="zone-a"),
+        GrpcInstance(ip="127.0.0.3", port=80, metadata={"sourceClusterId": "east"}),  # left by an edit
+    ]
+    await app.register(service, instances)
+    await app.subscribe(nacos.service("never-registered"))
+    for name, remote, local in (("same", "a", "a"), ("changed", "a", "b"), ("new", "a", None)):
+        await nacos.publish(nacos.config(name), remote)
+        if local:
+            await cli.publish(SETTINGS._replace(data_id=name), local)
+    await nacos.publish(nacos.config("com.example.Orders", "mapping"), "a,b")
+    await cli.publish(ConfigKey("public", "mapping", "com.example.Orders"), "b,c,a")
+    await listener.listen(nacos.config("same"))
+
+    configs = {("config", "DEFAULT_GROUP/changed", "different"), ("config", "DEFAULT_GROUP/new", "missing")}
+    clients = {
+        ("service", "DEFAULT_GROUP@@orders", "instances", "127.0.0.2:80", "127.0.0.3:80"),
+        ("service", "DEFAULT_GROUP@@never-registered", "subscribers", "unknown"),
+        ("config", "DEFAULT_GROUP/same", "listeners", "unknown"),
+    }
+    await cli.wait_for(nacos, configs | clients, mapping)
+    table = await cli.status(nacos.address, mapping)
+    assert table.exit_code != 0
+    assert "127.0.0.2:80, 127.0.0.3:80" in table.stdout
+
+    await app.close()
+    await listener.close()
+    for name in ("changed", "new"):
+        await cli.publish(SETTINGS._replace(data_id=name), "a")
+    await cli.wait_for(nacos, set(), mapping)
+
+
+async def test_the_manifests_carry_over_what_is_missing_and_keep_rollbooks_own_settings(cli, nacos):
+    service, port = nacos.service("db", "storage"), free_port()
+    await nacos.create_service(service, 0.5, metadata={"namespaceId": "kept as it is"})
+    fields = {"clusterName": "address", "weight": 2, "enabled": False, "metadata": {"role": "primary"}}
+    await nacos.register_persistent(service, "127.0.0.1", port, **fields)
+    check = {"healthChecker": {"type": "HTTP", "path": "health"}, "useInstancePort4Check": False}
+    path = "/v3/admin/ns/cluster" if nacos.version > 2 else "/v1/ns/cluster"
+    await nacos.call("PUT", path, service, clusterName="address", checkPort=port, **check)
+    place = {"namespace": nacos.namespace, "group": "storage", "service": "db"}
+    own = {"balancing": {"slowStart": "30s"}}
+    policy = {"apiVersion": "rollbook.io/v1alpha1", "kind": "ServicePolicy", "metadata": {"name": "db"}}
+    applied = await cli.run("apply", "-f", "-", input=json.dumps(policy | {"spec": place | own}))
+    assert applied.exit_code == 0, applied.output
+    missing = {
+        ("namespace", nacos.namespace, "missing"),
+        ("service-settings", "storage@@db", "missing"),
+        ("persistent-instance", "storage@@db", "missing", f"127.0.0.1:{port}"),
+    }
+    await cli.wait_for(nacos, missing)
+
+    printed = yaml.safe_load_all((await cli.status(nacos.address, "--manifests")).stdout)
+    manifests = [m for m in printed if m["spec"].get("namespace", m["metadata"]["name"]) == nacos.namespace]
+    assert [manifest["spec"] for manifest in manifests] == [
+        {"title": f"name-{nacos.namespace}"},
+        place
+        | own
+        | {
+            "protectThreshold": 0.5,
+            "metadata": {"namespaceId": "kept as it is"},
+            "clusters": {"address": {"check": {"type": "http", "path": "/health", "port": port}}},
+        },
+        place
+        | {"ip": "127.0.0.1", "port": port, "cluster": "address", "weight": 2, "enabled": False}
+        | {"metadata": {"role": "primary"}},
+    ]
+    applied = await cli.run("apply", "-f", "-", input=yaml.safe_dump_all(manifests))
+    assert applied.exit_code == 0, applied.output
+    await cli.wait_for(nacos, set())
+
+    await nacos.update_service(service, 0.25)
+    await cli.wait_for(nacos, {("service-settings", "storage@@db", "different")})
+
+
+@pytest.mark.parametrize("version", [2, 3])
+async def test_any_endpoint_that_is_denied_or_missing_makes_the_result_incomplete(cli, login, version):
+    async with FakeNacos(version, "secret") as fake:
+        fake.register(ORDERS, [GrpcInstance(ip="127.0.0.2", port=80)])
+        fake.publish(SETTINGS, "a")
+        await cli.publish(SETTINGS, "a")
+        native = ("service", "DEFAULT_GROUP@@orders", "instances", "127.0.0.2:80")
+        assert await cli.findings(fake.address, login) == (1, {native})
+        paths = [path for path in fake.requests if path.startswith("/v3") == (version > 2)]
+        assert all(path.startswith("/") for path in fake.requests), "gRPC could subscribe or listen"
+        for path in {*paths} - {"/v1/auth/users/login"}:
+            fake.denied = {path}
+            assert (await cli.findings(fake.address, login))[0] == 2, path
+
+    async with FakeNacos(version, "secret") as fake:
+        assert await cli.findings(fake.address, login) == (0, set())
+        assert await cli.findings(f"http://{fake.address}/x", login) == (
+            2,
+            {("everything", "", "unchecked")},
+        )
+
+
+async def test_every_node_of_a_cluster_must_respond(cli):
+    async with FakeNacos() as first, FakeNacos() as second:
+        first.other_nodes, second.other_nodes = [second.address], [first.address]
+        both = f"{first.address},{second.address}"
+        assert await cli.findings(both) == (0, set())
+        assert await cli.findings(first.address) == (2, {("nodes", second.address, "unchecked")})
+
+        async with NacosDriver(second.address) as driver:
+            second.namespaces.clear()
+            await driver.application.subscribe(ORDERS._replace(namespace="undeclared"))
+            assert await cli.findings(both) == (
+                1,
+                {
+                    ("clients", "", "connected", "127.0.0.1"),
+                    ("service", "DEFAULT_GROUP@@orders", "subscribers", "unknown"),
+                },
+            )
+        second.is_failing = True
+        assert (await cli.findings(both))[0] == 2
+
+
+async def test_users_must_exist_in_rollbook_or_be_ignored(cli, fake_nacos, login):
+    fake_nacos.users = ["nacos", "alice", "bridge"]
+    assert await cli.findings(fake_nacos.address, login, "--ignore-users=bridge") == (
+        1,
+        {("user", "alice", "missing")},
+    )
+    assert await cli.findings(fake_nacos.address, login, "--ignore-users=bridge,alice") == (0, set())
+    fake_nacos.max_page_size = 1
+    assert await cli.findings(fake_nacos.address, login) == (2, {("users", "", "unchecked")})
+
+
+async def test_encrypted_configurations_and_unknown_namespaces_are_unchecked(cli, fake_nacos):
+    secret = SETTINGS._replace(data_id="cipher-aes-db")
+    fake_nacos.publish(secret, "a")
+    await cli.publish(secret, "a")
+    assert await cli.findings(fake_nacos.address, "--namespaces=shop=Shop") == (
+        2,
+        {("config", "DEFAULT_GROUP/cipher-aes-db", "unchecked"), ("namespace", "Shop", "unchecked")},
+    )
+
+
+@pytest.mark.parametrize(
+    ("flag", "message"),
+    [
+        ("--remote=127.0.0.1:9848", "--remote"),
+        ("--namespaces=a=b,c=b", "remote namespace b is listed twice"),
+        ("--remote-credentials-file=missing", "NAME:PASSWORD"),
+    ],
+)
+def test_invalid_flags_are_rejected(flag, message):
+    address = f"127.0.0.1:{free_port()}"
+    result = CliRunner().invoke(main, ["--at", address, "migration", "status", "--remote", address, flag])
+    assert result.exit_code == 2
+    assert message in result.stderr
+
+
+async def test_the_command_needs_no_extra(cli, fake_nacos):
+    code = "import sys; sys.modules.update(h2=None, google=None); import rollbook_cli.__main__"
+    words = ("--at", cli.registry.url, "migration", "status", "--remote", fake_nacos.address)
+    assert await run_to_completion(sys.executable, "-c", code, *words) == (
+        0,
+        "Nacos can be switched off. Checked namespaces: public.\n",
+        "",
+    )
