@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from rollbook_bridge.services.copy_rules import copy_key
 from rollbook_common.api.bridge_report import ORIGIN_KEY
+from rollbook_common.nacos_client.copy_marks import is_native
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from rollbook.errors import Problem
     from rollbook.model import Instance
@@ -22,6 +24,9 @@ MAX_REPAIRS: Final = len(REPAIR_DELAYS)
 
 STABLE_TIME: Final = 60.0
 """Seconds without drift after which the earlier repairs of a copy no longer count."""
+
+CONTEST_TIME: Final = 10.0
+"""A copy that has to give way again within this many seconds is probably being mistaken for a native one."""
 
 REJECTION_RETRY_INTERVAL: Final = 30.0
 """Rejected copies are offered again, because limits and permissions can change."""
@@ -50,6 +55,8 @@ class Publication:
         self._repairs: dict[
             InstanceKey, tuple[int, float]
         ] = {}  # their number, and when the copy last drifted
+        self._displacements: dict[InstanceKey, tuple[int, float]] = {}
+        self._withdrawn: set[InstanceKey] = set()
         self._hidden: tuple[InstanceKey, ...] = ()
         self._attempts = self._counted = 0
         self._repair_at = self._retry_at = 0.0
@@ -117,15 +124,36 @@ class Publication:
         self._rejected = {key: found for key, found in recent.items() if wanted.get(key) == found[0]}
         return {key: i for key, i in wanted.items() if key not in self._rejected}
 
+    def omit_contested(self, wanted: Copies, sources: Iterable[Instance], now: float) -> Copies:
+        """Leave out the copies that keep having to give way to an instance at their own address.
+
+        A side that drops the marks lists a copy as a native instance, so the copy would be withdrawn and
+        published again forever. It gets another chance after its source has been unhealthy or absent.
+        """
+        # A withdrawal that fails and is retried counts only once.
+        counted, self._withdrawn = self._withdrawn, self.copies.keys() - wanted.keys()
+        if not self._withdrawn and not self._displacements:
+            return wanted
+        for key in self._withdrawn - counted:
+            count, last = self._displacements.get(key, (0, now))
+            self._displacements[key] = count + 1 if now - last < CONTEST_TIME else 1, now
+        alive = {copy_key(i) for i in sources if i.healthy and is_native(i)}
+        self._displacements = {key: found for key, found in self._displacements.items() if key in alive}
+        contested = self._list_contested()
+        return {key: i for key, i in wanted.items() if key not in contested}
+
+    def _list_contested(self) -> set[InstanceKey]:
+        return {key for key, (count, _) in self._displacements.items() if count >= MAX_REPAIRS}
+
     def list_problems(self) -> Iterator[tuple[InstanceKey, str, str]]:
         """Yield the key, the reason, and an explanation for each copy that is not listed as published."""
         for key, (_, problem) in self._rejected.items():
             yield key, name_reason(problem), problem.detail
         for key in self._hidden:
             yield key, "hidden", _HIDDEN
-        for key in sorted(self._drifting.difference(self._hidden)):
-            if self._count_repairs(key) >= MAX_REPAIRS:
-                yield key, "not_converging", _NOT_CONVERGING
+        stuck = {key for key in self._drifting if self._count_repairs(key) >= MAX_REPAIRS}
+        for key in sorted((stuck | self._list_contested()).difference(self._hidden)):
+            yield key, "not_converging", _NOT_CONVERGING
 
 
 def name_reason(problem: Problem) -> str:

@@ -171,7 +171,8 @@ class BridgedService:
         drift = self._find_export_drift()
         exports.record_drift(drift, now, is_urgent=exports.has_lost_copies(drift))
         drift = exports.start_repair(now) if can_repair else None
-        wanted = exports.omit_rejected(self._select_exports(local, can_repair=can_repair, now=now), now)
+        selected = self._select_exports(local, can_repair=can_repair, now=now)
+        wanted = exports.omit_rejected(exports.omit_contested(selected, local, now), now)
         if wanted != exports.copies:
             self._reject_excess(wanted, now)
         try:
@@ -216,6 +217,10 @@ class BridgedService:
         link = self._remote_side.find_writer(self.key, size, self._writer)
         connection = link.connection
         if connection is None:
+            # The server may refuse further connections for a long time, and removals cannot wait for that.
+            kept = _keep_usable(self.exports.copies, wanted)
+            if self._writer and self._writer.connection and kept != self.exports.copies:
+                await self._send_batch(self._writer, self._writer.connection, kept)
             raise Problem("registry_unreachable", link.error)
         if link is not self._writer:
             if self._writer is not None and self._published_on is not None:
@@ -246,11 +251,10 @@ class BridgedService:
         Instances that must no longer receive traffic are removed without waiting.
         """
         ends = self.exports.handover_ends
-        usable = {key for key, i in wanted.items() if i.enabled} if self._former_batches else set()
         if ends is not None and time.monotonic() >= ends:
-            usable, self.exports.handover_ends = set(), None
+            wanted, self.exports.handover_ends = {}, None
         for link, (connection, copies) in list(self._former_batches.items()):
-            kept = {key: i for key, i in copies.items() if key in usable and connection is link.connection}
+            kept = _keep_usable(copies, wanted) if connection is link.connection else {}
             if connection is link.connection and (kept != copies or not kept):
                 try:
                     await connection.set_instances(self._remote_key, encode_instances(kept.values()))
@@ -272,3 +276,10 @@ class BridgedService:
             self._is_batch_unknown |= not is_rejection(problem)
             raise
         self.exports.copies, self._is_batch_unknown = batch, False
+
+
+def _keep_usable(copies: Copies, wanted: Copies) -> Copies:
+    """Return the published versions of the copies that should still receive traffic."""
+    return {
+        key: i for key, i in copies.items() if key in wanted and wanted[key].enabled and wanted[key].weight
+    }

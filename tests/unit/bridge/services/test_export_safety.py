@@ -15,6 +15,7 @@ from tests.support.nacos.fake_naming import MAX_MESSAGE_BYTES
 from rollbook import Entry, ServiceKey
 from rollbook.model import Instance
 from rollbook_bridge.services.batch_size import MAX_SERVICE_BYTES, MAX_SHARED_BYTES, measure_batch
+from rollbook_bridge.services.copy_repair import MAX_REPAIRS
 from rollbook_common.nacos.messages import GrpcInstance
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
@@ -163,3 +164,27 @@ def test_the_estimate_includes_escapes_and_base64(text):
     # Java writes only characters outside the Basic Multilingual Plane as escapes.
     size = len(json.dumps(text, ensure_ascii=ord(text) > 0xFFFF).encode()) - 2
     assert measure(300) - measure(0) == size * 400
+
+
+async def test_exporting_stops_if_the_server_lists_a_copy_as_a_native_instance(sides, fake_nacos):
+    list_hosts = fake_nacos.list_hosts
+    fake_nacos.list_hosts = lambda key: [h | {"metadata": {}, "instanceId": None} for h in list_hosts(key)]
+    east = await sides.client(sides.local)
+    east.put(entry(1))
+    bridge = await sides.bridge(f"--remote={fake_nacos.address}")
+    await wait_for(lambda: list_skipped(bridge), [("1", "not_converging")])
+    fake_nacos.list_hosts = list_hosts
+    east.put(entry(2))
+    await wait_for(lambda: [i.port for i in fake_nacos.instances(ORDERS)], [2])
+    assert fake_nacos.requests["BatchInstanceRequest"] == MAX_REPAIRS + 1
+
+
+async def test_removals_reach_nacos_while_a_service_waits_for_a_new_connection(sides, fake_nacos):
+    east, large = await sides.client(sides.local), {"text": "\x01" * 900}
+    east.put(entry(1), entry(2), *(entry(port, "large", metadata=large) for port in range(1, 501)))
+    await sides.bridge(f"--remote={fake_nacos.address}", "--direction=export")
+    fake_nacos._grpc.close()  # existing connections stay open
+    east.put(*(entry(port, metadata=large) for port in range(3, 300)))
+    await wait_for(lambda: len(east.follow(ORDERS).view.instances), 299)
+    east.remove(entry(1).ref)
+    await wait_for(lambda: {i.port for i in fake_nacos.instances(ORDERS)} & {1, 2, 299}, {2})
