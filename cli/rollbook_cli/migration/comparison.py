@@ -10,7 +10,7 @@ import msgspec
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model import Instance
-from rollbook.model.identifiers import DEFAULT_NAMESPACE, format_url_host
+from rollbook.model.identifiers import DEFAULT_NAMESPACE, InstanceKey, format_url_host
 from rollbook_cli.api_client import RefusedError
 from rollbook_cli.configs.content import fetch_formal_text
 from rollbook_cli.manifests.registry_requests import fetch_records, map_in_parallel
@@ -211,7 +211,7 @@ class _Comparison:
 
 def _is_bridge_copy(instance: NacosInstance) -> bool:
     marks = select_fields(instance, "ip", "port", "instance_id", "metadata")
-    return find_bridge_origin(Instance(key="", **marks)) is not None
+    return find_bridge_origin(Instance(key=InstanceKey(""), **marks)) is not None
 
 
 def _make_instance(place: dict[str, Any], instance: NacosInstance, cluster: NacosCluster) -> ExternalInstance:

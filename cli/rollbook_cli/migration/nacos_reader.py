@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_WHOLE_PAGE: Final = {"pageNo": 1, "pageSize": PAGE_SIZE}
+_WHOLE_PAGE: Final[dict[str, Any]] = {"pageNo": 1, "pageSize": PAGE_SIZE}
 
 _NACOS_3_NAMES: Final = {
     "namespaceId": "namespace",
