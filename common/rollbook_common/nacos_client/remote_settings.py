@@ -73,7 +73,7 @@ def parse_namespace_map(items: Iterable[str]) -> dict[str, str]:
         try:
             local, remote = map(identifiers.check_namespace, (local, remote if separator else local))
         except Problem as problem:
-            accepted = f"LOCAL or LOCAL=REMOTE, where each is a namespace ID of {problem.accepted}"
+            accepted = f"LOCAL or LOCAL=REMOTE, using namespace IDs, not display names ({problem.accepted})"
             raise bad_value("--namespaces", item, accepted) from None
         if local in found or remote in found.values():
             repeated = f"local namespace {local}" if local in found else f"remote namespace {remote}"

@@ -64,6 +64,7 @@ def test_remote_addresses(text, url, grpc_port):
         ("--remote-name=EAST", "must be different from --remote-name"),
         ("--namespaces=,", "missing --namespaces"),
         ("--namespaces=a=", "must be LOCAL or LOCAL=REMOTE"),
+        ("--namespaces=public=生产", "namespace IDs, not display names"),
         ("--namespaces=a=b,a=c", "local namespace a is listed twice"),
         ("--namespaces=a=b,b", "remote namespace b is listed twice"),
         ("--configs=public", "must be NAMESPACE=import or NAMESPACE=export"),
