@@ -1,6 +1,7 @@
 """Detects a remote namespace in ``--namespaces`` that does not exist, such as a display name.
 
 Nacos accepts writes to any namespace ID, but its console shows only the namespaces that have been created.
+Applications may nevertheless use such an ID, so a namespace also exists if it contains anything.
 """
 
 from __future__ import annotations
@@ -36,16 +37,30 @@ async def check_remote_namespaces(settings: BridgeSettings) -> None:
                 await _check_unlisted(remote, id_)
             log.warning("remote_namespaces_not_verified", namespaces=list(wanted), reason=problem.detail)
             return
-    for id_, local in wanted.items():
-        if id_ in names:
-            continue
-        if meant := [key for key, name in names.items() if id_.lower() in {key.lower(), name.lower()}]:
-            advice = "did you mean " + " or ".join(f"{local}={key}" for key in meant) + "?"
-        elif any(await fetch_remote_boot_ids(settings)):
-            continue  # The remote side is Rollbook, where namespaces do not need to be created.
-        else:
-            advice = "create it there, or use one of these IDs: " + ", ".join(sorted(names)[:20])
-        raise bad_value("--namespaces", id_, f"the ID of a namespace on the remote side; {advice}")
+        for id_, local in wanted.items():
+            if id_ in names:
+                continue
+            if meant := [key for key, name in names.items() if id_.lower() in {key.lower(), name.lower()}]:
+                advice = "did you mean " + " or ".join(f"{local}={key}" for key in meant) + "?"
+            elif any(await fetch_remote_boot_ids(settings)):
+                continue  # The remote side is Rollbook, where namespaces do not need to be created.
+            elif await _is_in_use(remote, id_):
+                continue
+            else:
+                advice = "create it there, or use one of these IDs: " + ", ".join(sorted(names)[:20])
+            raise bad_value("--namespaces", id_, f"the ID of a namespace on the remote side; {advice}")
+
+
+async def _is_in_use(remote: RemoteServer, namespace: str) -> bool:
+    """Return whether a namespace contains a service or a configuration that the user may list."""
+    for list_items in remote.list_services, remote.list_configs:
+        try:
+            if await list_items(namespace):
+                return True
+        except Problem as problem:
+            if problem.code != "forbidden":
+                raise
+    return False
 
 
 async def _check_unlisted(remote: RemoteServer, namespace: str) -> None:

@@ -64,6 +64,17 @@ async def test_an_unknown_id_is_rejected_with_the_alternatives(nacos):
     assert all(f"a={id_}" in message for id_ in ids)
 
 
+async def test_an_id_that_was_never_created_is_accepted_if_applications_use_it(nacos):
+    first, second = f"services-{nacos.namespace}", f"configs-{nacos.namespace}"
+    await nacos.register(nacos.service()._replace(namespace=first), [GrpcInstance(ip="127.0.0.9", port=1)])
+    await nacos.publish(nacos.config()._replace(namespace=second), "a: 1")
+    assert await check(nacos.address, first, second) == ""
+
+    # An older bridge may have exported to a display name.
+    id_ = await nacos.create_namespace(first)
+    assert f"did you mean a={id_}?" in await check(nacos.address, f"a={first}")
+
+
 async def test_an_id_takes_precedence_over_a_display_name(nacos):
     await nacos.create_namespace(nacos.namespace)
     assert await check(nacos.address, nacos.namespace) == ""
