@@ -1,15 +1,15 @@
-"""Lets a replica that is cut off from a side learn from the replicas that are not, without I/O.
+"""Lets a replica that is cut off from one side follow the connected replicas, without I/O.
 
 A replica that cannot read the source keeps its copies for ``--keep-for``, and no other replica can remove
 them. The replicas do not talk to each other, but they all see the target's list, and communicate through it:
 
 - If a connected replica finds a copy of an instance that no longer exists, it publishes a *tombstone* for as
-  long as that copy is listed. A tombstone is a marked version of the copy that receives no traffic.
+  long as that copy is listed. A tombstone is a marked version of the copy with a weight of 0.
 - A stale replica withdraws a copy that has a tombstone, and adopts any other version of its copies.
 
 Only connected replicas publish tombstones, and only stale replicas obey them. If all replicas are cut off,
 they therefore keep every instance. In Rollbook, a tombstone also supersedes the copy of a dead replica. An
-instance that was only disabled gets no tombstone, because its disabled copy takes that place.
+instance that was only disabled needs no tombstone, because its disabled copy serves the same purpose.
 """
 
 from __future__ import annotations
@@ -32,6 +32,13 @@ TOMBSTONE_KEY: Final = "rollbook.stopped"
 DISPUTE_DELAY: Final = 1.5
 """Seconds for which replicas may disagree merely because one of them received a push later."""
 
+EXPORT_DISPUTE_DELAY: Final = 4.0
+"""The delay on a side where tombstones are enabled instances.
+
+This must be well above the 1.5 seconds that a Nacos cluster takes to replicate and push a removal. Otherwise,
+an ordinary shutdown could cause a tombstone, which would list the instance again.
+"""
+
 
 class Corrections:
     """What one replica tells the others, and has learned from them, about one service on one side.
@@ -39,7 +46,7 @@ class Corrections:
     Args:
         origin: The origin of the copies.
         shows_disabled: Whether the target lists disabled instances. Nacos does not, so a tombstone there is
-            enabled, and only its weight of 0 keeps traffic away.
+            enabled, and callers that ignore weights treat it like the stale copy that it is listed next to.
 
     Attributes:
         due_at: When to call :meth:`apply` again, even if nothing changes.
@@ -97,7 +104,8 @@ class Corrections:
 
     def _await(self, keys: list[InstanceKey], now: float) -> list[InstanceKey]:
         """Track the disputed copies, and return those that have been disputed for long enough."""
-        deadlines = {key: self._disputed.get(key, now + DISPUTE_DELAY) for key in keys}
+        delay = DISPUTE_DELAY if self._shows_disabled else EXPORT_DISPUTE_DELAY
+        deadlines = {key: self._disputed.get(key, now + delay) for key in keys}
         self._disputed = {key: deadline for key, deadline in deadlines.items() if deadline > now}
         self.due_at = min(self._disputed.values(), default=None)
         return [key for key in keys if key not in self._disputed]

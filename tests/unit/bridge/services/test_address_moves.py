@@ -10,7 +10,7 @@ import pytest
 
 from rollbook.model import Instance
 from rollbook_bridge.services.copy_rules import RemoteList
-from rollbook_bridge.services.stale_copies import DISPUTE_DELAY, TOMBSTONE_KEY, Corrections
+from rollbook_bridge.services.stale_copies import EXPORT_DISPUTE_DELAY, TOMBSTONE_KEY, Corrections
 
 SIDES = ("rollbook", "nacos")
 STATES = {
@@ -84,7 +84,7 @@ class World:
 
     def settle(self):
         for _ in range(12):
-            self.now += DISPUTE_DELAY
+            self.now += EXPORT_DISPUTE_DELAY
             self.run(len(self.steps))
 
     def check(self):
@@ -138,21 +138,25 @@ def test_replicas_that_are_all_cut_off_keep_the_instance_even_if_they_disagree(s
             step()
         replica.cut_off(source)
     for _ in range(10):
-        world.now += DISPUTE_DELAY
+        world.now += EXPORT_DISPUTE_DELAY
         world.run(len(world.steps))
         assert all(replica.copies[target] for replica in world.replicas)
 
 
 @pytest.mark.parametrize(("source", "target"), [SIDES, SIDES[::-1]])
-def test_a_tombstone_waits_for_late_pushes_and_receives_no_traffic(source, target):
+def test_a_tombstone_waits_for_late_pushes_and_has_a_weight_of_zero(source, target):
     world = World(2)
     world.native[source] = STATES["registered"]
     world.settle()
     world.native[source], replica = None, world.replicas[0]
     for step in replica.steps:
         step()
+    # By default, a Nacos cluster needs 1.5 seconds to replicate and push a removal.
+    world.now += 3.0 if target == "nacos" else 1.0
+    for step in replica.steps:
+        step()
     assert not replica.copies[target]
-    world.now += DISPUTE_DELAY
+    world.now += EXPORT_DISPUTE_DELAY
     for step in replica.steps:
         step()
     (tombstone,) = replica.copies[target].values()
