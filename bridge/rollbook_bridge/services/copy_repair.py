@@ -26,7 +26,7 @@ STABLE_TIME: Final = 60.0
 """Seconds without drift after which the earlier repairs of a copy no longer count."""
 
 CONTEST_TIME: Final = 10.0
-"""A copy that has to give way again within this many seconds is probably being mistaken for a native one."""
+"""A copy that is displaced again within this many seconds is probably mistaken for a native instance."""
 
 REJECTION_RETRY_INTERVAL: Final = 30.0
 """Rejected copies are offered again, because limits and permissions can change."""
@@ -52,9 +52,8 @@ class Publication:
         self._rejected: dict[InstanceKey, tuple[Instance, Problem]] = {}
         self._drift: Drift | None = None
         self._drifting: set[InstanceKey] = set()
-        self._repairs: dict[
-            InstanceKey, tuple[int, float]
-        ] = {}  # their number, and when the copy last drifted
+        # The number of repairs of each copy, and when it last drifted.
+        self._repairs: dict[InstanceKey, tuple[int, float]] = {}
         self._displacements: dict[InstanceKey, tuple[int, float]] = {}
         self._withdrawn: set[InstanceKey] = set()
         self._hidden: tuple[InstanceKey, ...] = ()
@@ -82,6 +81,11 @@ class Publication:
 
     def _count_repairs(self, key: InstanceKey) -> int:
         return self._repairs.get(key, (0, 0.0))[0]
+
+    def reset_repairs(self, wanted: Copies) -> None:
+        """Reset the count of each copy that is about to be added, such as after a flap or a reconnection."""
+        for key in [key for key in self._repairs if key in wanted and key not in self.copies]:
+            del self._repairs[key]
 
     def has_lost_copies(self, drift: Drift | None) -> bool:
         """Return whether copies that were listed at the last comparison are now missing."""
@@ -125,7 +129,7 @@ class Publication:
         return {key: i for key, i in wanted.items() if key not in self._rejected}
 
     def omit_contested(self, wanted: Copies, sources: Iterable[Instance], now: float) -> Copies:
-        """Leave out the copies that keep having to give way to an instance at their own address.
+        """Leave out the copies that are repeatedly displaced by an instance at their own address.
 
         A side that drops the marks lists a copy as a native instance, so the copy would be withdrawn and
         published again forever. It gets another chance after its source has been unhealthy or absent.

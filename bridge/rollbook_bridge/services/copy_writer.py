@@ -74,7 +74,7 @@ class BridgedService:
 
     @property
     def is_exported(self) -> bool:
-        """Whether an open connection lists copies, or is about to. Those of a closed one go by themselves."""
+        """Whether an open connection publishes copies or is about to. Closing one removes its copies."""
         links = filter(None, (self._writer, *self._former_batches))
         return any(link.connection and self.key in link.batch_sizes for link in links)
 
@@ -152,6 +152,7 @@ class BridgedService:
         before, wanted = imports.copies, imports.omit_rejected(selected, now)
         if wanted == before and drift is None:
             return False
+        imports.reset_repairs(wanted)
         imports.copies = wanted
         again = {*drift.missing, *drift.doubled} if drift else ()
         changed = [i for key, i in wanted.items() if before.get(key) != i or key in again]
@@ -175,6 +176,7 @@ class BridgedService:
         wanted = exports.omit_rejected(exports.omit_contested(selected, local, now), now)
         if wanted != exports.copies:
             self._reject_excess(wanted, now)
+            exports.reset_repairs(wanted)
         try:
             if wanted != exports.copies or drift or self._is_batch_unknown:
                 await self._replace_batch(wanted, drift.strays if drift else None)

@@ -186,6 +186,20 @@ def test_repairs_that_help_only_for_a_moment_stop_without_affecting_other_copies
     assert publication.start_repair(2011 + STABLE_TIME)
 
 
+def test_repairs_resume_only_when_a_copy_is_published_anew():
+    publication, wanted = Publication(), by_key(make(1, "east"))
+    publication.copies = wanted
+    publication.record_drift(find_drift(wanted, [], "east"), 0)
+    for now in range(1000):
+        publication.reset_repairs(wanted)
+        publication.start_repair(now)
+    assert not publication.is_due(2000)
+
+    publication.copies = {}  # the instance was unhealthy for a moment, or the connection was lost
+    publication.reset_repairs(wanted)
+    assert publication.start_repair(2000)
+
+
 def test_a_rejected_copy_is_offered_again_when_it_changes_or_after_a_while():
     publication, copy = Publication(), make(1, "east")
     for wanted, now in (by_key(make(1, "east", weight=2.0)), 1), (by_key(copy), REJECTION_RETRY_INTERVAL):
