@@ -95,10 +95,18 @@ class NacosClients:
     async def _find_nodes(self, nacos: NacosReader, addresses: Sequence[NacosReader]) -> None:
         for reader in addresses:
             with self._report.checking("", "nodes", reader.url):
-                self._nodes.setdefault(await reader.read_own_address(), reader)
+                first = self._nodes.setdefault(await reader.read_own_address(), reader)
+                if first is not reader:
+                    detail = f"it reports the same address as {first.url}; list each node once in --remote"
+                    self._report.add("", "nodes", reader.url, UNCHECKED, detail=detail)
         with self._report.checking("", "nodes"):
+            members = await nacos.read_nodes()
+            # Services and configurations are read from one node, which must represent all the others.
+            for name in self._nodes.keys() - members:
+                detail = "the nodes in --remote are not all in one cluster; check each cluster separately"
+                self._report.add("", "nodes", name, UNCHECKED, detail=detail)
             # The addresses that Nacos reports are never contacted, because that would send them the login.
-            for name in await nacos.read_nodes() - self._nodes.keys():
-                detail = "only this node knows its clients; check that it is up and listed in --remote"
+            for name in members - self._nodes.keys():
+                detail = "cannot list the clients of this node; check that it is up and listed in --remote"
                 self._report.add("", "nodes", name, UNCHECKED, detail=detail)
         self._nodes = self._nodes or {nacos.url: nacos}

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from rollbook_cli.migration.report import Finding, Report
 
 _SHOWN_ADDRESSES: Final = 5
+_NOT_IN_MANIFESTS: Final = {UNCHECKED, "unsupported", "different"}
 
 
 def _split_commas(_: click.Context, __: click.Parameter, values: tuple[str, ...]) -> list[str]:
@@ -35,7 +36,7 @@ def _split_commas(_: click.Context, __: click.Parameter, values: tuple[str, ...]
     callback=_split_commas,
     metavar="ADDRESSES",
     help="Comma-separated HTTP addresses of all Nacos nodes, as HOST[:PORT] with the default port 8848, or "
-    "as URLs such as https://HOST:PORT/nacos. A load balancer is not enough for a cluster.",
+    "as URLs such as https://HOST:PORT/nacos. List the nodes of a cluster, not its load balancer.",
 )
 @click.option(
     "--remote-credentials-file",
@@ -59,8 +60,8 @@ def _split_commas(_: click.Context, __: click.Parameter, values: tuple[str, ...]
     multiple=True,
     callback=_split_commas,
     metavar="LOCAL=REMOTE",
-    help="Comma-separated Rollbook namespaces that have a different ID in Nacos, as for the bridge. All "
-    "other Nacos namespaces are compared with the Rollbook namespace that has the same ID.",
+    help="Comma-separated pairs of a Rollbook namespace and its ID in Nacos, as in the bridge's flag. This "
+    "is not a filter: every other Nacos namespace is compared with the Rollbook namespace of the same ID.",
 )
 @click.option(
     "--ignore-users",
@@ -73,7 +74,8 @@ def _split_commas(_: click.Context, __: click.Parameter, values: tuple[str, ...]
 @click.option(
     "--manifests",
     is_flag=True,
-    help="Print the missing namespaces, persistent instances and service settings for `rollbook apply`.",
+    help="Print the missing namespaces, persistent instances and service settings as manifests for "
+    "`rollbook apply`.",
 )
 @click.option(
     "--output",
@@ -99,11 +101,11 @@ async def show_migration_status(
     """Check whether Nacos can be switched off.
 
     Lists the instances, subscribers, listeners and other clients that still use Nacos, apart from the bridge.
-    Also lists the configurations, namespaces, persistent instances, service settings and users that Rollbook
-    lacks. The command covers all Nacos namespaces and changes nothing.
+    Also lists the configurations, namespaces, persistent instances, service settings and users that are
+    missing or different in Rollbook. The command changes nothing.
 
     Exits with 0 if Nacos can be switched off, 1 if it is still needed, and 2 if something could not be
-    checked. This also applies with --manifests.
+    checked. The exit status is the same with --manifests.
     """
     # These modules import aiohttp, which would slow down the start of every other command.
     from rollbook_cli.migration.comparison import compare_with_nacos  # noqa: PLC0415
@@ -123,8 +125,9 @@ async def show_migration_status(
     findings = sorted(report.findings)
     if manifests:
         order = [*KINDS.values()]
-        print_manifests(sorted(report.records, key=lambda r: (order.index(type(r)), r.identity)), output)
-        if remaining := [each for each in findings if each.state in {UNCHECKED, "unsupported"}]:
+        records = sorted(report.records.values(), key=lambda r: (order.index(type(r)), r.identity))
+        print_manifests(records, output)
+        if remaining := [each for each in findings if each.state in _NOT_IN_MANIFESTS]:
             click.echo(_format_findings(remaining, output), err=True)
     else:
         result = {
@@ -148,12 +151,13 @@ def _format_findings(findings: list[Finding], output: str) -> str:
         addresses = ", ".join(shown) + (f" and {hidden} more" if hidden else "")
         detail = "; ".join(filter(None, (addresses, each.detail)))
         rows.append((each.namespace or "-", each.kind, each.name or "-", each.state, detail))
-    return format_table(rows) if findings else ""
+    # Shortening the table to the terminal's width would cut addresses and instructions.
+    return format_table(rows, width=0) if findings else ""
 
 
 def _summarize(report: Report) -> str:
     if report.is_incomplete:
-        return "Do not switch Nacos off: the items marked unchecked could not be checked."
+        return 'Do not switch Nacos off: some checks failed. See the items with the state "unchecked".'
     if report.findings:
         return "Nacos is still needed."
     return f"Nacos can be switched off. Checked namespaces: {', '.join(report.namespaces)}."

@@ -78,6 +78,7 @@ class _Comparison:
             *declared,
             *(key.namespace for key in clients.registered | clients.subscribers),
         }
+        used |= {name for name in local_names.keys() - used if await self._nacos.list_configs(name)}
         for name in local_names.keys() - used:
             detail = f"Nacos has no namespace with this ID; --namespaces accepts {', '.join(sorted(used))}"
             report.add(name, "namespace", name, UNCHECKED, detail=detail)
@@ -92,7 +93,10 @@ class _Comparison:
                 )
                 self._compare_record(record, name, "namespace", local)
             with report.checking(name, "services"):
-                await map_in_parallel(self._compare_service, await self._nacos.list_services(name))
+                # The listing comes from one node, which may lag behind the node that a client uses.
+                registered = (key for key in clients.registered if key.namespace == name)
+                services = {*await self._nacos.list_services(name), *registered}
+                await map_in_parallel(self._compare_service, [*services])
             with report.checking(name, "configs"):
                 md5s = {
                     (c.group, c.data_id): c.md5 for c in await self._api.list_configs({"namespace": local})
@@ -111,7 +115,7 @@ class _Comparison:
         except RefusedError as error:
             if error.code != "conflict":
                 raise
-            detail = "logins are off in Rollbook; enable them, or name the user in --ignore-users"
+            detail = "logins are disabled in Rollbook; enable them, or name the user in --ignore-users"
         for name in missing:
             self._report.add("", "user", name, "missing", detail=detail)
 
@@ -144,7 +148,7 @@ class _Comparison:
             except Problem as problem:
                 unsupported.append(f"cluster {name}: {problem.detail}")
         for reason in unsupported:
-            detail = f"{reason}; change it in Nacos when you no longer need it"
+            detail = f"{reason}; remove this setting in Nacos when you no longer need it"
             self._report.add(key.namespace, "service-settings", _name(key), "unsupported", detail=detail)
         record = ServicePolicy(
             **place,
@@ -182,7 +186,7 @@ class _Comparison:
             add("unsupported", detail=problem.detail)
         else:
             add("missing")
-            self._report.records.append(record)
+            self._report.records.setdefault(record_id(record), record)
 
     async def _compare_config(self, md5s: Mapping[tuple[str, str], str], key: ConfigKey) -> None:
         name = f"{key.group}/{key.data_id}"
@@ -195,7 +199,10 @@ class _Comparison:
         with self._report.checking(key.namespace, "config", name):
             config = await self._nacos.read_config(key)
             if config.encrypted_data_key or key.data_id.startswith(_ENCRYPTED_PREFIX):
-                detail = "it is encrypted; test it in Rollbook, remove the bridge, and delete it in Nacos"
+                detail = (
+                    "cannot compare encrypted content; verify it in Rollbook, remove the bridge, "
+                    "and then delete the configuration in Nacos"
+                )
                 add(UNCHECKED, detail=detail)
             elif config.md5 != md5 and not await self._is_merged_mapping(key, config.content):
                 add("different")

@@ -36,7 +36,8 @@ class Report:
         self.namespaces: dict[str, str] = {}
         """The Rollbook namespace that each Nacos namespace was compared with."""
         self.findings: set[Finding] = set()
-        self.records: list[Record] = []
+        self.records: dict[str, Record] = {}
+        """The missing records by ID, because two Nacos namespaces can map to one Rollbook namespace."""
 
     @property
     def is_incomplete(self) -> bool:

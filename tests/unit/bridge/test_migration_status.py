@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from tests.support.kubernetes.rollbook_processes import until
 from tests.support.nacos.bridged_registries import run_to_completion
 from tests.support.nacos.driver import NacosDriver
+from tests.support.nacos.fake_routes import ROUTES
 from tests.support.nacos.fake_server import FakeNacos
 from tests.support.nacos.http_client import Nacos
 from tests.support.network.ports import free_port
@@ -144,6 +145,8 @@ async def test_the_manifests_carry_over_what_is_missing_and_keep_rollbooks_own_s
 
     await nacos.update_service(service, 0.25)
     await cli.wait_for(nacos, {("service-settings", "storage@@db", "different")})
+    printed = await cli.status(nacos.address, "--manifests")
+    assert "differs in protectThreshold" in printed.stderr
 
 
 @pytest.mark.parametrize("version", [2, 3])
@@ -189,6 +192,35 @@ async def test_every_node_of_a_cluster_must_respond(cli):
         assert (await cli.findings(both))[0] == 2
 
 
+async def test_the_addresses_must_be_distinct_nodes_of_one_cluster(cli):
+    async with FakeNacos() as first, FakeNacos() as second:
+        for other in (second, first):
+            status, findings = await cli.findings(f"{first.address},{other.address}")
+            assert (status, [finding[0] for finding in findings]) == (2, ["nodes"])
+
+
+async def test_a_registered_service_is_reported_even_if_the_listing_omits_it(cli, fake_nacos, monkeypatch):
+    fake_nacos.register(ORDERS, [GrpcInstance(ip="127.0.0.2", port=80)])
+    monkeypatch.setitem(ROUTES, "GET /v1/ns/catalog/services", lambda *_: {"count": 0, "serviceList": []})
+    native = ("service", "DEFAULT_GROUP@@orders", "instances", "127.0.0.2:80")
+    assert await cli.findings(fake_nacos.address) == (1, {native})
+
+
+async def test_manifests_with_unusual_text_and_a_shared_namespace_can_be_applied(cli, fake_nacos):
+    metadata = {"on": "no", "1": "0x1F", "empty": "", "text": "a\n---\n\x1b[31m\u2028订单 ", "<<": "${HOME}"}
+    async with NacosDriver(fake_nacos.address) as driver:
+        fake_nacos.namespaces = {"007": "yes: #1", "shop": "商店"}
+        for name in ("null", "providers:com.example.Orders:1.0:", "Orders", "orders", "订单"):
+            service = ServiceKey("007", "true", name)
+            await driver.create_service(service, 0.5, metadata=metadata)
+            await driver.register_persistent(service, "127.0.0.1", free_port(), metadata=metadata)
+    printed = await cli.status(fake_nacos.address, "--namespaces=shop=007", "--manifests")
+    assert (printed.exit_code, printed.stderr) == (1, "Nacos is still needed.\n")
+    applied = await cli.run("apply", "-f", "-", input=printed.stdout_bytes)
+    assert applied.exit_code == 0, applied.output
+    assert await cli.findings(fake_nacos.address, "--namespaces=shop=007") == (0, set())
+
+
 async def test_users_must_exist_in_rollbook_or_be_ignored(cli, fake_nacos, login):
     fake_nacos.users = ["nacos", "alice", "bridge"]
     assert await cli.findings(fake_nacos.address, login, "--ignore-users=bridge") == (
@@ -208,6 +240,12 @@ async def test_encrypted_configurations_and_unknown_namespaces_are_unchecked(cli
         2,
         {("config", "DEFAULT_GROUP/cipher-aes-db", "unchecked"), ("namespace", "Shop", "unchecked")},
     )
+
+
+async def test_a_namespace_that_was_never_created_is_compared_if_it_is_named(cli, fake_nacos):
+    fake_nacos.publish(SETTINGS._replace(namespace="undeclared"), "a")
+    missing = ("config", "DEFAULT_GROUP/orders.yaml", "missing")
+    assert await cli.findings(fake_nacos.address, "--namespaces=undeclared") == (1, {missing})
 
 
 @pytest.mark.parametrize(
