@@ -7,7 +7,7 @@ remote side cannot stall the registry's event loop.
 The bridge stores nothing and has no leader. Every replica reads both sides and publishes the same copies,
 which both sides merge, so replicas can be replaced one at a time without removing an instance.
 
-The ``remote`` package is the client for the other side. ``services`` and ``configs`` each contain a
+The client for the other side is ``rollbook_common.nacos_client``. ``services`` and ``configs`` each contain a
 ``copy_rules`` module that decides what to copy and a ``sync`` module that applies the result. Both report to
 ``status``.
 """
