@@ -132,6 +132,7 @@ def check_can_use_native_feature(identity: ClientIdentity, action: str, *, servi
             "forbidden",
             f"{identity.name} is not allowed to {action}: only administrators can do this, unless "
             "--service-roles is enabled and a role grants write access to the service",
+            setting="--service-roles",
         )
 
 

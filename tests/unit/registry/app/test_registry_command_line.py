@@ -165,7 +165,8 @@ async def test_an_explanation_shows_each_publishers_data_and_the_result(registry
     assert lines[2].split() == ["PUBLISHER", "SHOWN", "LAST", "SEEN", "REASON"]
     assert lines[3].split()[:2] == ["session", "yes"]
     assert "override: weight 2.5" in lines
-    assert [line.split()[-1] for line in lines[-2:]] == ["overridden", "registered"]
+    assert " ".join(lines[-2].split()).endswith("overridden a client at 127.0.0.1")
+    assert lines[-1].split()[-1] == "registered"
     assert "it is not registered now" in await output_of(registry, "explain", "orders", "10.9.9.9:1")
 
 
