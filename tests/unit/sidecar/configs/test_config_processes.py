@@ -186,17 +186,26 @@ async def test_application_waits_for_its_files_and_learns_why(world):
         async with world._http.get(f"http://127.0.0.1:{hooks}/startup") as response:
             return response.status, (await response.json()).get("detail", "")
 
-    waiting = world.configs / "..waiting"
+    async def read_reason():
+        """Read the file that explains the wait. The sidecar updates it after the startup probe's response."""
+        with contextlib.suppress(FileNotFoundError):
+            return (world.configs / "..waiting").read_text()
+        return "not written yet"
+
     await until(startup, lambda seen: "no registry is reachable" in seen[1], "the reason is shown")
     await world.start_registry()
     await world.publish("app.yaml", "1")
     await until(startup, lambda seen: "other.yaml does not exist" in seen[1], "the reason is shown")
-    assert "public/DEFAULT_GROUP/other.yaml" in waiting.read_text()
-    assert "app.yaml" not in waiting.read_text()
+    await until(
+        read_reason,
+        lambda reason: "public/DEFAULT_GROUP/other.yaml" in reason and "app.yaml" not in reason,
+        "the file names only the missing configuration",
+    )
     assert world.read("app.yaml") is None, "all or none"
     await world.publish("other.yaml", "2")
     await until(startup, lambda seen: seen[0] == 200, "the application may start")
-    assert (world.read("app.yaml"), world.read("other.yaml"), waiting.read_text()) == ("1", "2", "")
+    assert (world.read("app.yaml"), world.read("other.yaml")) == ("1", "2")
+    await until(read_reason, lambda reason: reason == "", "the file is empty")
     assert any("no registry is reachable" in entry["reason"] for entry in sidecar.said("application_waits"))
 
 
