@@ -247,9 +247,9 @@ class BridgedService:
             self.exports.handover_ends = time.monotonic() + HANDOVER_TIME
 
     async def _trim_former_batches(self, wanted: Copies) -> None:
-        """Keep a service on the links that it has outgrown until every Nacos node knows about the new link.
+        """Keep a moved service registered on its old connections until Nacos has replicated the new one.
 
-        A node applies a removal at once, but learns of a registration on another node a second later.
+        A node applies a removal immediately, but receives registrations from other nodes a second later.
         Instances that must no longer receive traffic are removed without waiting.
         """
         ends = self.exports.handover_ends

@@ -1,9 +1,9 @@
-"""How copies of instances are marked, and which marks can be trusted.
+"""Marks copied instances with their origin, and distinguishes copies from native instances.
 
 An edit in the Nacos console saves all of an instance's metadata for its address, and Nacos applies it to any
-instance that registers there later. The origin in the metadata can therefore outlive a copy. An edit cannot
-save the instance ID, so an exported copy repeats its origin there, and says so with ``EXPORT_KEY``. That key
-without such an ID identifies the remains of an edit.
+instance that registers there later. The origin in the metadata can therefore outlive a copy. An edit does not
+save the instance ID, so an exported copy also stores its origin in the ID and sets ``EXPORT_KEY`` in its
+metadata. An instance that has this key but an ordinary ID has inherited an edit.
 
 Imported copies and the copies of nacos-sync and of older bridges have only the origin in their metadata.
 """
@@ -35,7 +35,7 @@ def measure_metadata(instance: Instance) -> int:
 
 
 def mark_export(copy: Instance) -> Instance:
-    """Repeat the origin of a copy in its ID."""
+    """Return the copy with its origin in the instance ID, and with ``EXPORT_KEY`` if the key fits."""
     instance_id = f"{copy.ip}#{copy.port}#{copy.cluster}{_ID_SEPARATOR}{copy.metadata[ORIGIN_KEY]}"
     metadata = copy.metadata | {EXPORT_KEY: "1"}
     if 0 <= NACOS_METADATA_LIMIT - measure_metadata(copy) <= len(EXPORT_KEY):
@@ -52,7 +52,7 @@ def has_leftover_edit(instance: Instance) -> bool:
     return (
         EXPORT_KEY in instance.metadata
         and not is_marked_export(instance)
-        # r-nacos replaces every ID with this form, so only the metadata is left to go by.
+        # r-nacos replaces every ID with this form, so the ID cannot reveal an inherited edit.
         and instance.instance_id != f"{instance.ip}#{instance.port}"
     )
 
@@ -72,5 +72,5 @@ def is_nacos_sync_copy(instance: Instance) -> bool:
 
 
 def is_native(instance: Instance) -> bool:
-    """Return whether an instance has registered by itself, instead of being copied from another registry."""
+    """Return whether an instance was registered directly instead of copied from another registry."""
     return find_bridge_origin(instance) is None and not is_nacos_sync_copy(instance)

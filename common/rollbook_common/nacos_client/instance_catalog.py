@@ -33,7 +33,7 @@ class _InstancesResponse(msgspec.Struct):
 
 
 async def list_all_instances(api: RemoteHttpApi, service: ServiceKey) -> list[GrpcInstance]:
-    """Read the console's list of instances, which requires Nacos 2.3 or later."""
+    """List a service's instances through the catalog API, which requires Nacos 2.3 or later."""
     query = {"namespaceId": service.namespace, "serviceName": f"{service.group}@@{service.name}"}
     response = await api.get("/v2/ns/catalog/instances", {**query, **_PAGE})
     if response.status not in UNSUPPORTED_STATUSES:

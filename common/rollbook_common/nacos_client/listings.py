@@ -231,7 +231,7 @@ class RemoteServer:
         }
 
     async def read_config_details(self, key: ConfigKey) -> dict[str, str]:
-        """Return what the console shows about a configuration, or nothing if the server cannot tell."""
+        """Return a configuration's attributes, or an empty result if the server does not provide them."""
         namespace, group, data_id = key
         for path, query in (
             ("/v1/cs/configs", {"show": "all", "tenant": to_tenant(namespace), "group": group}),

@@ -50,7 +50,7 @@ _ARRIVALS: Final = {EventReason.REGISTERED, EventReason.DEFINED}
 
 
 class ChangeNotice(msgspec.Struct, frozen=True, gc=False):
-    """Names the author of an event. ``reason`` is a string, because a newer replica may send other values."""
+    """The author of an event. ``reason`` is a string because a newer replica may send unknown values."""
 
     service: ServiceKey
     key: str
