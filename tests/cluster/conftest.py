@@ -1,7 +1,7 @@
-"""Fixtures for tests on Kubernetes: the cluster's start and end, and logs of failures.
+"""Fixtures that start and stop the test cluster and collect its logs when a test fails.
 
-The cluster is started before the first test, outside the tests' time limits and with its progress on the
-terminal, at the highest level that the selected tests need.
+The cluster starts before the first test, so startup does not count toward any test's timeout. It runs at the
+highest level that the selected tests need.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from clusters import (
     until,
 )
 from clusters.session import DEFAULT_TAG, images_of_the_project, kept, session_lock
-from clusters.tools import say
+from clusters.tools import report_progress
 from rollbook_operator.core.resource_kinds import API_GROUP, ResourceKind
 from scenes.control_plane import Pods
 from scenes.release import CHART, installed
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 HERE = Path(__file__).parent
 REPOSITORY = HERE.parents[1]
-# All others are based on the first two.
+# Every fixture that needs a cluster depends on `cluster` or `control_cluster`.
 FIXTURES = frozenset({"cluster", "control_cluster", "images", "kwok"})
 
 ORDER = {
@@ -80,13 +80,13 @@ class ClusterSession:
         self._problem: ClusterError | None = None
         self._lock = contextlib.ExitStack()
 
-    def stand(self, level: Level) -> Cluster:
-        """Return the cluster, at this level or higher."""
+    def ensure_running(self, level: Level) -> Cluster:
+        """Return the cluster, starting it first unless it is running at this level or higher."""
         if self._problem is not None:
             raise self._problem
         try:
             if self.cluster is None:
-                self.cluster = self._begin()
+                self.cluster = self._acquire_cluster()
             elif level == "control" or self.level == "node":
                 return self.cluster
             self.cluster.up(level)
@@ -96,15 +96,15 @@ class ClusterSession:
         self.level = level
         return self.cluster
 
-    def _begin(self) -> Cluster:
+    def _acquire_cluster(self) -> Cluster:
         cluster = choose()
         self._lock.enter_context(session_lock(cluster, "a test run", wait=WAIT_FOR_ANOTHER_RUN))
         if not kept(cluster):
-            cluster.down(wipe=True)  # left by a killed test run
+            cluster.down(wipe=True)  # Clean up after any test run that was killed.
         return cluster
 
     def end(self) -> None:
-        """Stop it, unless it is to be kept."""
+        """Stop the cluster unless the user wants to keep it."""
         with self._lock:
             if self.cluster is not None and not kept(self.cluster):
                 self.cluster.down(wipe=True)
@@ -114,24 +114,22 @@ CLUSTER_SESSION = pytest.StashKey[ClusterSession]()
 
 
 @contextlib.contextmanager
-def _on_the_terminal(config: pytest.Config) -> Iterator[None]:
-    # a build takes minutes, so users must see its progress
+def _capture_disabled(config: pytest.Config) -> Iterator[None]:
+    # A build can take minutes, so show its progress.
     capture = config.pluginmanager.getplugin("capturemanager")
     with capture.global_and_fixture_disabled() if capture else contextlib.nullcontext():
         yield
 
 
-def _wanted(item: pytest.Item) -> frozenset[str]:
+def _cluster_fixtures(item: pytest.Item) -> frozenset[str]:
     return FIXTURES.intersection(getattr(item, "fixturenames", ()))
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests that need a cluster, and sort them: the cluster's own tests first, changes of the
-    release last.
-    """
+    """Mark the tests that need a cluster and sort them according to `ORDER`."""
     for item in items:
-        if item.path.is_relative_to(HERE) and _wanted(item):
+        if item.path.is_relative_to(HERE) and _cluster_fixtures(item):
             item.add_marker(pytest.mark.cluster)
     slots = [number for number, item in enumerate(items) if item.path.is_relative_to(HERE)]
     ours = sorted((items[number] for number in slots), key=lambda item: ORDER.get(item.path.name, 3))
@@ -143,34 +141,36 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     """Start the cluster before the first test."""
     config = session.config
     config.stash[CLUSTER_SESSION] = session_cluster = ClusterSession()
-    wanted = {name for item in session.items if item.path.is_relative_to(HERE) for name in _wanted(item)}
+    wanted = {
+        name for item in session.items if item.path.is_relative_to(HERE) for name in _cluster_fixtures(item)
+    }
     if not wanted or config.option.collectonly:
         return
-    # each fixture that needs it reports the error
-    with _on_the_terminal(config), contextlib.suppress(ClusterError):
-        cluster = session_cluster.stand("node" if "cluster" in wanted else "control")
+    # Errors are reported later by the fixtures that need the cluster.
+    with _capture_disabled(config), contextlib.suppress(ClusterError):
+        cluster = session_cluster.ensure_running("node" if "cluster" in wanted else "control")
         if "images" in wanted:
             images_of_the_project(cluster, REPOSITORY, DEFAULT_TAG)
         if "kwok" in wanted:
             cluster.up(session_cluster.level, kwok=True)
 
 
-@pytest.hookimpl(trylast=True)  # after an interruption, this hook ends the fixtures
+@pytest.hookimpl(trylast=True)  # After an interrupt, pytest's own hook must tear down fixtures first.
 def pytest_sessionfinish(session: pytest.Session) -> None:
     """Stop the cluster after the last test."""
     session_cluster = session.config.stash.get(CLUSTER_SESSION, None)
     if session_cluster is not None:
-        with _on_the_terminal(session.config):
+        with _capture_disabled(session.config):
             try:
                 session_cluster.end()
             except ClusterError as error:
-                say(str(error))
+                report_progress(str(error))
                 session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Collect all logs of the cluster when a test fails."""
+    """Collect the cluster's logs when a test fails."""
     report = yield
     session_cluster = item.config.stash.get(CLUSTER_SESSION, None)
     if (
@@ -178,13 +178,13 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
         and report.when != "teardown"
         and session_cluster
         and session_cluster.cluster
-        and _wanted(item)
+        and _cluster_fixtures(item)
     ):
         dest = item.config.rootpath / "build/cluster-logs" / re.sub(r"[^\w.-]+", "_", item.name)
         try:
             shutil.rmtree(dest, ignore_errors=True)
             session_cluster.cluster.collect_logs(dest)
-            message = f"logs, events and descriptions of everything: {dest}"
+            message = f"saved logs, events, and resource descriptions to {dest}"
         except (ClusterError, OSError) as error:
             message = f"collecting logs in {dest} failed: {error}"
         report.sections.append(("Test cluster", message))
@@ -195,8 +195,8 @@ def _get(request: pytest.FixtureRequest, level: Level) -> Cluster:
     session_cluster = request.config.stash[CLUSTER_SESSION]
     problem: ClusterError
     try:
-        with _on_the_terminal(request.config):
-            return session_cluster.stand(level)
+        with _capture_disabled(request.config):
+            return session_cluster.ensure_running(level)
     except ClusterError as error:
         problem = error
     if isinstance(problem, UnavailableError):
@@ -236,36 +236,36 @@ def cluster(request: pytest.FixtureRequest) -> Cluster:
 
 @pytest.fixture(scope="session")
 def control_cluster(request: pytest.FixtureRequest) -> Cluster:
-    """A control plane. It is the same cluster as `cluster` if other tests need that."""
+    """A cluster with at least a control plane. It is the same object as `cluster`."""
     return _get(request, "control")
 
 
 @pytest.fixture
 def kwok(request: pytest.FixtureRequest, control_cluster: Cluster) -> Cluster:
-    """The cluster with kwok, which simulates nodes labelled `type=kwok`.
+    """The cluster with kwok, which simulates nodes labeled `type=kwok`.
 
-    Each test requests it again, because the cluster's own tests stop kwok.
+    This fixture is function-scoped because the testbed's own tests stop kwok.
     """
-    with _on_the_terminal(request.config):
+    with _capture_disabled(request.config):
         control_cluster.up(request.config.stash[CLUSTER_SESSION].level, kwok=True)
     return control_cluster
 
 
 @pytest.fixture(scope="session")
 def kubectl(control_cluster: Cluster) -> Kubectl:
-    """`kubectl("get", "pods", namespace=…)`, `.json(…)`, `.apply(…)`. Errors have kubectl's message."""
+    """A kubectl wrapper for the test cluster."""
     return Kubectl(control_cluster)
 
 
 @pytest.fixture(scope="session")
 def helm(control_cluster: Cluster) -> Helm:
-    """`helm("install", …)`. Errors have helm's message."""
+    """A Helm wrapper for the test cluster."""
     return Helm(control_cluster)
 
 
 @pytest.fixture(scope="session")
 def images(cluster: Cluster) -> dict[str, str]:
-    """New images of the project: `registry`, `sidecar`, `operator` → the image reference for pod specs."""
+    """References to freshly built images, keyed by `registry`, `sidecar`, and `operator`."""
     try:
         return images_of_the_project(cluster, REPOSITORY, DEFAULT_TAG)
     except ClusterError as error:
@@ -281,21 +281,21 @@ def namespace(request: pytest.FixtureRequest, kubectl: Kubectl) -> Iterator[str]
     until(
         lambda: kubectl("get", "serviceaccount", "default", "--ignore-not-found", namespace=name),
         120,
-        f"the default service account of namespace {name} is made",
+        f"the default service account of namespace {name} is created",
     )
     yield name
     try:
-        # The namespace is deleted first, so that no controller recreates pods. The test waits only until its
-        # pods are gone, because the rest takes 5 s more.
+        # Delete the namespace first so that controllers cannot recreate pods. Wait only for the pods, because
+        # the namespace takes another 5 seconds to disappear.
         kubectl("delete", "namespace", name, "--wait=false")
         kubectl("delete", "pods", "--all", "--grace-period=1", "--timeout=60s", namespace=name)
     except ClusterError as error:
-        say(f"namespace {name} could not be deleted: {error}")
+        report_progress(f"namespace {name} could not be deleted: {error}")
 
 
 @pytest.fixture(scope="module")
 def definitions(kubectl):
-    """Install the chart's custom resource definitions. An installed release keeps its own."""
+    """Install the chart's CRDs unless they already exist."""
     names = [f"{kind.value}.{API_GROUP}" for kind in ResourceKind]
     if kubectl("get", CRD, *names, "--ignore-not-found"):
         yield
@@ -321,13 +321,13 @@ def stage(rollbook, kubectl, namespace):
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def pods(plane, namespace):
-    """This test's pods on its module's `plane`. Their service has the namespace's name."""
+    """Manage this test's pods, which register under a service named after the test namespace."""
     async with Pods(plane.kube, namespace) as pods:
         yield pods
 
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def seen(plane, namespace):
-    """A subscriber of that service."""
+    """A subscriber to the service that `pods` registers."""
     async with plane.watch(namespace) as seen:
         yield seen

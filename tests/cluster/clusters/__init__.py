@@ -1,6 +1,6 @@
-"""Test clusters: one interface, and a provider for each way to get a Kubernetes.
+"""A common interface to test clusters, with one provider for each way of running Kubernetes.
 
-`choose()` selects the provider by `ROLLBOOK_CLUSTER`. `python -m clusters` does the same from a shell.
+`choose()` selects a provider based on `ROLLBOOK_CLUSTER`. `python -m clusters` does the same from a shell.
 """
 
 from clusters.api import Cluster, ClusterError, Level, UnavailableError, UnsupportedError

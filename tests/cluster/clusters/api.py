@@ -9,19 +9,19 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 Level = Literal["control", "node"]
-"""`control`: API server, controllers and scheduler. `node`: and a node that runs containers."""
+"""`control` runs only the control plane. `node` adds a node that can run containers."""
 
 
 class ClusterError(Exception):
-    """An error of a test cluster. The text says what to do."""
+    """A test cluster operation failed."""
 
 
 class UnavailableError(ClusterError):
-    """This machine cannot have a cluster. The text, one line, says what is missing."""
+    """This machine cannot run a cluster. The one-line message lists the missing requirements."""
 
 
 class UnsupportedError(ClusterError):
-    """The provider does not support this. The text names the provider and the reason."""
+    """The provider does not support the requested operation."""
 
 
 class Cluster(Protocol):
@@ -41,28 +41,29 @@ class Cluster(Protocol):
 
     @property
     def state_dir(self) -> Path:
-        """The directory of the provider's state, the tools' private configuration and the locks."""
+        """The directory for provider state, private tool configuration, and lock files."""
 
     def up(self, level: Level, *, kwok: bool = False) -> None:
-        """Start the cluster at this level, and repair what crashed.
+        """Start the cluster at the given level, restarting any components that have crashed.
 
-        With `kwok`, nodes labelled `type=kwok` are simulated.
+        With `kwok`, nodes labeled `type=kwok` are simulated.
         """
 
     def down(self, *, wipe: bool = False) -> None:
         """Stop everything that `up` started. With `wipe`, delete the cluster's objects too."""
 
     def status(self) -> list[str]:
-        """Return the current state, one fact a line."""
+        """Return a human-readable status report as a list of lines."""
 
     def build_images(self, context: Path, images: Mapping[str, str]) -> dict[str, str]:
-        """Build targets of the Dockerfile in `context` (tag → target) and load them into the node.
+        """Build targets of the Dockerfile in `context` and load the images onto the node.
 
-        Returns the image reference for pod specs of each tag (with `imagePullPolicy: IfNotPresent`).
+        `images` maps tags to targets. The result maps each tag to the image reference to use in pod specs,
+        with `imagePullPolicy: IfNotPresent`.
         """
 
     def collect_logs(self, dest: Path) -> None:
-        """Write everything that may explain a failure to the directory `dest`."""
+        """Save logs and other diagnostics to the directory `dest`."""
 
     def node_pid(self, pod: str, container: str, namespace: str) -> int:
         """Return the ID of a container's main process on the node; `pod` is a name or a UID."""

@@ -24,17 +24,17 @@ ACCEPTED = ("auto", "kind", "testbed", "kubeconfig", "none")
 
 
 class Probes(Protocol):
-    """The facts that the choice depends on."""
+    """Checks of the host that determine which providers are available."""
 
     def installed(self, program: str) -> bool: ...
 
     def docker_answers(self) -> bool:
-        """Whether a Docker engine answers. An installed client does not prove that."""
+        """Whether a Docker engine is running, as opposed to only the client being installed."""
 
     def linux(self) -> bool: ...
 
     def debian_family(self) -> bool:
-        """Whether apt installs packages."""
+        """Whether the system uses apt."""
 
     def root(self) -> bool: ...
 
@@ -43,7 +43,7 @@ class Probes(Protocol):
 
 
 class Machine:
-    """The facts of this machine."""
+    """Implements `Probes` for the local machine."""
 
     def installed(self, program: str) -> bool:
         return which(program) is not None
@@ -60,15 +60,12 @@ class Machine:
         return sys.platform == "linux"
 
     def debian_family(self) -> bool:
-        """Whether packages come from apt."""
         return Path("/etc/debian_version").exists() and which("apt-get") is not None
 
     def root(self) -> bool:
-        """Whether this is root."""
         return os.geteuid() == 0
 
     def kubeconfig(self) -> Path | None:
-        """The user's own kubeconfig, if there is one."""
         return current_kubeconfig()
 
 
@@ -95,9 +92,9 @@ def choose(environ: Mapping[str, str] = os.environ, probes: Probes | None = None
 
 
 def _automatic(probes: Probes) -> tuple[str, list[str]]:
-    """Return the choice for this machine, and what is missing for it."""
+    """Return the best provider for this machine and its missing requirements."""
     if probes.docker_answers():
-        # beside a running container engine, the testbed is only used if requested
+        # If a container engine is running, use the testbed only when explicitly requested.
         return "kind", _missing_for_kind(probes, docker_answers=True)
     missing = _missing_for_testbed(probes)
     if missing and not (probes.linux() and probes.debian_family()):

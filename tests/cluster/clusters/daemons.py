@@ -1,8 +1,8 @@
-"""Daemons that outlive the program that started them, and reliable records of them.
+"""Supervises daemons that outlive the program that started them.
 
-After a crash or a reboot, a process ID may belong to another process. So the record also has the boot ID and
-the process' start time, which identify a process uniquely. Signals are sent through a process descriptor that
-was opened before the record was checked, so the ID cannot be reused in between.
+A PID can be reused after a crash or reboot, so each daemon's record also stores the boot ID and the process
+start time. Signals are sent through a pidfd that is opened before the record is checked, which rules out PID
+reuse between the check and the signal.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 PROC = Path("/proc")
 BOOT_ID = PROC / "sys/kernel/random/boot_id"
 
-# The daemon writes its record and then executes the program with the same process ID. So it never runs
-# without a record. Field 22 of /proc/PID/stat is the start time.
+# The launcher writes the record and then execs the daemon, so a daemon never runs without a record. Field 22
+# of /proc/PID/stat is the start time.
 _LAUNCHER = """
 record=$1 recipe=$2; shift 2
 read -r boot < /proc/sys/kernel/random/boot_id
@@ -38,7 +38,7 @@ echo "$$ $started $boot $recipe" > "$record.new" && mv "$record.new" "$record" &
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """The record of a daemon."""
+    """Identifies a daemon's process and the configuration it was started with."""
 
     pid: int
     started: int
@@ -47,7 +47,7 @@ class Record:
 
     @classmethod
     def read(cls, path: Path) -> Record | None:
-        """Return the record in a file; None if it is missing or damaged."""
+        """Read a record, or return None if the file is missing or corrupt."""
         try:
             pid, started, boot, recipe = path.read_text().split()
             return cls(int(pid), int(started), boot, recipe)
@@ -55,7 +55,7 @@ class Record:
             return None
 
     def running(self) -> bool:
-        """Whether this process still runs (a zombie does not)."""
+        """Whether the process is still running. Zombies are considered dead."""
         return self.boot == boot_id() and start_time(self.pid) == self.started
 
 
@@ -65,18 +65,18 @@ def boot_id() -> str:
 
 
 def start_time(pid: int) -> int | None:
-    """Return a process' start time in clock ticks since boot; None if it does not run."""
+    """Return a process's start time in clock ticks since boot, or None if it is not running."""
     try:
         stat = (PROC / str(pid) / "stat").read_text()
     except OSError:
         return None
-    # the name, in parentheses, may contain anything: count from the end
+    # The command name can contain any character, so split at the last closing parenthesis.
     state, *rest = stat.rpartition(")")[2].split()
     return None if state in "ZX" else int(rest[18])
 
 
 def command_line(pid: int) -> list[str]:
-    """Return a process' arguments; empty if it does not exist."""
+    """Return a process's arguments, or an empty list if it does not exist."""
     try:
         return (PROC / str(pid) / "cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")
     except OSError:
@@ -89,13 +89,13 @@ def process_ids() -> list[int]:
 
 
 def kill_all(candidates: Iterable[int], mine: Callable[[int], bool], *, within: float = 5) -> None:
-    """Kill the processes for which `mine` is true, and wait until they have ended."""
+    """Kill the processes for which `mine` returns true, and wait for them to exit."""
     descriptors = []
     for pid in candidates:
         with contextlib.suppress(ProcessLookupError):
             descriptor = os.pidfd_open(pid)
             descriptors.append(descriptor)
-            if mine(pid):  # checked after opening: the descriptor cannot mean another process
+            if mine(pid):  # Check after opening the pidfd to avoid a race with PID reuse.
                 signal.pidfd_send_signal(descriptor, signal.SIGKILL)
             else:
                 os.close(descriptors.pop())
@@ -111,14 +111,14 @@ def _await_exit(descriptor: int, seconds: float) -> bool:
 
 
 class Supervisor:
-    """Starts, finds and ends daemons by their records, and touches no other process."""
+    """Starts, finds, and stops daemons. It only touches processes that match its records."""
 
     def __init__(self, records: Path, logs: Path) -> None:
         self.records = records
         self.logs = logs
 
     def find(self, name: str) -> Record | None:
-        """Return the daemon's record if it runs. Any other record is deleted."""
+        """Return the daemon's record if it is running. Stale records are deleted."""
         path = self.records / name
         record = Record.read(path)
         if record is not None and record.running():
@@ -131,13 +131,13 @@ class Supervisor:
         return {name: record for name in names if (record := self.find(name))}
 
     def start(self, name: str, argv: Sequence[str], *, recipe: str, env: Mapping[str, str]) -> None:
-        """Start a daemon that does not run yet."""
+        """Start a daemon. It must not already be running."""
         self.records.mkdir(parents=True, exist_ok=True)
         self.logs.mkdir(parents=True, exist_ok=True)
         record = self.records / name
         record.unlink(missing_ok=True)
         with (self.logs / f"{name}.log").open("ab") as log:
-            # `setsid --fork`: its own session, and no parent that must reap it
+            # `setsid --fork` detaches the daemon, so this process does not have to reap it.
             subprocess.run(
                 ["setsid", "--fork", "sh", "-c", _LAUNCHER, "sh", str(record), recipe, *argv],
                 env=dict(env),
@@ -150,14 +150,14 @@ class Supervisor:
         until(record.exists, 10, f"{name} was started but left no record {record}", interval=0.01)
 
     def stop(self, name: str, *, grace: float = 5) -> None:
-        """Send SIGTERM, and SIGKILL after `grace` seconds, but never to another process with the same ID."""
+        """Send SIGTERM, then SIGKILL after `grace` seconds. This is safe even if the PID was reused."""
         record = Record.read(self.records / name)
         if record is not None:
-            self._end(record, grace)
+            self._terminate(record, grace)
         (self.records / name).unlink(missing_ok=True)
 
     @staticmethod
-    def _end(record: Record, grace: float) -> None:
+    def _terminate(record: Record, grace: float) -> None:
         try:
             descriptor = os.pidfd_open(record.pid)
         except ProcessLookupError:
@@ -166,12 +166,14 @@ class Supervisor:
             if not record.running():
                 return
             signal.pidfd_send_signal(descriptor, signal.SIGTERM)
-            # a stopped process would not handle SIGTERM
+            # A suspended process cannot handle SIGTERM until it resumes.
             signal.pidfd_send_signal(descriptor, signal.SIGCONT)
             if not _await_exit(descriptor, grace):
                 signal.pidfd_send_signal(descriptor, signal.SIGKILL)
                 if not _await_exit(descriptor, 10):
-                    raise ClusterError(f"process {record.pid} survives SIGKILL: it is stuck in the kernel")
+                    raise ClusterError(
+                        f"process {record.pid} did not exit after SIGKILL and may be stuck in the kernel"
+                    )
         except ProcessLookupError:
             return
         finally:
@@ -182,7 +184,7 @@ class Supervisor:
         try:
             return "\n".join((self.logs / f"{name}.log").read_text(errors="replace").splitlines()[-lines:])
         except OSError:
-            return "(it wrote no log)"
+            return "(no log file)"
 
 
 def fingerprint(argv: Sequence[str], files: Iterable[Path] = ()) -> str:

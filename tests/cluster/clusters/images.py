@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 INSIDE = Path("/var/cache/testbed")
-"""Where a build sees what the machine lends it; the base image has this directory."""
+"""The mount point for host files during a build. It exists in the base image."""
 
-# These settings say where packages come from. All others of pip (where to install, what to require) are the
-# Dockerfile's.
+# Only the pip settings that control package downloads are inherited from the host. The Dockerfile controls
+# the rest.
 _PIP_SETTINGS = (
     "index-url",
     "extra-index-url",
@@ -41,9 +41,10 @@ _PIP_SETTINGS = (
 
 
 def canonical(reference: str) -> str:
-    """Return an image's full name, as containerd and the kubelet do: `rollbook/registry` is on docker.io.
+    """Expand an image name the way containerd and the kubelet do, defaulting to docker.io.
 
-    buildah would read it as `localhost/rollbook/registry`, which the kubelet would not find.
+    buildah would expand `rollbook/registry` to `localhost/rollbook/registry`, which the kubelet would not
+    find.
     """
     first, slash, _ = reference.partition("/")
     if not slash:
@@ -55,9 +56,7 @@ def canonical(reference: str) -> str:
 
 
 def pip_settings(environ: Mapping[str, str], files: Sequence[Path]) -> dict[str, str]:
-    """Return this machine's package sources for pip: its configuration files, overridden by `PIP_…`
-    variables.
-    """
+    """Return the host's pip download settings. `PIP_*` variables override configuration files."""
     settings: dict[str, str] = {}
     for path in files:
         parser = configparser.RawConfigParser()
@@ -74,7 +73,7 @@ def pip_settings(environ: Mapping[str, str], files: Sequence[Path]) -> dict[str,
 
 
 def pip_files(environ: Mapping[str, str]) -> list[Path]:
-    """Return pip's configuration files, the stronger later."""
+    """Return pip's configuration files in order of increasing precedence."""
     home = Path(environ.get("HOME", "/root"))
     configured = environ.get("PIP_CONFIG_FILE")
     if configured == os.devnull:
@@ -143,13 +142,13 @@ class Buildah:
         return self.store.is_dir() and self.image_id(reference) is not None
 
     def image_id(self, reference: str) -> str | None:
-        """Return an image's ID, which is the same on the node; None if the store has no such image."""
+        """Return an image's ID, or None if it is not in the store. The node uses the same ID."""
         options = ("--type", "image", "--format", "{{.FromImageID}}")
         inspected = run(self._command("inspect", *options, canonical(reference)), env=self.env, check=False)
         return inspected.stdout.strip() or None
 
     def build_command(self, context: Path, reference: str, *options: str) -> list[str]:
-        """Return the command that builds the Dockerfile in `context` with base images of the store."""
+        """Return the command that builds the Dockerfile in `context` without pulling base images."""
         fixed = ("--pull-never", "--layers", "--format", "docker", "--tag", canonical(reference))
         return self._command("build", *fixed, *options, str(context))
 
@@ -165,8 +164,7 @@ class Buildah:
         if CA_BUNDLE.exists():
             mounts.append((CA_BUNDLE, CA_BUNDLE))
         env = self.env
-        # It may hold a password for a package index, so only its owner can read it, and it is deleted after
-        # the build.
+        # The configuration may contain a package index password, so keep it in a private temporary file.
         with tempfile.NamedTemporaryFile("w", dir=env["TMPDIR"], suffix=".conf") as configuration:
             configuration.write(text)
             configuration.flush()
@@ -178,14 +176,14 @@ class Buildah:
             except CommandError as error:
                 output = "\n".join((error.stdout + error.stderr).splitlines()[-40:])
                 raise ClusterError(
-                    f"target {target} of {context}/Dockerfile does not build:\n{output}"
+                    f"target {target} of {context}/Dockerfile failed to build:\n{output}"
                 ) from None
 
     def export(self, reference: str, archive: Path, *, known: Collection[str] = ()) -> None:
-        """Write an image to an archive for `ctr images import`, without the layers that containerd has.
+        """Write an archive for `ctr images import`, omitting the `known` layers.
 
-        The base image's layer has 100 MB, which would be written, read and hashed after every small change.
-        buildah cannot omit it, so its output is filtered through a pipe.
+        Otherwise, the 100 MB base layer would be written, read, and hashed after every small change. buildah
+        cannot omit layers, so its output is filtered through a pipe.
         """
         name = canonical(reference)
         command = self._command("push", "--quiet", name, f"docker-archive:/dev/stdout:{name}")
@@ -214,7 +212,7 @@ def _repack(whole: tarfile.TarFile, output: tarfile.TarFile, name: str, known: C
     for member in whole:
         stream = whole.extractfile(member) if member.isfile() else None
         if stream is None:
-            continue  # links for older readers
+            continue  # Skip links, which only exist for backward compatibility.
         digest = f"sha256:{member.name.removesuffix('.tar')}"
         if member.name.endswith(".json"):
             small[member.name] = stream.read()

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from clusters import logs
 from clusters.api import ClusterError, Level
 from clusters.external import docker_build, link_tools, start_kwok, stop_kwok
-from clusters.tools import CommandError, Kubectl, cache_root, locked, run, say
+from clusters.tools import CommandError, Kubectl, cache_root, locked, report_progress, run
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -42,21 +42,21 @@ class Kind:
         del level
         with locked(self.state_dir / "lock", purpose="bringing the kind cluster up", wait=900):
             link_tools(self.bin_dir)
-            if not (self._exists() and self._revived()):
+            if not (self._exists() and self._try_restart()):
                 self._delete()
-                say(f"creating the kind cluster {NAME} (it pulls kind's node image if that is not there yet)")
+                report_progress(f"creating the kind cluster {NAME} (this may download the node image)")
                 self._kind("create", "cluster", "--wait", "180s", timeout=900)
             if kwok:
                 start_kwok(self)
 
-    def _revived(self) -> bool:
-        """Restart the existing cluster's container if need be, and return whether the cluster works."""
+    def _try_restart(self) -> bool:
+        """Start the existing cluster's container if needed, and return whether the node becomes ready."""
         try:
             run(["docker", "start", NODE], timeout=60)
             self._kind("export", "kubeconfig")
             Kubectl(self)("wait", "--for=condition=Ready", f"node/{NODE}", "--timeout=90s", timeout=100)
         except CommandError as error:
-            say(f"the kind cluster {NAME} does not work and is created again ({error})")
+            report_progress(f"recreating the unhealthy kind cluster {NAME} ({error})")
             return False
         return True
 
@@ -94,7 +94,7 @@ class Kind:
         return {tag: tag for tag in images}
 
     def collect_logs(self, dest: Path) -> None:
-        """Collect kind's export of its node, and the API's logs and objects."""
+        """Save the node logs that kind exports, plus the diagnostics available through the API."""
         dest.mkdir(parents=True, exist_ok=True)
         try:
             run(["kind", "export", "logs", str(dest / "node"), "--name", NAME], timeout=120)
@@ -103,17 +103,17 @@ class Kind:
         logs.collect(self, dest)
 
     def node_pid(self, pod: str, container: str, namespace: str) -> int:
-        """Ask the node's container runtime, whose process IDs are those of the node's container."""
+        """Query the node's container runtime. The PID is only valid inside the node container."""
         identity = logs.running_container(Kubectl(self), pod, container, namespace)
         pid = self.node_exec(
             "crictl", "inspect", "--output", "go-template", "--template", "{{.info.pid}}", identity
         )
         if not pid.strip().isdigit():
-            raise ClusterError(f"crictl inspect {identity} names no process but {pid.strip()!r}")
+            raise ClusterError(f"crictl inspect {identity} returned an invalid PID: {pid.strip()!r}")
         return int(pid)
 
     def host_signal(self, pid: int, sig: int) -> None:
-        """Send it in the node's container, because the processes may be invisible outside."""
+        """Send the signal from inside the node container, because the host may not see the process."""
         self.node_exec("kill", f"-{signal.Signals(sig).value}", str(pid))
 
     def node_exec(self, *argv: str, timeout: float = 30) -> str:

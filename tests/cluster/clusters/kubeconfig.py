@@ -1,4 +1,4 @@
-"""The user's own cluster: the current context, only if `kubeconfig` was requested."""
+"""Runs tests in the user's current kubectl context. This provider is never selected automatically."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from clusters import logs
 from clusters.api import Level, UnsupportedError
 from clusters.external import docker_build, link_tools, start_kwok, stop_kwok
-from clusters.tools import Kubectl, cache_root, run, say
+from clusters.tools import Kubectl, cache_root, report_progress, run
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -18,7 +18,7 @@ REGISTRY_VARIABLE = "ROLLBOOK_IMAGE_REGISTRY"
 
 
 def current_kubeconfig() -> Path | None:
-    """Return the kubeconfig that kubectl would use; None if there is none."""
+    """Return the kubeconfig that kubectl would use, if it exists."""
     configured = os.environ.get("KUBECONFIG", "")
     candidates = configured.split(os.pathsep) if configured else ["~/.kube/config"]
     return next((path for text in candidates if (path := Path(text).expanduser()).is_file()), None)
@@ -45,7 +45,7 @@ class OwnCluster:
         return self.state_dir / "bin"
 
     def up(self, level: Level, *, kwok: bool = False) -> None:
-        """Check that it answers and, at level node, that a node is ready."""
+        """Check that the API server is ready. At the `node` level, also wait for the nodes."""
         link_tools(self.bin_dir)
         current = run(["kubectl", "config", "view", "--minify", "--flatten", "--raw"]).stdout
         new = self.state_dir / "kubeconfig.new"
@@ -55,7 +55,7 @@ class OwnCluster:
         kubectl = Kubectl(self)
         context = kubectl("config", "current-context").strip()
         kubectl("get", "--raw", "/readyz", timeout=30)
-        say(f"using the cluster of the current context, {context}")
+        report_progress(f"using the cluster of the current context, {context}")
         if level == "node":
             kubectl("wait", "--for=condition=Ready", "node", "--all", "--timeout=60s", timeout=70)
         if kwok:

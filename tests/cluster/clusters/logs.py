@@ -1,4 +1,4 @@
-"""Collects logs and objects through the API. Providers add their own."""
+"""Collects logs and resource descriptions through the Kubernetes API."""
 
 from __future__ import annotations
 
@@ -44,9 +44,9 @@ _OVERVIEWS = {
 
 
 def collect(cluster: Cluster, dest: Path) -> None:
-    """Write descriptions, events and all containers' logs, including those before the last crash, to `dest`.
+    """Save resource descriptions, events, and current and previous container logs to `dest`.
 
-    If a part fails, its file has the reason.
+    If a command fails, its error is saved in place of its output.
     """
     kubectl = Kubectl(cluster)
     dest.mkdir(parents=True, exist_ok=True)
@@ -93,7 +93,7 @@ def _pod_jobs(pod: dict[str, Any]) -> list[tuple[str, ...]]:
 
 
 def copy_tails(source: Path, dest: Path) -> None:
-    """Copy log files; only the end of long ones."""
+    """Copy the last `TAIL` bytes of each log file."""
     dest.mkdir(parents=True, exist_ok=True)
     for path in sorted(source.glob("*.log")):
         with path.open("rb") as log:
@@ -105,7 +105,7 @@ def running_container(kubectl: Kubectl, pod: str, container: str, namespace: str
     """Return the ID of a running container; `pod` is a name or a UID.
 
     Raises:
-        ClusterError: there is no such pod or container, or it does not run.
+        ClusterError: the container does not exist or is not running.
     """
     for item in kubectl.json("get", "pods", namespace=namespace)["items"]:
         if pod not in {item["metadata"]["name"], item["metadata"]["uid"]}:

@@ -1,9 +1,9 @@
-"""The changes that a node makes to its machine, and how to undo them.
+"""Applies and reverts the changes that the testbed makes to the host.
 
-Two rules protect other clusters. Control groups, mounts, sockets, network namespaces and CNI results have the
-testbed's name or lie in its directory. The bridge, kube-proxy's nftables tables and sysctls cannot, so they
-are recorded as claims before they are changed; one that exists without a claim is an error, and is neither
-used nor removed.
+Other clusters on the host must not be affected. Cgroups, mounts, sockets, network namespaces, and CNI results
+are identified by the testbed's name or directory. That is not possible for the bridge, kube-proxy's nftables
+tables, or sysctls, so the testbed records a claim before changing them. An existing bridge or table without a
+claim is reported as an error and left untouched.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _LISTENING = "0A"
 
 
 class Claims:
-    """Records the changes to the machine that must be undone, before they are made."""
+    """A write-ahead record of the host changes that must be reverted on shutdown."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -46,18 +46,18 @@ class Claims:
             data = json.loads(self.path.read_text())
         except (OSError, ValueError):
             return {}
-        # a reboot has undone everything
+        # Claims from an earlier boot are stale, because a reboot reverts the changes.
         return data if isinstance(data, dict) and data.get("boot") == boot_id() else {}
 
     def __contains__(self, what: str) -> bool:
         return what in self._read()
 
     def get(self, what: str) -> Any:
-        """Return the value recorded with a claim; None if there is no claim."""
+        """Return the value stored with a claim, or None if there is no such claim."""
         return self._read().get(what)
 
     def add(self, what: str, value: Any = True) -> None:
-        """Record a claim. An earlier one keeps its value."""
+        """Record a claim unless it already exists."""
         claims = self._read()
         if what in claims:
             return
@@ -67,7 +67,7 @@ class Claims:
         new.replace(self.path)
 
     def clear(self) -> None:
-        """Delete all claims after everything was undone."""
+        """Delete all claims. Call this only after the changes have been reverted."""
         self.path.unlink(missing_ok=True)
 
 
@@ -78,19 +78,21 @@ def require_port(port: int, owner: str) -> None:
     """Check that a daemon will be able to listen on a port.
 
     Raises:
-        ClusterError: another process does; the text names it.
+        ClusterError: the port is in use. The message identifies the process if possible.
     """
-    if _free(port):
+    if _port_is_free(port):
         return
     if holder := port_holder(port):
         raise ClusterError(f"port {port}, which {owner} needs, is taken by {holder}")
-    # a process that is being killed may hold its port without showing it
+    # An exiting process can hold a port after its descriptors have disappeared from /proc.
     until(
-        lambda: _free(port), 5, f"port {port}, which {owner} needs, is released by the process that holds it"
+        lambda: _port_is_free(port),
+        5,
+        f"port {port}, which {owner} needs, is released by the process that holds it",
     )
 
 
-def _free(port: int) -> bool:
+def _port_is_free(port: int) -> bool:
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -122,12 +124,12 @@ def port_holder(port: int) -> str | None:
 
 
 def make_bridge(claims: Claims, name: str, address: str, network: str) -> None:
-    """Create the bridge for pods. Its address is the node's."""
+    """Create the pod network bridge and assign the node's address to it."""
     wanted = ipaddress.ip_network(network)
     for route in json.loads(run(["ip", "-json", "-4", "route", "show"]).stdout or "[]"):
         destination = route["dst"]
         if route.get("dev") != name and destination != "default":
-            # a wider route (such as a company's 10.0.0.0/8) goes on working for all other addresses
+            # A broader route, such as a corporate 10.0.0.0/8, is fine: it still covers all other addresses.
             present = ipaddress.ip_network(destination)
             if isinstance(present, ipaddress.IPv4Network) and present.subnet_of(wanted):  # type: ignore[arg-type]
                 raise ClusterError(
@@ -136,8 +138,8 @@ def make_bridge(claims: Claims, name: str, address: str, network: str) -> None:
     exists = _has_interface(name)
     if exists and "bridge" not in claims:
         raise ClusterError(
-            f"network interface {name} exists though this test cluster did not make it;"
-            f" `ip link delete {name}` if it is unused"
+            f"network interface {name} exists but was not created by this test cluster;"
+            f" run `ip link delete {name}` if it is unused"
         )
     claims.add("bridge", name)
     if not exists:
@@ -151,12 +153,12 @@ def _has_interface(name: str) -> bool:
 
 
 def claim_proxy_tables(claims: Claims) -> None:
-    """Check that no other kube-proxy uses this machine, before the testbed's does."""
+    """Claim kube-proxy's nftables tables, or fail if another kube-proxy created them."""
     present = [f"{family} {name}" for family, name in PROXY_TABLES if _table_exists(family, name)]
     if present and "nftables" not in claims:
         raise ClusterError(
             f"the nftables table `{present[0]}` exists: another kube-proxy runs on this machine,"
-            f" or has not cleaned up (then `nft delete table {present[0]}`)"
+            f" or left it behind (if so, run `nft delete table {present[0]}`)"
         )
     claims.add("nftables")
 
@@ -218,7 +220,7 @@ def network_leftovers(claims: Claims) -> list[str]:
 
 
 def cgroup_roots() -> list[Path]:
-    """Return the mount points of control groups: one with v2, one for each controller with v1."""
+    """Return the cgroup mount points. cgroup v2 has one, and v1 has one per controller."""
     roots = []
     for mount in _mounts():
         if mount.kind in {"cgroup", "cgroup2"} and mount.point not in roots:
@@ -227,17 +229,17 @@ def cgroup_roots() -> list[Path]:
 
 
 def make_cgroup(name: str) -> None:
-    """Create the control group of all containers, which the kubelet requires."""
+    """Create the parent cgroup for all containers, which the kubelet expects to exist."""
     for root in cgroup_roots():
         directory = root / name.strip("/")
         if (root / "cgroup.controllers").exists():
-            # v2: children get the controllers that their parent delegates
+            # In cgroup v2, the parent must enable each controller for its children.
             for controller in (root / "cgroup.controllers").read_text().split():
                 with contextlib.suppress(OSError):
                     (root / "cgroup.subtree_control").write_text(f"+{controller}")
         directory.mkdir(exist_ok=True)
         for setting in ("cpuset.cpus", "cpuset.mems"):
-            # v1: a new cpuset is empty, and nothing can run in it
+            # In cgroup v1, a new cpuset is empty and must be populated before use.
             if (
                 (root / setting).exists()
                 and (directory / setting).exists()
@@ -247,12 +249,12 @@ def make_cgroup(name: str) -> None:
 
 
 def cgroup_trees(name: str) -> list[Path]:
-    """Return the existing directories of that control group."""
+    """Return the cgroup's directory in each hierarchy where it exists."""
     return [tree for root in cgroup_roots() if (tree := root / name.strip("/")).is_dir()]
 
 
 def cgroup_processes(name: str) -> set[int]:
-    """Return all processes in that control group."""
+    """Return the PIDs in a cgroup and its descendants."""
     pids: set[int] = set()
     for tree in cgroup_trees(name):
         for directory, _, _ in os.walk(tree):
@@ -262,7 +264,7 @@ def cgroup_processes(name: str) -> set[int]:
 
 
 def in_cgroup(pid: int, name: str) -> bool:
-    """Return whether a process is in that control group."""
+    """Return whether a process belongs to a cgroup or one of its descendants."""
     try:
         lines = Path(f"/proc/{pid}/cgroup").read_text().splitlines()
     except OSError:
@@ -271,7 +273,7 @@ def in_cgroup(pid: int, name: str) -> bool:
 
 
 def remove_cgroup(name: str) -> None:
-    """Kill all processes in that control group and remove it."""
+    """Kill all processes in a cgroup and remove it."""
     for _ in range(20):  # a process may fork before it is killed
         pids = cgroup_processes(name)
         if not pids:
@@ -297,7 +299,7 @@ def _is_shim(pid: int, containerd_socket: Path) -> bool:
 
 
 def remove_shims(containerd_socket: Path, state: Path) -> None:
-    """End the shims, and unlink their sockets, which are outside containerd's directory."""
+    """Kill the shims and remove their sockets, which are outside containerd's directory."""
     kill_all(shims(containerd_socket), lambda pid: _is_shim(pid, containerd_socket))
     for note in state.glob("io.containerd.runtime.v2.task/*/*/address"):
         address = note.read_text().strip()
@@ -307,16 +309,16 @@ def remove_shims(containerd_socket: Path, state: Path) -> None:
 
 
 def claim_device_plugins(claims: Claims) -> None:
-    """Check that no other kubelet uses this machine: all use the same path for this socket."""
+    """Claim the fixed path of the device plugin socket, or fail if another kubelet is using it."""
     if "device-plugins" not in claims:
         with socket.socket(socket.AF_UNIX) as probe, contextlib.suppress(OSError):
             probe.connect(str(DEVICE_PLUGINS))
-            raise ClusterError(f"another kubelet runs on this machine: {DEVICE_PLUGINS} answers")
+            raise ClusterError(f"another kubelet runs on this machine: {DEVICE_PLUGINS} is in use")
     claims.add("device-plugins")
 
 
 def undo_device_plugins(claims: Claims) -> None:
-    """Remove that socket, and the directories that the kubelet created for it."""
+    """Remove the device plugin socket and the directories that the kubelet created for it."""
     if "device-plugins" in claims:
         DEVICE_PLUGINS.unlink(missing_ok=True)
         for directory in (DEVICE_PLUGINS.parent, DEVICE_PLUGINS.parent.parent):
@@ -324,7 +326,7 @@ def undo_device_plugins(claims: Claims) -> None:
                 directory.rmdir()
 
 
-def remove_foreign_traces(pod_logs: Path, network: str, containerd: Path) -> None:
+def remove_runtime_files(pod_logs: Path, network: str, containerd: Path) -> None:
     """Remove the files that kubelet, CNI and containerd create at fixed paths."""
     for trace in [*container_log_links(pod_logs), *cni_results(network, containerd)]:
         trace.unlink(missing_ok=True)
@@ -335,7 +337,7 @@ def remove_foreign_traces(pod_logs: Path, network: str, containerd: Path) -> Non
         SHIM_SOCKETS,
         SHIM_SOCKETS.parent,
     ):
-        with contextlib.suppress(OSError):  # removed already, or in use by others
+        with contextlib.suppress(OSError):  # The directory may be missing or still in use.
             directory.rmdir()
 
 
@@ -353,17 +355,17 @@ def container_log_links(pod_logs: Path) -> list[Path]:
     return [link for link in links if link.is_symlink() and link.readlink().is_relative_to(pod_logs)]
 
 
-def strays(directory: Path, programs: Collection[str], recorded: Collection[int]) -> list[str]:
-    """Return daemons that use a directory and have no record, because the records were deleted.
+def untracked_daemons(directory: Path, programs: Collection[str], recorded: Collection[int]) -> list[str]:
+    """Return running daemons that use `directory` but whose records were deleted.
 
-    The program's name does not identify them: tests run the same etcd in other directories.
+    Matching on the program name is not enough, because tests also run etcd in other directories.
     """
     found = []
     for pid in set(process_ids()).difference(recorded):
         argv = command_line(pid)
         program = Path(argv[0]) if argv else Path()
         if program.name in programs and any(str(directory) in word for word in argv[1:]):
-            found.append(f"process {pid} ({program}), which has no record; end it with `kill {pid}`")
+            found.append(f"process {pid} ({program}), which is not tracked; stop it with `kill {pid}`")
     return found
 
 
@@ -380,7 +382,7 @@ class Mount:
 
 
 def _unescape(field: str) -> str:
-    # spaces and some other characters are escaped as \040
+    # Spaces and other special characters appear as octal escapes, such as \040.
     return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), field)
 
 
@@ -389,7 +391,7 @@ def _mounts() -> Iterator[Mount]:
 
 
 def mounts_below(directory: Path) -> list[Path]:
-    """Return the mount points at and under a directory, the last mounted first."""
+    """Return the mount points at or below a directory, most recent first."""
     return [mount.point for mount in _mounts() if mount.point.is_relative_to(directory)][::-1]
 
 
@@ -410,9 +412,9 @@ def file_system_of(path: Path) -> str:
 
 
 def remove_tree(directory: Path) -> None:
-    """Remove a directory of the testbed, but never through a mount."""
+    """Unmount and remove a directory tree. Fail rather than delete the contents of a mount."""
     unmount_below(directory)
     if left := mounts_below(directory):
-        raise ClusterError(f"{left[0]} is still mounted and cannot be unmounted; {directory} stays")
+        raise ClusterError(f"cannot remove {directory}: failed to unmount {left[0]}")
     if directory.exists():
         shutil.rmtree(directory)

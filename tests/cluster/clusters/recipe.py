@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 from clusters.api import ClusterError, Level
 from clusters.images import Buildah
 from clusters.machine import remove_tree
-from clusters.tools import CommandError, run, say, search_path, which
+from clusters.tools import CommandError, report_progress, run, search_path, which
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -68,16 +68,16 @@ UNUSED_AFTER_DAYS = 30
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One build step: the product, whether it exists, and how to build it."""
+    """A build step with its description, estimated duration, completion check, and action."""
 
     what: str
-    cold: str
+    estimated_time: str
     present: Callable[[], bool]
     make: Callable[[], None]
 
 
 class Recipe:
-    """The testbed's build: products in `root`/`key`, built from `sources`."""
+    """Builds the testbed's artifacts from `sources` and stores them in `root`/`key`."""
 
     def __init__(self, root: Path, cache: Path, sources: Path = SOURCES) -> None:
         self.root = root
@@ -85,11 +85,11 @@ class Recipe:
         self.sources = sources
         self._lock: int | None = None
 
-    # What it makes, and where
+    # Artifact paths
 
     @cached_property
     def key(self) -> str:
-        """The version, and a digest of all build inputs."""
+        """The Kubernetes version followed by a digest of all build inputs."""
         digest = hashlib.sha256()
         for part in ("etcd", "image"):
             for path in sorted((self.sources / part).rglob("*")):
@@ -100,12 +100,11 @@ class Recipe:
 
     @property
     def home(self) -> Path:
-        """The directory of the products."""
+        """The directory that contains all build artifacts."""
         return self.root / self.key
 
     @property
     def bin(self) -> Path:
-        """The directory of the programs."""
         return self.home / "bin"
 
     @property
@@ -120,12 +119,11 @@ class Recipe:
 
     @property
     def log(self) -> Path:
-        """The log of the build steps."""
         return self.home / "build.log"
 
     @property
     def buildah(self) -> Buildah:
-        """The image builder with the base image."""
+        """The image builder, whose store contains the base image."""
         return Buildah(self.home / "images", self.cache)
 
     @property
@@ -140,10 +138,10 @@ class Recipe:
     # Building
 
     def build(self, level: Level, *, kwok: bool, lock: int) -> None:
-        """Build everything that a cluster of this level needs; `lock` is held until the last builder ends.
+        """Build everything that a cluster of this level needs. Subprocesses inherit `lock`.
 
         Raises:
-            ClusterError: a step failed; the text has the end of its output.
+            ClusterError: a step failed; the message contains the end of its output.
         """
         self._make(self._steps(level, kwok=kwok), lock)
         self._remove_unused()
@@ -168,21 +166,21 @@ class Recipe:
         self._lock = lock
         missing = [step for step in steps if not step.present()]
         if missing:
-            say(f"these parts are installed once, and kept in {self.home}:")
+            report_progress(f"installing missing components in {self.home}:")
             for step in missing:
-                say(f"  {step.what} ({step.cold})")
+                report_progress(f"  {step.what} ({step.estimated_time})")
             self.bin.mkdir(parents=True, exist_ok=True)
         for step in missing:
             remove_tree(self._temporary)
             self._temporary.mkdir()
             begun = time.monotonic()
             step.make()
-            say(f"  {step.what}: done in {time.monotonic() - begun:.0f} s")
+            report_progress(f"  {step.what}: done in {time.monotonic() - begun:.0f} s")
         remove_tree(self._temporary)
         (self.home / "used").touch()
 
     def _remove_unused(self) -> None:
-        # products of earlier versions of the recipe
+        # Delete artifacts from other versions of the recipe that have not been used recently.
         for other in self.root.glob("*/used"):
             if other.parent != self.home and time.time() - other.stat().st_mtime > UNUSED_AFTER_DAYS * 86400:
                 remove_tree(other.parent)
@@ -310,7 +308,7 @@ class Recipe:
     def _run(
         self, what: str, argv: Sequence[str], *, env: Mapping[str, str], cwd: Path | None = None
     ) -> None:
-        """Run a build command, log its output, and report regularly that it still runs."""
+        """Run a build command, log its output, and report progress periodically."""
         assert self._lock is not None
         with self.log.open("ab") as log:
             log.write(f"\n+ {' '.join(argv)}\n".encode())
@@ -323,9 +321,7 @@ class Recipe:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                pass_fds=[
-                    self._lock
-                ],  # the lock is held while anything builds, even if this process is killed
+                pass_fds=[self._lock],  # The child keeps the lock even if this process is killed.
             )
             begun = time.monotonic()
             try:
@@ -334,7 +330,7 @@ class Recipe:
                         status = process.wait(HEARTBEAT)
                         break
                     except subprocess.TimeoutExpired:
-                        say(f"  {what}: {time.monotonic() - begun:.0f} s{self._progress(start)}")
+                        report_progress(f"  {what}: {time.monotonic() - begun:.0f} s{self._progress(start)}")
             except BaseException:
                 process.terminate()
                 process.wait()
@@ -342,7 +338,7 @@ class Recipe:
         if status:
             lines = self._printed_since(start)[-25:]
             raise CommandError(
-                argv, f"exit status {status}; all of it is in {self.log}", "\n".join(lines), ""
+                argv, f"exit status {status}; the full output is in {self.log}", "\n".join(lines), ""
             )
 
     def _printed_since(self, start: int) -> list[str]:
@@ -352,7 +348,7 @@ class Recipe:
 
     def _progress(self, start: int) -> str:
         lines = self._printed_since(start)
-        return f", {len(lines)} lines printed, the last: {lines[-1].strip()[:80]}" if lines else ""
+        return f", {len(lines)} lines of output, most recently: {lines[-1].strip()[:80]}" if lines else ""
 
 
 def _require(program: str, instructions: str) -> str:
@@ -372,7 +368,7 @@ def cni_directory() -> Path | None:
 
 
 def _debian_mirror() -> str | None:
-    """Return the mirror from which this machine's apt gets Debian 12, if any; debootstrap has a default."""
+    """Return the Debian 12 mirror that apt uses, or None to use debootstrap's default."""
     argv = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Codename: bookworm", "Component: main"]
     try:
         found = run(argv).stdout.splitlines()

@@ -1,4 +1,4 @@
-"""Locks the test cluster for one test run, and decides whether it is kept afterwards."""
+"""Locks the test cluster during a test run and decides whether to keep it afterward."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def session_lock(cluster: Cluster, purpose: str, *, wait: float) -> contextlib.A
 
 
 def keep(cluster: Cluster, *, wanted: bool) -> None:
-    """Record whether a user started the cluster to keep it."""
+    """Record whether the user started the cluster manually and wants it left running."""
     note = cluster.state_dir / "kept"
     if wanted:
         note.touch()
@@ -33,9 +33,9 @@ def keep(cluster: Cluster, *, wanted: bool) -> None:
 
 
 def kept(cluster: Cluster) -> bool:
-    """Return whether the cluster outlives a test run: a user started it, or `ROLLBOOK_KEEP_CLUSTER=1`.
+    """Return whether to leave the cluster running after the tests.
 
-    Under CI only the variable counts.
+    The cluster is kept if `ROLLBOOK_KEEP_CLUSTER=1` or, outside CI, if the user started it manually.
     """
     if os.environ.get(KEEP_VARIABLE) == "1":
         return True

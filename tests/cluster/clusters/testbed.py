@@ -28,12 +28,22 @@ from clusters.api import ClusterError, Level, UnsupportedError
 from clusters.daemons import Record, Supervisor, boot_id, fingerprint
 from clusters.images import canonical
 from clusters.recipe import BASE_IMAGE, KUBERNETES, PAUSE_IMAGE, SOURCES, Recipe, cni_directory
-from clusters.tools import CommandError, Kubectl, cache_root, locked, run, say, search_path, until, which
+from clusters.tools import (
+    CommandError,
+    Kubectl,
+    cache_root,
+    locked,
+    report_progress,
+    run,
+    search_path,
+    until,
+    which,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-# These ports are no other program's default, and outside the ranges of NodePorts and ephemeral ports.
+# These ports are chosen to avoid common defaults, the NodePort range, and the ephemeral range.
 API_PORT = 26443
 ETCD_PORT = 26379
 ETCD_PEER_PORT = 26380
@@ -58,10 +68,10 @@ NODE_DAEMONS = ("kubelet", "coredns", "kube-proxy", "containerd")
 CONTROL_DAEMONS = ("kwok", "kube-scheduler", "kube-controller-manager", "kube-apiserver", "etcd")
 
 LOCK_WAIT = 1800.0
-"""Another process may be building everything."""
+"""Long enough for another process to finish a full build."""
 UNRESPONSIVE_AFTER = 15.0
-"""Seconds after which a daemon that runs but does not answer is restarted (it may be stopped, or stuck)."""
-# Kubernetes creates sockets in directories with long names. A socket's path has at most 107 characters.
+"""Seconds to wait before restarting a daemon that is running but unresponsive."""
+# Unix socket paths are limited to 107 characters, and this is the longest one under the run directory.
 LONGEST_SOCKET = "kubelet/pod-resources/kubelet.sock"
 
 
@@ -81,7 +91,7 @@ class Testbed:
     """The testbed; see `clusters.api.Cluster`."""
 
     name = "testbed"
-    __test__ = False  # pytest: not a class of tests
+    __test__ = False  # Prevent pytest from collecting this class.
 
     def __init__(self, cache: Path | None = None) -> None:
         self.cache = cache or cache_root()
@@ -90,7 +100,7 @@ class Testbed:
         self.recipe = Recipe(self.state_dir, self.cache)
         self.supervisor = Supervisor(self.run_dir / "pid", self.run_dir / "log")
         self.claims = machine.Claims(self.run_dir / "claims.json")
-        # all containers are in a control group with this name, which identifies them
+        # Membership in this cgroup identifies the testbed's containers.
         self.cgroup = f"/rollbook-testbed-{hashlib.sha256(str(self.run_dir).encode()).hexdigest()[:8]}"
         self._tls: ssl.SSLContext | None = None
 
@@ -129,27 +139,29 @@ class Testbed:
                 self.recipe.install_traefik(lock=lock)
         return self.recipe.traefik
 
-    # Up
+    # Startup
 
     def up(self, level: Level, *, kwok: bool = False) -> None:
-        """Build what is missing, start what does not run, and restart what does not answer."""
-        self._require_a_fit_machine()
+        """Install missing programs, start the daemons, and restart any that are unresponsive."""
+        self._check_prerequisites()
         with self._exclusive("bringing the test cluster up") as lock:
             self.recipe.build(level, kwok=kwok, lock=lock)
             begun = time.monotonic()
             started = self._up(level, kwok=kwok)
         if started:
             took = time.monotonic() - begun
-            say(f"Kubernetes {KUBERNETES} is up ({level}); started {', '.join(started)} in {took:.1f} s")
+            report_progress(
+                f"Kubernetes {KUBERNETES} is up ({level}); started {', '.join(started)} in {took:.1f} s"
+            )
 
     def _up(self, level: Level, *, kwok: bool) -> list[str]:
         pki = [str(SOURCES / "pki.sh"), str(self._pki), NODE_ADDRESS, NODE, str(API_PORT)]
-        # A cluster survives neither a reboot (etcd does not sync its files) nor another recipe.
+        # Start from scratch if the recipe changed or the machine rebooted, since etcd runs without fsync.
         origin = f"{boot_id()} {self.recipe.key} {self.cgroup} {fingerprint(pki, [SOURCES / 'pki.sh'])}"
         note = self.run_dir / "origin"
         if self.run_dir.exists() and not (note.exists() and note.read_text() == origin):
             if self.running():
-                say("the cluster that runs was made by another version of the testbed: starting from nothing")
+                report_progress("recreating the cluster because the testbed version has changed")
             self._down(wipe=True)
         self.run_dir.mkdir(exist_ok=True)
         note.write_text(origin)
@@ -160,11 +172,11 @@ class Testbed:
         started += self._bring_up(
             self._controller_manager(), self._scheduler(), *([self._kwok()] if kwok else [])
         )
-        # required for the admission of pods
+        # Pods are rejected until the default service account exists.
         until(
-            lambda: self._ask("/api/v1/namespaces/default/serviceaccounts/default") is not None,
+            lambda: self._api_get("/api/v1/namespaces/default/serviceaccounts/default") is not None,
             60,
-            "the controller manager makes the default service account",
+            "the controller manager creates the default service account",
         )
         if level == "node":
             started += self._node_up()
@@ -189,7 +201,7 @@ class Testbed:
             Kubectl(self).apply(manifest)
             applied.write_text(manifest)
         started += self._bring_up(self._kubelet(), self._kube_proxy(), self._coredns())
-        # an earlier kubelet's status of the node does not count
+        # Ignore any node status reported by a previous kubelet process.
         since = begun if started else 0
         until(
             lambda: self._node_ready(since),
@@ -199,7 +211,7 @@ class Testbed:
         return started
 
     def _node_ready(self, since: float = 0) -> bool:
-        answer = self._ask(f"/api/v1/nodes/{NODE}")
+        answer = self._api_get(f"/api/v1/nodes/{NODE}")
         conditions = json.loads(answer)["status"].get("conditions", []) if answer else []
         return any(
             item["type"] == "Ready"
@@ -209,18 +221,18 @@ class Testbed:
         )
 
     def _bring_up(self, *daemons: Daemon) -> list[str]:
-        """Start all daemons that do not run correctly, and wait until all are ready."""
+        """Start or restart daemons as needed, wait until they are ready, and return the names started."""
         started = [daemon.name for daemon in daemons if self._ensure_started(daemon)]
         for daemon in daemons:
-            if daemon.name not in started and not self._answers(daemon, UNRESPONSIVE_AFTER):
-                say(f"{daemon.name} runs but does not answer: restarting it")
+            if daemon.name not in started and not self._wait_until_ready(daemon, UNRESPONSIVE_AFTER):
+                report_progress(f"{daemon.name} is unresponsive; restarting it")
                 self.supervisor.stop(daemon.name)
                 self._ensure_started(daemon)
                 started.append(daemon.name)
         for daemon in daemons:
-            if not self._answers(daemon, daemon.within):
+            if not self._wait_until_ready(daemon, daemon.within):
                 log = self.supervisor.logs / f"{daemon.name}.log"
-                how = "does not work" if self.supervisor.find(daemon.name) else "ended"
+                how = "is not ready" if self.supervisor.find(daemon.name) else "exited"
                 raise ClusterError(
                     f"{daemon.name} {how}; the end of {log}:\n{self.supervisor.tail(daemon.name)}"
                 )
@@ -238,8 +250,8 @@ class Testbed:
         self.supervisor.start(daemon.name, daemon.argv, recipe=wanted, env=self._daemon_env)
         return True
 
-    def _answers(self, daemon: Daemon, within: float) -> bool:
-        """Return whether it becomes ready within some seconds. It may also end."""
+    def _wait_until_ready(self, daemon: Daemon, within: float) -> bool:
+        """Wait for a daemon to become ready. Return False if it exits or the wait times out."""
 
         def settled() -> bool:
             return daemon.ready() or self.supervisor.find(daemon.name) is None
@@ -252,10 +264,10 @@ class Testbed:
 
     @property
     def _daemon_env(self) -> dict[str, str]:
-        # not the caller's environment: proxies and Go's variables would change the cluster's behaviour
+        # Do not inherit the environment: proxy and Go variables would change the cluster's behavior.
         return {"PATH": search_path(self.recipe.bin), "HOME": str(self.run_dir), "LANG": "C.UTF-8"}
 
-    def _require_a_fit_machine(self) -> None:
+    def _check_prerequisites(self) -> None:
         if os.geteuid() != 0:
             raise ClusterError("the testbed runs a kubelet and needs root")
         if len(f"{self.run_dir}/{LONGEST_SOCKET}") > 107:
@@ -272,7 +284,7 @@ class Testbed:
     def _exclusive(self, purpose: str) -> contextlib.AbstractContextManager[int]:
         return locked(self.state_dir / "lock", purpose=purpose, wait=LOCK_WAIT)
 
-    # The daemons
+    # Daemon definitions
 
     def _program(self, name: str) -> str:
         return str(self.recipe.bin / name)
@@ -288,7 +300,7 @@ class Testbed:
             f"--listen-peer-urls={peer}",
             f"--initial-advertise-peer-urls={peer}",
             f"--initial-cluster=testbed={peer}",
-            "--unsafe-no-fsync",  # it need not survive the machine, see _up
+            "--unsafe-no-fsync",  # `_up` discards the data after a reboot.
             "--logger=zap",
             "--log-level=warn",
         ]
@@ -332,7 +344,7 @@ class Testbed:
             "--max-mutating-requests-inflight=400",
         ]
         return Daemon(
-            "kube-apiserver", argv, lambda: self._ask("/readyz") is not None, within=90, ports=(API_PORT,)
+            "kube-apiserver", argv, lambda: self._api_get("/readyz") is not None, within=90, ports=(API_PORT,)
         )
 
     def _controller_manager(self) -> Daemon:
@@ -353,7 +365,8 @@ class Testbed:
             "--kube-api-qps=200",
             "--kube-api-burst=400",
             "--concurrent-deployment-syncs=10",
-            f"--flex-volume-plugin-dir={self.run_dir}/kubelet-plugins",  # else it makes one in /usr/libexec
+            # The default would create a directory in /usr/libexec.
+            f"--flex-volume-plugin-dir={self.run_dir}/kubelet-plugins",
         ]
         probe = f"https://127.0.0.1:{CONTROLLERS_PORT}/healthz"
         return Daemon(
@@ -384,9 +397,9 @@ class Testbed:
     def _containerd(self) -> Daemon:
         configuration = self._conf / "containerd.toml"
         argv = [which("containerd") or "containerd", "--config", str(configuration)]
-        return Daemon("containerd", argv, self._containerd_answers, configuration=(configuration,))
+        return Daemon("containerd", argv, self._containerd_ready, configuration=(configuration,))
 
-    def _containerd_answers(self) -> bool:
+    def _containerd_ready(self) -> bool:
         if not self._socket.exists():
             return False
         with contextlib.suppress(ClusterError):
@@ -418,7 +431,7 @@ class Testbed:
     def _kube_proxy(self) -> Daemon:
         configuration = self._conf / "kube-proxy.yaml"
         argv = [self._program("kube-proxy"), f"--config={configuration}"]
-        # livez: healthz also covers the node, which may not be ready yet
+        # Use /livez because /healthz also depends on the node, which may not be ready yet.
         probe = f"http://127.0.0.1:{PROXY_HEALTH_PORT}/livez"
         return Daemon(
             "kube-proxy",
@@ -467,13 +480,13 @@ class Testbed:
                 text = text.replace(f"@{name}@", value)
             folder = self._conf / "cni" if template.suffix == ".conflist" else self._conf
             _write(folder / template.name, text)
-        # only CoreDNS resolves the pods' names
+        # Keep pods from inheriting the host's name servers.
         _write(self._conf / "resolv.conf", "nameserver 127.0.0.1\n")
 
-    # Asking
+    # Queries
 
-    def _ask(self, path: str) -> bytes | None:
-        """Return the API server's response to the administrator; None unless it is a success."""
+    def _api_get(self, path: str) -> bytes | None:
+        """Send a GET request to the API server as the administrator. Return None on failure."""
         if self._tls is None:
             if not (self._pki / "admin.crt").exists():
                 return None
@@ -486,7 +499,7 @@ class Testbed:
         return run(argv, timeout=timeout).stdout
 
     def status(self) -> list[str]:
-        """Return the running daemons and the paths."""
+        """Report the state of each daemon, the API server, and the node."""
         running = self.supervisor.running()
         lines = [f"testbed, Kubernetes {KUBERNETES}, in {self.state_dir}"]
         lines += [
@@ -494,7 +507,7 @@ class Testbed:
             for name in (*reversed(CONTROL_DAEMONS), *reversed(NODE_DAEMONS))
         ]
         if "kube-apiserver" in running:
-            lines.append(f"API server: {'ready' if self._ask('/readyz') is not None else 'not ready'}")
+            lines.append(f"API server: {'ready' if self._api_get('/readyz') is not None else 'not ready'}")
         if "kubelet" in running:
             lines.append(f"node {NODE}: {'ready' if self._node_ready() else 'not ready'}")
         return lines
@@ -502,12 +515,12 @@ class Testbed:
     def running(self) -> Mapping[str, Record]:
         return self.supervisor.running()
 
-    # Down
+    # Shutdown
 
     def down(self, *, wipe: bool = False) -> None:
-        """Stop everything and undo the changes to the machine. Objects and images stay unless `wipe`.
+        """Stop the cluster and revert its host changes. Keep objects and images unless `wipe` is set.
 
-        For pods this is a power failure. Their controllers restore them at the cluster's next start.
+        Pods are killed abruptly, as in a power failure. Their controllers restore them on the next start.
         """
         if not self.run_dir.exists():
             return
@@ -517,21 +530,21 @@ class Testbed:
             self._down(wipe=wipe)
 
     def _down(self, *, wipe: bool) -> None:
-        # the kubelet and containerd first, because they would restart the others' containers
+        # Stop the kubelet and containerd first so that they cannot restart containers.
         for name in NODE_DAEMONS:
             self.supervisor.stop(name)
         if cgroup := self.claims.get("cgroup"):
             machine.remove_cgroup(str(cgroup))
         machine.remove_shims(self._socket, self.run_dir / "containerd/state")
         for name in CONTROL_DAEMONS:
-            # after SIGTERM, the API server waits a minute for its watchers
+            # A graceful API server shutdown would wait a minute for open watches.
             self.supervisor.stop(name, grace=1 if name == "kube-apiserver" else 5)
         machine.unmount_below(self.run_dir)
         machine.undo_network(self.claims)
         machine.undo_device_plugins(self.claims)
-        machine.remove_foreign_traces(self.run_dir / "podlogs", NETWORK, self.run_dir / "containerd")
+        machine.remove_runtime_files(self.run_dir / "podlogs", NETWORK, self.run_dir / "containerd")
         if left := self.leftovers():
-            raise ClusterError(f"not everything of the test cluster could be removed: {'; '.join(left)}")
+            raise ClusterError(f"failed to clean up the test cluster: {'; '.join(left)}")
         self.claims.clear()
         self._tls = None
         for name in ("containerd/state", "runc", "cni", "pid", "podlogs"):
@@ -543,10 +556,10 @@ class Testbed:
             machine.remove_tree(self.state_dir / "tools")
 
     def leftovers(self) -> list[str]:
-        """Return what this cluster has left on the machine outside its directory."""
+        """List the processes and other host resources that have not been cleaned up."""
         found = [f"daemon {name} (process {record.pid})" for name, record in self.running().items()]
         recorded = {record.pid for record in self.running().values()}
-        found += machine.strays(self.run_dir, {*NODE_DAEMONS, *CONTROL_DAEMONS}, recorded)
+        found += machine.untracked_daemons(self.run_dir, {*NODE_DAEMONS, *CONTROL_DAEMONS}, recorded)
         found += [f"shim process {pid}" for pid in machine.shims(self._socket)]
         found += [f"mount {point}" for point in machine.mounts_below(self.run_dir)]
         found += [f"log link {link}" for link in machine.container_log_links(self.run_dir / "podlogs")]
@@ -564,22 +577,22 @@ class Testbed:
         """Build with buildah and import changed images into containerd."""
         with self._exclusive("building images"):
             if self.supervisor.find("containerd") is None:
-                raise ClusterError("images go onto the node: bring the cluster up at level node first")
+                raise ClusterError("loading images requires a node: bring the cluster up at level node first")
             if not images:
                 return {}
             first, *others = images.items()
-            # the first build creates the stages that all share
-            self._put_on_node(context, *first)
+            # Build one image first so that the rest can reuse the shared stages.
+            self._build_and_load(context, *first)
             with ThreadPoolExecutor(2) as pool:
-                for done in [pool.submit(self._put_on_node, context, *image) for image in others]:
+                for done in [pool.submit(self._build_and_load, context, *image) for image in others]:
                     done.result()
         return {tag: tag for tag in images}
 
-    def _put_on_node(self, context: Path, tag: str, target: str) -> None:
+    def _build_and_load(self, context: Path, tag: str, target: str) -> None:
         begun = time.monotonic()
         self.recipe.buildah.build(context, tag, target)
         self._load_image(tag)
-        say(f"image {tag} is on the node after {time.monotonic() - begun:.1f} s")
+        report_progress(f"built and loaded image {tag} in {time.monotonic() - begun:.1f} s")
 
     def _load_image(self, tag: str) -> None:
         buildah = self.recipe.buildah
@@ -590,7 +603,7 @@ class Testbed:
                 try:
                     self._ctr("images", "import", archive.name, timeout=300)
                 except CommandError:
-                    # containerd may just have dropped a layer that no image needed any more
+                    # containerd may have garbage-collected a layer since we listed them.
                     buildah.export(tag, Path(archive.name))
                     self._ctr("images", "import", archive.name, timeout=300)
 
@@ -600,17 +613,17 @@ class Testbed:
         digests = {fields[0]: fields[2] for line in lines if (fields := line.split())}
         return name in digests and digests[name] == digests.get(f"sha256:{image_id}")
 
-    # The node
+    # Node access
 
     def collect_logs(self, dest: Path) -> None:
-        """Collect the daemons' logs, and the API's logs and objects."""
+        """Save the daemon logs, plus the diagnostics available through the API."""
         logs.copy_tails(self.supervisor.logs, dest / "daemons")
         (dest / "status.txt").write_text("\n".join(self.status()) + "\n")
         if self.supervisor.find("kube-apiserver"):
             logs.collect(self, dest)
 
     def node_pid(self, pod: str, container: str, namespace: str) -> int:
-        """Ask containerd. The node is this machine."""
+        """Look up the container's host PID in containerd."""
         identity = logs.running_container(Kubectl(self), pod, container, namespace)
         for line in self._ctr("tasks", "list").splitlines()[1:]:
             task, pid, state = line.split()[:3]
@@ -621,7 +634,7 @@ class Testbed:
         )
 
     def host_signal(self, pid: int, sig: int) -> None:
-        """Send a signal to a process of a container, and to no other."""
+        """Send a signal after checking that the process belongs to a testbed container."""
         descriptor = os.pidfd_open(pid)
         try:
             if not machine.in_cgroup(pid, self.cgroup):
@@ -637,7 +650,7 @@ class Testbed:
 
 
 def kwok_command(program: str, kubeconfig: Path, node_address: str) -> list[str]:
-    """Return kwok's command line. It simulates the nodes labelled `type=kwok`."""
+    """Return the command that runs kwok to simulate nodes labeled `type=kwok`."""
     return [
         program,
         f"--kubeconfig={kubeconfig}",
@@ -645,7 +658,7 @@ def kwok_command(program: str, kubeconfig: Path, node_address: str) -> list[str]
         "--manage-nodes-with-label-selector=type=kwok",
         f"--node-ip={node_address}",
         "--cidr=10.200.0.0/16",
-        "--node-lease-duration-seconds=40",  # a machine that pauses must not lose its nodes
+        "--node-lease-duration-seconds=40",  # Keep nodes ready if the host stalls briefly.
         f"--server-address=127.0.0.1:{KWOK_PORT}",
     ]
 
@@ -662,7 +675,7 @@ def _get(url: str, tls: ssl.SSLContext | None = None) -> bytes | None:
     assert parts.hostname is not None
     connection: http.client.HTTPConnection
     if parts.scheme == "https":
-        # the daemons' certificates are self-signed; only their health is read, on loopback
+        # Skip verification for loopback health checks, because the daemons use self-signed certificates.
         unverified = ssl._create_unverified_context() if tls is None else tls
         connection = http.client.HTTPSConnection(parts.hostname, parts.port, timeout=5, context=unverified)
     else:

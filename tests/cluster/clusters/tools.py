@@ -1,4 +1,4 @@
-"""Shared tools of all providers: running programs, polling, locks, kubectl and helm."""
+"""Utilities shared by all providers: subprocesses, polling, locks, kubectl, and Helm."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 SYSTEM_PATH = "/usr/local/sbin:/usr/sbin:/sbin"
-"""Where root's programs are, also when the caller's PATH is a user's."""
+"""System directories that may be missing from a regular user's PATH."""
 
 
 class CommandError(ClusterError):
@@ -35,14 +35,14 @@ class CommandError(ClusterError):
         self.stderr = stderr
 
 
-def say(text: str) -> None:
+def report_progress(text: str) -> None:
     """Print progress for the user."""
     sys.stderr.write(f"test cluster: {text}\n")
     sys.stderr.flush()
 
 
 def cache_root() -> Path:
-    """Return the directory of everything that is built or running, outside the checkout."""
+    """Return the directory for build artifacts and runtime state, which is outside the checkout."""
     configured = os.environ.get("ROLLBOOK_CACHE", "")
     if not configured:
         return Path("~/.cache/rollbook").expanduser()
@@ -53,12 +53,12 @@ def cache_root() -> Path:
 
 
 def search_path(*first: Path) -> str:
-    """Return the PATH for started programs: `first`, the caller's, the system's."""
+    """Return a PATH that consists of `first`, the current PATH, and the system directories."""
     return os.pathsep.join([*map(str, first), os.environ.get("PATH", os.defpath), SYSTEM_PATH])
 
 
 def which(program: str) -> str | None:
-    """Return a program's path, including root's directories; None if it is not installed."""
+    """Find a program on the PATH or in the system directories."""
     return shutil.which(program, path=search_path())
 
 
@@ -67,14 +67,14 @@ def run(
     *,
     env: Mapping[str, str] | None = None,
     cwd: Path | None = None,
-    input: str | None = None,  # noqa: A002 - as subprocess.run names it
+    input: str | None = None,  # noqa: A002 - matches subprocess.run
     timeout: float = 60,
     check: bool = True,
 ) -> subprocess.CompletedProcess[str]:
-    """Run a program until it ends, and return its output.
+    """Run a program to completion and return its output.
 
     Raises:
-        CommandError: it is missing, exceeded `timeout` seconds, or (with `check`) failed.
+        CommandError: the program was not found, timed out, or failed while `check` was set.
     """
     environment = {"PATH": search_path()} | dict(os.environ if env is None else env)
     try:
@@ -107,10 +107,10 @@ def _text(output: bytes | str | None) -> str:
 
 
 def until(check: Callable[[], _T], timeout: float, what: str, *, interval: float = 0.1) -> _T:
-    """Call `check` until it returns a true value, and return that.
+    """Call `check` until it returns a truthy value, and return that value.
 
     Raises:
-        ClusterError: it did not within `timeout` seconds; the text is `what`.
+        ClusterError: the wait timed out. The message includes `what`.
     """
     deadline = time.monotonic() + timeout
     while True:
@@ -124,11 +124,10 @@ def until(check: Callable[[], _T], timeout: float, what: str, *, interval: float
 
 @contextlib.contextmanager
 def locked(path: Path, *, purpose: str, wait: float) -> Iterator[int]:
-    """Hold the lock `path`, which is released when this process and all that inherited the descriptor have
-    ended.
+    """Hold an exclusive lock on `path`. Children that inherit the descriptor keep it locked until they exit.
 
     Raises:
-        ClusterError: another process still held it after `wait` seconds.
+        ClusterError: another process still held the lock after `wait` seconds.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -158,7 +157,7 @@ def _acquire(descriptor: int, *, purpose: str, wait: float) -> None:
                     f"the test cluster is in use by {holder}; {purpose} has to wait for it"
                 ) from None
             if waited >= announced:
-                say(f"waiting for {holder} to finish with the test cluster ({waited:.0f} s)")
+                report_progress(f"waiting for {holder} to finish with the test cluster ({waited:.0f} s)")
                 announced = waited + 30
             time.sleep(0.2)
         else:
@@ -202,7 +201,7 @@ class Kubectl:
         self,
         *args: str,
         namespace: str | None = None,
-        input: str | None = None,  # noqa: A002 - as subprocess.run names it
+        input: str | None = None,  # noqa: A002 - matches subprocess.run
         timeout: float = 300,
         check: bool = True,
     ) -> str:
@@ -213,18 +212,18 @@ class Kubectl:
         self,
         *args: str,
         namespace: str | None = None,
-        input: str | None = None,  # noqa: A002 - as subprocess.run names it
+        input: str | None = None,  # noqa: A002 - matches subprocess.run
         timeout: float = 300,
         check: bool = True,
     ) -> subprocess.CompletedProcess[str]:
-        """Run `kubectl ARGS` and return both outputs and the exit status."""
+        """Run `kubectl ARGS` and return the completed process."""
         scope = namespace or self._namespace
         argv = [*self.command, *(["--namespace", scope] if scope else []), *args]
         return run(argv, env=tool_env(self._cluster), input=input, timeout=timeout, check=check)
 
     @property
     def command(self) -> list[str]:
-        """Return the beginning of its command line, for callers that read its output continuously."""
+        """The base command line, for callers that need to stream kubectl's output."""
         return [str(self._cluster.bin_dir / "kubectl"), "--kubeconfig", str(self._cluster.kubeconfig)]
 
     def json(self, *args: str, namespace: str | None = None, timeout: float = 60) -> Any:
@@ -243,7 +242,7 @@ class Kubectl:
         )
 
     def within(self, namespace: str) -> Kubectl:
-        """Return the same kubectl with another default namespace."""
+        """Return a copy with a different default namespace."""
         return Kubectl(self._cluster, namespace)
 
 
@@ -263,7 +262,7 @@ class Helm:
         self,
         *args: str,
         namespace: str | None = None,
-        input: str | None = None,  # noqa: A002 - as subprocess.run names it
+        input: str | None = None,  # noqa: A002 - matches subprocess.run
         timeout: float = 600,
         check: bool = True,
     ) -> str:
