@@ -1,4 +1,4 @@
-"""Provides registries that live for one test."""
+"""Fixtures that run a registry for the duration of a test."""
 
 from __future__ import annotations
 

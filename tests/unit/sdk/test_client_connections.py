@@ -42,14 +42,14 @@ class InOrder(random.Random):
 
 
 @contextlib.asynccontextmanager
-async def listening(take, host="127.0.0.1", port=0, **options):
-    """Listen with a handler of connections; yields the port."""
+async def listening(handler, host="127.0.0.1", port=0, **options):
+    """Run a TCP server with the given connection handler, and yield its port."""
     tasks = set()
 
     async def handle(reader, writer):
         tasks.add(asyncio.current_task())
         with contextlib.suppress(ConnectionError):
-            await take(reader, writer)
+            await handler(reader, writer)
         writer.close()
 
     server = await asyncio.start_server(handle, host, port, **options)
@@ -69,9 +69,9 @@ async def silent(reader, writer):
 
 
 def forwarding(port):
-    """Carry bytes to and from a port of this machine."""
+    """Return a connection handler that proxies to a local port."""
 
-    async def take(reader, writer):
+    async def handler(reader, writer):
         far_reader, far_writer = await asyncio.open_connection("127.0.0.1", port)
 
         async def pump(source, sink):
@@ -83,10 +83,10 @@ def forwarding(port):
 
         await asyncio.gather(pump(reader, far_writer), pump(far_reader, writer))
 
-    return take
+    return handler
 
 
-def soon(work):
+def with_timeout(work):
     return asyncio.wait_for(work, TIMEOUT)
 
 
@@ -101,7 +101,7 @@ async def test_dead_and_silent_addresses_are_skipped(registry, monkeypatch):
         client = Client(dead, f"127.0.0.1:{port}", registry.address, rng=InOrder())
         client.listen(received.append)
         async with client:
-            await soon(client.wait_connected())
+            await with_timeout(client.wait_connected())
             assert registry.address in client.peer
             assert client.last_error == ""
         unreachable = [e for e in received if isinstance(e, events.Unreachable)]
@@ -112,9 +112,9 @@ async def test_dead_and_silent_addresses_are_skipped(registry, monkeypatch):
 async def test_silent_registry_is_replaced_by_another(registry, monkeypatch):
     """The registry accepts the session and then stops, like a process under SIGSTOP."""
     monkeypatch.setattr(timeouts, "PING_IDLE_SECONDS", 0.3)
-    # Longer than one step of the clock may count, so that a stall of the machine has no effect.
+    # The timeout exceeds the clock's maximum step, so a stall of the machine cannot trigger it.
     monkeypatch.setattr(timeouts, "PING_TIMEOUT", 2.5)
-    # No registry would answer a goodbye, so the client does not wait for one.
+    # The client must not wait for a close handshake with an unresponsive registry.
     monkeypatch.setattr(timeouts, "WEBSOCKET_CLOSE_TIMEOUT", 3600.0)
     stop = asyncio.Event()
 
@@ -134,13 +134,13 @@ async def test_silent_registry_is_replaced_by_another(registry, monkeypatch):
         client = Client(f"127.0.0.1:{port}", registry.address, rng=InOrder())
         client.listen(received.append)
         async with client, client.register(an_entry()):
-            orders = await soon(client.subscribe("orders"))
+            orders = await with_timeout(client.subscribe("orders"))
             assert str(port) in client.peer
             stop.set()
-            await soon(client.wait_disconnected())
-            # Picks continue with the known list.
+            await with_timeout(client.wait_disconnected())
+            # Picks continue to use the cached instances.
             assert orders.pick().port == 8080
-            await soon(client.wait_connected())
+            await with_timeout(client.wait_connected())
             assert registry.address in client.peer
             await until(lambda: client.session.is_confirmed(a_ref()))
         (left,) = [e for e in received if isinstance(e, events.Disconnected)][:1]
@@ -148,15 +148,15 @@ async def test_silent_registry_is_replaced_by_another(registry, monkeypatch):
 
 
 async def test_client_returns_to_the_only_registry_after_a_goodbye(registry, monkeypatch):
-    """After a pause: a Service's address may lead back to the same replica."""
+    """The client retries after a delay, because a Service may route it back to the same replica."""
     monkeypatch.setattr(connections, "REDIRECT_DURATION", 1.0)
     received = []
     client = await registry.client()
-    await soon(client.wait_connected())
+    await with_timeout(client.wait_connected())
     client.listen(received.append)
     registry.server.sessions.redirect_sessions("look for another one")
     await until(lambda: any(isinstance(e, events.Unreachable) for e in received))
-    await soon(client.wait_connected())
+    await with_timeout(client.wait_connected())
     kinds = [type(e) for e in received]
     assert kinds[0] is events.Disconnected
     assert kinds.index(events.Unreachable) < kinds.index(events.Connected)
@@ -166,22 +166,22 @@ async def test_unavailable_replica_behind_a_service_is_retried_without_pause(reg
     monkeypatch.setattr(connection, "draw_backoff", lambda attempt, rng: 3600.0)
     behind = [forwarding(registry.server.session_port)]
 
-    async def away(reader, writer):
+    async def respond_unavailable(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n")
         writer.close()
 
-    behind.append(away)
+    behind.append(respond_unavailable)
 
     async def service(reader, writer):
         await behind.pop()(reader, writer)
 
     async with listening(service) as port, Client(f"127.0.0.1:{port}") as client:
-        await soon(client.wait_connected())
+        await with_timeout(client.wait_connected())
 
 
-async def test_name_with_several_addresses_finds_the_one_that_answers(registry, monkeypatch):
-    """One address of a headless Service accepts connections and never answers."""
+async def test_client_finds_the_responsive_address_of_a_hostname(registry, monkeypatch):
+    """One address of a headless Service accepts connections but never responds."""
     monkeypatch.setattr(timeouts, "CONNECT_TIMEOUT", 0.3)
     port = registry.server.session_port
     looked_up = []
@@ -195,7 +195,7 @@ async def test_name_with_several_addresses_finds_the_one_that_answers(registry, 
         monkeypatch.setattr(dns, "lookup_host", resolve)
         client = Client(f"rollbook.example:{port}", rng=random.Random(3))
         async with client:
-            await soon(client.wait_connected())
+            await with_timeout(client.wait_connected())
         assert set(looked_up) == {"rollbook.example"}
 
 
@@ -232,7 +232,7 @@ def test_backoff_grows_up_to_a_limit():
         pauses = [draw_backoff(attempt, random.Random(n)) for n in range(1000)]
         assert 0 <= min(pauses) < 0.1 * most
         assert 0.9 * most < max(pauses) <= most
-        # In each tenth of the time there are about as many.
+        # The delays are spread roughly evenly over the range.
         tenths = [sum(int(10 * p / most) == n for p in pauses) for n in range(10)]
         assert min(tenths) > 60
 
@@ -260,7 +260,7 @@ async def test_idle_client_logs_nothing(registry, caplog, monkeypatch):
     monkeypatch.setattr(timeouts, "PING_IDLE_SECONDS", 0.0)
     caplog.set_level(logging.DEBUG, "rollbook")
     client = await registry.client()
-    await soon(client.wait_connected())
+    await with_timeout(client.wait_connected())
     caplog.clear()
     pings = []
     received = client.session.on_frame_received
@@ -274,7 +274,7 @@ async def test_idle_client_logs_nothing(registry, caplog, monkeypatch):
 # --- tokens ---------------------------------------------------------------------------------------------
 
 
-class Full:
+class BackloggedWebSocket:
     """A WebSocket with many unread messages."""
 
     close_code = websocket.CLOSE_ABNORMAL
@@ -296,8 +296,8 @@ class Full:
 
 
 async def test_waiting_messages_do_not_block_the_event_loop(monkeypatch):
-    """Many lists arrive after a reconnection, while a sidecar serves lookups."""
-    there = Full(100)
+    """A sidecar must keep serving lookups during the burst of snapshots that follows a reconnection."""
+    there = BackloggedWebSocket(100)
 
     async def connect(*args, **kwargs):
         return there
@@ -311,7 +311,7 @@ async def test_waiting_messages_do_not_block_the_event_loop(monkeypatch):
     assert set(seen) == set(range(1, 101))
 
 
-async def authorization(reader):
+async def read_authorization(reader):
     head = await reader.readuntil(b"\r\n\r\n")
     found = [line for line in head.decode().split("\r\n") if line.lower().startswith("authorization:")]
     return found[0].partition(": ")[2] if found else None
@@ -333,12 +333,12 @@ async def test_token_is_requested_for_each_connection(kind):
         "empty": lambda: "",
     }[kind]
 
-    async def take(reader, writer):
-        shown.append(await authorization(reader))
+    async def handler(reader, writer):
+        shown.append(await read_authorization(reader))
 
-    async with listening(take) as port, Client(f"127.0.0.1:{port}", token=token, rng=InOrder()):
+    async with listening(handler) as port, Client(f"127.0.0.1:{port}", token=token, rng=InOrder()):
         expected = ["Bearer t0", "Bearer t1"] if kind in {"function", "async"} else [None]
-        # aiohttp may send the same request twice where a connection breaks.
+        # aiohttp may resend a request if the connection breaks.
         await until(lambda: len(shown) >= 3 and list(dict.fromkeys(shown))[:2] == expected)
 
 
@@ -351,7 +351,7 @@ async def test_token_is_requested_for_each_connection(kind):
         (lambda: asyncio.sleep(3600), "no response within 0.2 s"),
     ],
 )
-async def test_without_token_no_header_is_sent(token, reason, monkeypatch):
+async def test_token_failure_is_reported_as_a_connection_failure(token, reason, monkeypatch):
     monkeypatch.setattr(timeouts, "CONNECT_TIMEOUT", 0.2)
     failed = []
     client = Client("127.0.0.1:1", token=token, rng=InOrder())
@@ -407,11 +407,11 @@ async def test_tls_session_is_verified(registry, certificate):
         address = f"rollbooks://127.0.0.1:{port}"
         async with Client(address, ssl=trusting, http_port=http_port) as client:
             async with client.register(an_entry()):
-                orders = await soon(client.subscribe("orders"))
+                orders = await with_timeout(client.subscribe("orders"))
                 assert orders.pick().port == 8080
-                assert [s.service for s in await soon(client.services())] == ["orders"]
+                assert [s.service for s in await with_timeout(client.services())] == ["orders"]
             assert client.peer.startswith("wss://")
-        # The system's certificate authorities have not signed it.
+        # The default trust store rejects the self-signed certificate.
         failed = []
         stranger = Client(address, rng=InOrder())
         stranger.listen(failed.append)

@@ -1,4 +1,4 @@
-"""The SDK with registries and user's programs as processes, which are killed, stopped and started again."""
+"""SDK tests that kill, suspend, and restart real registry and application processes."""
 
 from __future__ import annotations
 
@@ -22,25 +22,25 @@ TIMEOUT = 60.0
 SERVICES = 1000
 
 
-def soon(work):
+def with_timeout(work):
     return asyncio.wait_for(work, TIMEOUT)
 
 
 @contextlib.asynccontextmanager
-async def killed_and_started_again(directory, between, *, keeps_its_book):
+async def restarted_registry(directory, between, *, keep_data):
     """Run a registry, and after ``between`` kill it and start another on its ports."""
     ports = "--http-port", str(free_port()), "--session-port", str(free_port())
     async with RegistryProcess(directory / "a", *ports, "--snapshot-interval", "1s") as first:
         await between(first)
         os.kill(first.pid, signal.SIGKILL)
         await until(lambda: not first.alive, timeout=TIMEOUT)
-    another = directory / ("a" if keeps_its_book else "b")
+    another = directory / ("a" if keep_data else "b")
     async with RegistryProcess(another, *ports) as second:
         yield second
 
 
-def counting(client):
-    """Count the frames that a client gets from now on, by their names."""
+def count_frames(client):
+    """Return a live count of the frames that the client receives, keyed by frame type."""
     counted = {}
     received = client.session.on_frame_received
 
@@ -52,23 +52,23 @@ def counting(client):
     return counted
 
 
-@pytest.mark.parametrize("keeps_its_book", [True, False])
-async def test_killed_registry_gets_everything_again(tmp_path, keeps_its_book):
+@pytest.mark.parametrize("keep_data", [True, False])
+async def test_client_registers_again_after_the_registry_is_killed(tmp_path, keep_data):
     async with contextlib.AsyncExitStack() as stack:
         updates = []
 
         async def follow():
             async for update in orders.changes():
-                updates.append([[i.port for i in part] for part in update])  # noqa: PERF401  # as they come
+                updates.append([[i.port for i in part] for part in update])  # noqa: PERF401  # read live
 
         async def work(first):
             nonlocal writer, reader, orders, boot
             writer = await stack.enter_async_context(Client(first.address))
             reader = await stack.enter_async_context(Client(first.address))
             await stack.enter_async_context(writer.register(an_entry(1), an_entry(2)))
-            orders = await soon(reader.subscribe("orders"))
-            await soon(orders.wait_for(lambda instances: len(instances) == 2))
-            if keeps_its_book:
+            orders = await with_timeout(reader.subscribe("orders"))
+            await with_timeout(orders.wait_for(lambda instances: len(instances) == 2))
+            if keep_data:
                 saved = first.directory / "book" / "snapshot"
                 await until(saved.exists, timeout=TIMEOUT)
             following = asyncio.create_task(follow())
@@ -76,19 +76,19 @@ async def test_killed_registry_gets_everything_again(tmp_path, keeps_its_book):
             boot = writer.session.boot
 
         writer = reader = orders = boot = None
-        async with killed_and_started_again(tmp_path, work, keeps_its_book=keeps_its_book) as second:
+        async with restarted_registry(tmp_path, work, keep_data=keep_data) as second:
             await until(lambda: writer.session.boot != boot, timeout=TIMEOUT)
-            await soon(writer.confirmed(a_ref(1), a_ref(2)))
+            await with_timeout(writer.confirmed(a_ref(1), a_ref(2)))
             status, body = await second.get("/services/orders")
             assert (status, sorted(i["port"] for i in json.loads(body)["instances"])) == (200, [1, 2])
             assert {orders.pick().port for _ in range(4)} == {1, 2}
-            # Subscribers have noticed nothing of that; they receive new changes.
+            # The restart is invisible to subscribers, and they continue to receive changes.
             writer.put(an_entry(3))
-            await soon(orders.wait_for(lambda instances: len(instances) == 3))
+            await with_timeout(orders.wait_for(lambda instances: len(instances) == 3))
             await until(lambda: len(updates) > 1)
             assert updates == [[[1, 2], [], []], [[3], [], []]]
             await writer.aclose()
-            await soon(orders.wait_for(lambda instances: not [i for i in instances if i.port == 3]))
+            await with_timeout(orders.wait_for(lambda instances: not [i for i in instances if i.port == 3]))
 
 
 async def test_thousand_known_lists_are_not_sent_again(tmp_path):
@@ -102,21 +102,21 @@ async def test_thousand_known_lists_are_not_sent_again(tmp_path):
             stack.push_async_callback(writer.aclose)
             entries = [an_entry(1, service=name) for name in names]
             writer.put(*entries)
-            await soon(writer.confirmed(*(e.ref for e in entries)))
+            await with_timeout(writer.confirmed(*(e.ref for e in entries)))
             reader = await stack.enter_async_context(Client(first.address))
-            lists = await soon(asyncio.gather(*(reader.subscribe(name) for name in names)))
+            lists = await with_timeout(asyncio.gather(*(reader.subscribe(name) for name in names)))
             await until(lambda: all(len(s.instances) == 1 for s in lists), timeout=TIMEOUT)
             saved = first.directory / "book" / "snapshot"
             await until(saved.exists, timeout=TIMEOUT)
-            # The second from now on was begun after all registrations.
+            # Wait for two more snapshots, because the first may have started before the last registration.
             for port in (1, 2):
                 before = saved.stat().st_mtime_ns
                 writer.put(an_entry(port, service="last"))
                 await until(lambda before=before: saved.stat().st_mtime_ns != before, timeout=TIMEOUT)
-            counted = counting(reader)
+            counted = count_frames(reader)
 
         reader, counted = None, {}
-        async with killed_and_started_again(tmp_path, work, keeps_its_book=True):
+        async with restarted_registry(tmp_path, work, keep_data=True):
             await until(
                 lambda: counted.get("Current", 0) + counted.get("Snapshot", 0) >= SERVICES, timeout=TIMEOUT
             )
@@ -139,7 +139,7 @@ async def test_stopped_registry_is_replaced_by_another(tmp_path, monkeypatch):
         await until(lambda: client.session.is_confirmed(a_ref()), timeout=TIMEOUT)
 
 
-# --- a user's program -----------------------------------------------------------------------------------
+# --- application shutdown -------------------------------------------------------------------------------
 
 PROGRAM = """
 import asyncio, signal, sys
@@ -151,20 +151,20 @@ async def main():
             print("registered", flush=True)
             {body}
 
-# As at a terminal: processes that a shell starts in the background ignore SIGINT, and so do their children.
+# Restore the default handler, because background jobs and their children inherit an ignored SIGINT.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 asyncio.run(main())
 """
 
 
 async def run(registry, body):
-    """Run a program that holds an entry; returns its process once it does."""
+    """Start a program that registers an entry, and return its process once the entry is registered."""
     indented = textwrap.indent(textwrap.dedent(body), " " * 12).strip()
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", PROGRAM.format(body=indented), registry.address,
         stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
-    assert await soon(process.stdout.readline()) == b"registered\n"
+    assert await with_timeout(process.stdout.readline()) == b"registered\n"
     return process
 
 
@@ -195,35 +195,35 @@ async def reasons(registry):
 )
 async def test_entries_are_removed_however_the_program_ends(tmp_path, body, number, status):
     async with RegistryProcess(tmp_path) as registry, Client(registry.address) as other:
-        orders = await soon(other.subscribe("orders"))
+        orders = await with_timeout(other.subscribe("orders"))
         process = await run(registry, body)
-        await soon(orders.wait_for(lambda instances: len(instances) == 1))
-        # The program continues at the end of its input, after its entry has been listed.
+        await with_timeout(orders.wait_for(lambda instances: len(instances) == 1))
+        # Now that the entry is visible, close stdin to let the program continue.
         process.stdin.close()
         if number is not None:
-            assert await soon(process.stdout.readline()) == b"ready\n"
+            assert await with_timeout(process.stdout.readline()) == b"ready\n"
             process.send_signal(number)
-        await soon(orders.wait_for(lambda instances: not instances))
-        _, errors = await soon(process.communicate())
+        await with_timeout(orders.wait_for(lambda instances: not instances))
+        _, errors = await with_timeout(process.communicate())
         assert process.returncode == status, errors.decode()
-        # It was deregistered and did not expire.
+        # The entry was deregistered rather than left to expire.
         assert (await reasons(registry))[0] in {"deregistered", "released"}
 
 
 async def test_sdk_installs_no_signal_handlers(tmp_path):
-    """Without a handler, SIGTERM ends the program at once, and its entry expires."""
+    """Without a handler, SIGTERM terminates the program immediately, and its entry expires."""
     before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
     flags = "--unhealthy-after", "1s", "--remove-after", "2s", "--beat-interval", "500ms"
     async with RegistryProcess(tmp_path, *flags) as registry, Client(registry.address) as other:
-        orders = await soon(other.subscribe("orders"))
+        orders = await with_timeout(other.subscribe("orders"))
         assert {number: signal.getsignal(number) for number in before} == before
         process = await run(registry, "await asyncio.Event().wait()")
-        await soon(orders.wait_for(lambda instances: len(instances) == 1))
+        await with_timeout(orders.wait_for(lambda instances: len(instances) == 1))
         process.terminate()
-        assert await soon(process.wait()) == -signal.SIGTERM
-        await soon(orders.wait_for(lambda instances: not instances))
+        assert await with_timeout(process.wait()) == -signal.SIGTERM
+        await with_timeout(orders.wait_for(lambda instances: not instances))
         assert (await reasons(registry))[0] == "expired"
 
 
-def test_counted_frames_have_these_names():
+def test_counted_frame_names_match_the_protocol():
     assert {protocol.Current.__name__, protocol.Snapshot.__name__} == {"Current", "Snapshot"}

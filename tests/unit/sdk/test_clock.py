@@ -1,4 +1,4 @@
-"""The clock that leaves out the process's own stalls."""
+"""Tests for the clock that excludes time during which the process was stalled."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from hypothesis import strategies as st
 from rollbook.clock import StallAwareClock
 
 
-def test_observed_time_counts_in_full():
+def test_clock_tracks_real_time_without_stalls():
     clock = StallAwareClock(100.0)
     assert [clock.advance_clock(100.0 + n / 4) for n in (1, 2, 3, 4)] == [100.25, 100.5, 100.75, 101.0]
     assert clock.stalled_seconds == 0
 
 
-def test_stall_counts_for_one_step_at_most():
+def test_stall_advances_the_clock_by_at_most_one_step():
     clock = StallAwareClock(0.0, max_step=1.0)
     assert clock.advance_clock(0.5) == 0.5
     assert clock.advance_clock(40.5) == 1.5
@@ -30,7 +30,7 @@ def test_reading_does_not_advance_the_clock():
     assert clock.stalled_seconds == 9.0
 
 
-def test_clock_that_goes_back_does_not_reduce_time():
+def test_clock_ignores_backward_jumps():
     clock = StallAwareClock(10.0)
     assert clock.advance_clock(11.0) == 11.0
     assert clock.advance_clock(5.0) == 11.0

@@ -1,4 +1,4 @@
-"""Configurations that a client subscribes to, with real registries."""
+"""Tests for configuration subscriptions against a real registry."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def delete(registry, key=KEY):
     await registry.server.configs.writer.delete(key, author=ALICE)
 
 
-async def test_a_configuration_and_its_changes(registry):
+async def test_subscription_delivers_the_content_and_its_changes(registry):
     text = "\ufeffport: 80\r\nname: 😀\r\n"
     await publish(registry, text)
     client = await registry.client()
@@ -51,7 +51,7 @@ async def test_a_missing_configuration_appears_when_it_is_published(registry):
         assert config.value == {"a": 1}
 
 
-async def test_a_change_before_the_first_step_of_changes_is_not_missed(registry):
+async def test_change_before_iteration_starts_is_not_missed(registry):
     await publish(registry, "a: 1")
     client = await registry.client()
     async with client.config("app.yaml") as config:
@@ -82,7 +82,7 @@ async def test_callers_share_a_subscription(registry):
         await followed.changed()
 
 
-async def test_an_invalid_text_leaves_the_last_good_value(registry):
+async def test_invalid_content_keeps_the_last_good_value(registry):
     key = make_config_key("app.json")
     await publish(registry, '{"a": 1}', key)
     client = await registry.client()
@@ -106,7 +106,7 @@ async def test_tags_choose_gray_versions(registry):
         assert (tagged.current.gray, formal.text) == ("tag_blue", "a: 1")
 
 
-async def test_refusals(start):
+async def test_subscription_fails_if_configs_are_disabled_or_the_id_is_invalid(start):
     registry = await start(configs=False)
     client = await registry.client()
     with pytest.raises(Problem) as refused:
@@ -118,7 +118,7 @@ async def test_refusals(start):
             pass
 
 
-async def test_a_client_that_returns_gets_what_changed_meanwhile(start, tmp_path):
+async def test_reconnecting_client_receives_missed_changes(start, tmp_path):
     registry = await start()
     await publish(registry, "a: 1")
     await publish(registry, "b: 1", make_config_key("b.yaml"))
@@ -141,7 +141,7 @@ async def test_a_client_that_returns_gets_what_changed_meanwhile(start, tmp_path
         assert kinds.count(events.ConfigChanged) == 1
 
 
-async def test_a_version_from_before_the_start_is_not_sent_again(registry):
+async def test_cached_version_is_not_sent_again(registry):
     stored = await publish(registry, "a: 1")
     async with Client(registry.address) as client, client.config("app.yaml") as config:
         known = config.current
@@ -181,7 +181,7 @@ async def test_publish_and_delete(registry):
         assert refused.value.code == code
 
 
-async def test_a_registry_without_configurations_does_not_say_that_there_was_none(registry):
+async def test_delete_raises_if_the_registry_does_not_support_configurations(registry):
     async def handle(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
         body = b'{"code":"not_found","detail":"there is nothing at /configs/app.yaml"}'
@@ -194,8 +194,8 @@ async def test_a_registry_without_configurations_does_not_say_that_there_was_non
             await client.delete_config("app.yaml")
 
 
-async def test_publish_by_a_client_of_the_other_port(registry):
-    # One that serves sessions and HTTP, which the client finds out.
+async def test_client_can_publish_when_connected_to_either_port(registry):
+    # The HTTP port also serves sessions, which the client detects automatically.
     async with Client(f"127.0.0.1:{registry.server.http_port}") as client:
         assert (await client.publish_config("app.yaml", "a: 1")).version == 1
     async with Client(registry.address, http_port=registry.server.http_port) as client:

@@ -1,4 +1,4 @@
-"""A client of several replicas: it never gets an older text, and has the newest when a replica is gone."""
+"""Tests that a client receives configuration versions in order and stays current when replicas fail."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ pytestmark = pytest.mark.timeout(120)
 
 
 async def publish(server, text):
-    """Publish, again if etcd was not available: a registry doesn't wait for it."""
+    """Publish the content, retrying because the registry fails immediately while etcd is unavailable."""
     while True:
         with contextlib.suppress(Problem):
             return await server.configs.writer.publish(KEY, text, author=ALICE)
         await server._record_store.wait_until_current()
 
 
-async def test_texts_stay_in_order_while_replicas_are_replaced(tmp_path):
+async def test_versions_stay_in_order_while_replicas_are_replaced(tmp_path):
     rng = random.Random(3)
     versions, published = [], 0
 

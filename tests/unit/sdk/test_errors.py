@@ -28,7 +28,7 @@ def test_problem_survives_pickling():
     assert (again.code, again.detail, again.field, str(again)) == ("forbidden", "no", "owner", "no")
 
 
-def test_code_of_a_newer_registry_is_kept():
+def test_unknown_error_code_maps_to_status_500():
     assert Problem("teapot", "short and stout").status == 500
 
 
@@ -84,5 +84,5 @@ def test_wrong_type_names_path_and_accepted_types(text, field, detail):
     problem = errors.problem_from_validation(error.value, Body)
     assert (problem.field, problem.detail) == (field, detail)
     assert problem.accepted
-    # Without the type the same field is named.
+    # The field is identified even without the target type.
     assert errors.problem_from_validation(error.value).field == field

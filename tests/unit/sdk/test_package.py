@@ -1,4 +1,4 @@
-"""The package: what it exports, what its types say to a user's program, and what importing it loads."""
+"""Tests for the package's exports, type annotations, and imports."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PUBLIC = [rollbook, balance, events]
 
 
 @pytest.mark.thorough
-def test_types_hold_for_a_users_program(tmp_path):
+def test_sample_application_passes_strict_type_checking(tmp_path):
     sources = Path(rollbook.__file__).parent.parent
     finished = subprocess.run(
         [
@@ -44,7 +44,7 @@ def test_exported_names_exist(name):
 
 def test_unknown_name_is_an_attribute_error():
     with pytest.raises(AttributeError, match="Cleint"):
-        rollbook.Cleint  # noqa: B018  # looking is what fails
+        rollbook.Cleint  # noqa: B018  # The attribute access itself raises.
 
 
 def is_public(name, member):
@@ -73,7 +73,7 @@ def test_public_names_have_docstrings(name, member):
 
 
 def loaded_by(code):
-    """The top-level packages that running some code loads."""
+    """Return the top-level packages that are imported by running the code."""
     script = f"{code}\nimport sys\nprint(*{{name.partition('.')[0] for name in sys.modules}})"
     finished = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     return set(finished.stdout.split())
@@ -115,7 +115,7 @@ def test_every_module_can_be_imported_by_itself(package):
     assert finished.returncode == 0, finished.stderr
 
 
-def test_released_names_of_constants_have_effect():
+def test_setting_a_constant_by_its_released_name_takes_effect():
     for module, constants in RELEASED_CONSTANTS.items():
         for released, name in constants.items():
             before = getattr(timeouts, name)

@@ -1,4 +1,4 @@
-"""Patterns of service names."""
+"""Tests for wildcard patterns that match service names."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ def test_other_characters_match_themselves(pattern, text, expected):
     assert matches_wildcards(pattern, text) is expected
 
 
-def test_no_pattern_is_slow():
+def test_pathological_patterns_match_quickly():
     began = time.process_time()
     assert not matches_wildcards("*a" * 256, "a" * 511 + "b")
     assert not matches_wildcards("*" + "ab*" * 170, "a" * 512)
-    # A regular expression would still be at it when the sun goes out.
+    # An equivalent regular expression would backtrack catastrophically.
     assert time.process_time() - began < 1.0
 
 
@@ -68,7 +68,7 @@ def test_pattern_matches_one_namespace_and_matching_groups():
         ({"service": "*", "group": "*" * 129}, "group"),
     ],
 )
-def test_pattern_that_cannot_match_is_refused(parts, field):
+def test_pattern_that_cannot_match_is_rejected(parts, field):
     with pytest.raises(Problem) as refused:
         patterns.make_pattern(**parts)
     assert (refused.value.code, refused.value.field) == ("bad_value", field)

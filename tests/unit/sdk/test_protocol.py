@@ -21,7 +21,7 @@ def codec(request):
     return protocol.FrameCodec(request.param)
 
 
-def test_unknown_subprotocol_is_refused():
+def test_unknown_subprotocol_is_rejected():
     with pytest.raises(ValueError, match=r"must be one of rollbook\.v1\.msgpack, rollbook\.v1\.json"):
         protocol.FrameCodec("rollbook.v2.json")
 
@@ -72,7 +72,7 @@ def test_type_of_each_frame_is_its_lower_case_name():
         ('{"type":"attach","lease":"a","kind":"king"}', "kind"),
     ],
 )
-def test_invalid_frame_is_refused_by_field(codec, text, field):
+def test_invalid_frame_is_rejected_by_field(codec, text, field):
     data = msgspec.msgpack.encode(json.loads(text)) if codec.is_binary else text
     with pytest.raises(Problem) as refused:
         codec.decode_client_frame(data)
@@ -83,14 +83,14 @@ def test_invalid_frame_is_refused_by_field(codec, text, field):
 @pytest.mark.parametrize(
     "data", [b"", b"\xff", b"{", b"[]", b"1", b'"\xff"', b"\x81" * 50_000, b"[" * 50_000]
 )
-def test_undecodable_frame_is_refused(codec, data):
+def test_undecodable_frame_is_rejected(codec, data):
     for read in (codec.decode_client_frame, codec.decode_registry_frame):
         with pytest.raises(Problem) as refused:
             read(data)
         assert refused.value.code == "bad_frame"
 
 
-def test_deep_nesting_is_refused(codec):
+def test_deep_nesting_is_rejected(codec):
     data = b'{"x":' * 5000 + b"1" + b"}" * 5000
     if codec.is_binary:
         data = b"\x82\xa1x" + b"\x91" * 5000
@@ -99,13 +99,13 @@ def test_deep_nesting_is_refused(codec):
     assert refused.value.code == "bad_frame"
 
 
-def test_text_is_refused_by_a_binary_subprotocol():
+def test_text_is_rejected_by_a_binary_subprotocol():
     with pytest.raises(Problem, match="must be a binary MessagePack frame"):
         protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL).decode_client_frame('{"type":"ping"}')
 
 
 @given(data=st.binary(max_size=60))
-def test_any_bytes_raise_only_a_problem(data):
+def test_arbitrary_bytes_raise_no_exception_other_than_problem(data):
     for subprotocol in protocol.SUBPROTOCOLS:
         codec = protocol.FrameCodec(subprotocol)
         for read in (codec.decode_client_frame, codec.decode_registry_frame):

@@ -1,4 +1,4 @@
-"""Selectors and filters of instances."""
+"""Tests for metadata selectors and instance filters."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_selector_matches_metadata(text, selects):
         ("'in'in('a')", {"in": "a"}),
     ],
 )
-def test_keys_and_values_may_be_any_text(text, metadata):
+def test_keys_and_values_can_be_arbitrary_strings(text, metadata):
     assert selector.parse_selector(text).matches_metadata(metadata)
     assert not selector.parse_selector(text).matches_metadata({"other": "value"})
 
@@ -111,7 +111,7 @@ def test_selectors_with_the_same_terms_are_equal():
         (")", 1, "expected a key"),
     ],
 )
-def test_invalid_selector_is_refused_with_position(text, position, what):
+def test_invalid_selector_is_rejected_with_position(text, position, what):
     with pytest.raises(Problem, match=what) as refused:
         selector.parse_selector(text)
     problem = refused.value
@@ -168,7 +168,7 @@ def test_quoted_text_can_have_any_character(wanted):
 
 @given(st.text(alphabet="ab ,=!()'in<", max_size=12))
 def test_published_pattern_accepts_what_the_parser_accepts(text):
-    # Where a quoted word ends, the parser needs no space before `in`; the pattern says less.
+    # The parser accepts `in` directly after a closing quote, whereas the pattern requires a space.
     if re.search(r"'(in|notin)", text.replace(" ", "")):
         return
     try:
@@ -198,7 +198,7 @@ def test_filter_needs_all_conditions():
 
 
 @pytest.mark.parametrize("text", ["", ",", "a,", "a b", ",".join(["a"] * 33), "," * 100_000])
-def test_invalid_clusters_are_refused(text):
+def test_invalid_clusters_are_rejected(text):
     with pytest.raises(Problem) as refused:
         filters.parse_cluster_names(text)
     assert (refused.value.code, refused.value.field) == ("bad_value", "cluster")

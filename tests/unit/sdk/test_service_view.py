@@ -1,4 +1,4 @@
-"""A subscriber's copy of a list, with instances retained during a registry's initial sync."""
+"""Tests for a subscriber's view of a service, which retains instances during a registry's initial sync."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rollbook.model.identifiers import format_instance_key
 from rollbook.service_view import InstanceChanges, RevisionMismatchError, ServiceView
 
 
-def at(n, *, owner="", port=8080, **fields):
+def make_instance(n, *, owner="", port=8080, **fields):
     ip = f"10.0.0.{n}"
     key = format_instance_key(ip=ip, port=port, cluster="DEFAULT", owner=owner)
     return Instance(**{"key": key, "ip": ip, "port": port, "owner": owner, **fields})
@@ -43,11 +43,11 @@ def current(revision, *instances, settled=True):
     )
 
 
-def shown(view):
+def visible_instances(view):
     return {i.key: i for i in view.instances}
 
 
-def named(*instances):
+def by_key(*instances):
     return {i.key: i for i in instances}
 
 
@@ -56,12 +56,14 @@ def view():
     return ServiceView(ORDERS)
 
 
-A, B, C = at(1), at(2), at(3)
+A, B, C = make_instance(1), make_instance(2), make_instance(3)
 
 
 def test_digest_depends_on_every_field_but_not_on_order():
-    base = at(1, metadata={"a": "1", "b": "2"})
-    assert compute_instance_digest(base) == compute_instance_digest(at(1, metadata={"b": "2", "a": "1"}))
+    base = make_instance(1, metadata={"a": "1", "b": "2"})
+    assert compute_instance_digest(base) == compute_instance_digest(
+        make_instance(1, metadata={"b": "2", "a": "1"})
+    )
     assert compute_list_digest([A, B]) == compute_list_digest([B, A])
     assert compute_list_digest([]) == 0
     assert format_digest(0) == "0" * 16
@@ -78,15 +80,15 @@ def test_digest_depends_on_every_field_but_not_on_order():
         ), field
 
 
-def test_snapshot_and_deltas_give_the_list_of_the_registry(view):
+def test_snapshot_and_deltas_reproduce_the_registry_state(view):
     assert not view.known
     assert view.apply_snapshot(snapshot("b.1", A, B)) == InstanceChanges([A, B], [])
     assert view.known
-    sick = at(2, healthy=False)
+    sick = make_instance(2, healthy=False)
     assert view.apply_delta(delta("b.1", "b.2", [sick, C], [sick, C], [A])) == InstanceChanges(
         [sick, C], [A.key]
     )
-    assert shown(view) == named(sick, C)
+    assert visible_instances(view) == by_key(sick, C)
     assert (view.revision, view.digest) == ("b.2", format_digest(compute_list_digest([sick, C])))
     assert view.apply_snapshot(snapshot("b.3", B, C)) == InstanceChanges([B], [])
 
@@ -96,7 +98,7 @@ def test_snapshot_and_deltas_give_the_list_of_the_registry(view):
     [
         delta("b.0", "b.2", [A, B, C], [C]),
         delta("b.1", "b.2", [A, B], [C]),
-        delta("b.1", "b.2", [B, C], [C, at(2, healthy=False)], [A]),
+        delta("b.1", "b.2", [B, C], [C, make_instance(2, healthy=False)], [A]),
         current("b.2", A),
     ],
     ids=["another base", "another digest", "put and drop", "current with another digest"],
@@ -105,7 +107,7 @@ def test_mismatching_frame_changes_nothing(view, bad):
     view.apply_snapshot(snapshot("b.1", A, B))
     with pytest.raises(RevisionMismatchError):
         view.apply_delta(bad) if isinstance(bad, protocol.Delta) else view.apply_current(bad)
-    assert shown(view) == named(A, B)
+    assert visible_instances(view) == by_key(A, B)
     assert (view.revision, view.digest) == ("b.1", format_digest(compute_list_digest([A, B])))
 
 
@@ -113,7 +115,7 @@ def test_current_updates_the_revision(view):
     view.apply_snapshot(snapshot("b.1", A))
     assert not view.apply_current(current("c.7", A))
     assert view.revision == "c.7"
-    # Without a digest from the registry there is no comparison.
+    # The digest check is skipped if the registry sends no digest.
     view.apply_current(protocol.Current(service="orders", revision="c.8", settled=True))
     assert view.revision == "c.8"
 
@@ -127,7 +129,7 @@ def test_unknown_key_may_be_dropped(view):
 def test_unsettled_snapshot_retains_missing_instances(view):
     view.apply_snapshot(snapshot("b.1", A, B))
     assert view.apply_snapshot(snapshot("c.0", settled=False)) == InstanceChanges([], [])
-    assert shown(view) == named(A, B)
+    assert visible_instances(view) == by_key(A, B)
     # Retained instances are not part of the digest that is compared with the registry's.
     assert view.digest == format_digest(0)
 
@@ -136,12 +138,12 @@ def test_retained_instances_are_dropped_when_the_registry_is_settled(view):
     view.apply_snapshot(snapshot("b.1", A, B))
     view.apply_snapshot(snapshot("c.1", B, settled=False))
     assert view.drop_retained() == InstanceChanges([], [A.key])
-    assert shown(view) == named(B)
+    assert visible_instances(view) == by_key(B)
     assert view.settled
 
 
 @pytest.mark.parametrize("way", ["snapshot", "current"])
-def test_settled_answer_drops_retained_instances(view, way):
+def test_settled_response_drops_retained_instances(view, way):
     view.apply_snapshot(snapshot("b.1", A, B))
     view.apply_snapshot(snapshot("c.1", B, settled=False))
     frame = snapshot("c.2", B) if way == "snapshot" else current("c.2", B)
@@ -152,39 +154,39 @@ def test_delta_can_drop_a_retained_instance(view):
     view.apply_snapshot(snapshot("b.1", A, B))
     view.apply_snapshot(snapshot("c.1", settled=False))
     assert view.apply_delta(delta("c.1", "c.2", [], drop=[A])) == InstanceChanges([], [A.key])
-    assert shown(view) == named(B)
+    assert visible_instances(view) == by_key(B)
 
 
 def test_retained_instances_of_a_gone_pod_are_dropped(view):
-    owned, listed = at(7, owner="u"), at(8, owner="u")
+    owned, listed = make_instance(7, owner="u"), make_instance(8, owner="u")
     view.apply_snapshot(snapshot("b.1", owned, listed, B))
     view.apply_snapshot(snapshot("c.1", listed, settled=False))
-    # The registry itself removes the instances that it lists.
+    # Instances in the registry's snapshot stay until the registry removes them.
     assert view.drop_retained_of({"u"}) == InstanceChanges([], [owned.key])
-    assert shown(view) == named(listed, B)
+    assert visible_instances(view) == by_key(listed, B)
     assert not view.drop_retained_of({"u"})
 
 
 def test_instances_of_a_pod_reported_gone_before_are_not_retained(view):
-    owned = at(7, owner="u")
+    owned = make_instance(7, owner="u")
     view.apply_snapshot(snapshot("b.1", owned, B))
     view.reset_confirmation()
     assert not view.drop_retained_of({"u"})
     assert view.apply_snapshot(snapshot("c.0", settled=False)) == InstanceChanges([], [owned.key])
-    assert shown(view) == named(B)
+    assert visible_instances(view) == by_key(B)
 
 
 def test_instance_that_returns_is_not_retained_any_more(view):
     view.apply_snapshot(snapshot("b.1", A, B))
     view.apply_snapshot(snapshot("c.1", settled=False))
     assert view.apply_delta(delta("c.1", "c.2", [A], [A])) == InstanceChanges([A], [])
-    assert shown(view) == named(A, B)
+    assert visible_instances(view) == by_key(A, B)
     assert view.drop_retained() == InstanceChanges([], [B.key])
 
 
 @pytest.mark.parametrize("way", ["snapshot", "delta"])
 def test_new_instance_at_the_same_address_replaces_a_retained_one(view, way):
-    old, new = at(1, owner="old"), at(1, owner="new")
+    old, new = make_instance(1, owner="old"), make_instance(1, owner="new")
     view.apply_snapshot(snapshot("b.1", old, B))
     if way == "snapshot":
         change = view.apply_snapshot(snapshot("c.1", new, settled=False))
@@ -192,19 +194,19 @@ def test_new_instance_at_the_same_address_replaces_a_retained_one(view, way):
         view.apply_snapshot(snapshot("c.0", settled=False))
         change = view.apply_delta(delta("c.0", "c.1", [new], [new]))
     assert change == InstanceChanges([new], [old.key])
-    assert shown(view) == named(new, B)
+    assert visible_instances(view) == by_key(new, B)
 
 
 def test_new_instance_at_another_port_replaces_nothing(view):
     view.apply_snapshot(snapshot("b.1", A))
-    view.apply_snapshot(snapshot("c.1", at(1, port=9), settled=False))
-    assert shown(view) == named(A, at(1, port=9))
+    view.apply_snapshot(snapshot("c.1", make_instance(1, port=9), settled=False))
+    assert visible_instances(view) == by_key(A, make_instance(1, port=9))
 
 
 def test_cached_list_is_shown_until_the_registry_sends_another(view):
     view.restore_from_cache([A, B], "b.1")
     assert view.known
-    assert shown(view) == named(A, B)
+    assert visible_instances(view) == by_key(A, B)
     assert view.apply_snapshot(snapshot("c.1", B)) == InstanceChanges([], [A.key])
 
 

@@ -1,4 +1,4 @@
-"""Subscriptions of the SDK: selections, changes, and services over HTTP."""
+"""Tests for SDK subscriptions: selections, change streams, and listing services over HTTP."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ from rollbook.service_view import InstanceChanges, ServiceView
 from rollbook.subscription import Subscription
 
 
-def at(port, **fields):
+def make_instance(port, **fields):
     key = format_instance_key(ip="10.0.0.1", port=port, cluster="DEFAULT")
     return Instance(**{"key": key, "ip": "10.0.0.1", "port": port, **fields})
 
 
-class Listed:
+class SubscriptionHarness:
     """A subscription with a fake session."""
 
     def __init__(self, *instances, protect_threshold=None):
@@ -72,7 +72,7 @@ class Listed:
         return {(of or self.subscription).pick().port for _ in range(times)}
 
 
-def code(call):
+def error_code(call):
     with pytest.raises(Problem) as refused:
         call()
     return refused.value.code
@@ -81,65 +81,72 @@ def code(call):
 # --- picks ----------------------------------------------------------------------------------------------
 
 
-def test_missing_list_is_not_an_empty_one():
-    listed = Listed()
-    assert code(listed.subscription.pick) == "not_ready"
-    listed.state.record_answer(Problem("limit_reached", "too many"))
-    assert code(listed.subscription.pick) == "limit_reached"
-    listed.snapshot()
-    assert code(listed.subscription.pick) == "no_instance"
-    listed.change(at(1))
-    assert listed.picked() == {1}
+def test_pick_distinguishes_a_pending_list_from_an_empty_list():
+    harness = SubscriptionHarness()
+    assert error_code(harness.subscription.pick) == "not_ready"
+    harness.state.record_answer(Problem("limit_reached", "too many"))
+    assert error_code(harness.subscription.pick) == "limit_reached"
+    harness.snapshot()
+    assert error_code(harness.subscription.pick) == "no_instance"
+    harness.change(make_instance(1))
+    assert harness.picked() == {1}
 
 
 def test_picks_follow_every_change():
-    listed = Listed(at(1), at(2), at(3))
-    assert listed.picked() == {1, 2, 3}
-    listed.change(at(1, healthy=False), at(2, enabled=False))
-    assert listed.picked() == {3}
-    listed.change(at(3, weight=0.0), at(4))
-    assert listed.picked() == {4}
-    listed.change(at(1), drop=[at(4)])
-    assert listed.picked() == {1}
-    listed.change(drop=[at(1)])
+    harness = SubscriptionHarness(make_instance(1), make_instance(2), make_instance(3))
+    assert harness.picked() == {1, 2, 3}
+    harness.change(make_instance(1, healthy=False), make_instance(2, enabled=False))
+    assert harness.picked() == {3}
+    harness.change(make_instance(3, weight=0.0), make_instance(4))
+    assert harness.picked() == {4}
+    harness.change(make_instance(1), drop=[make_instance(4)])
+    assert harness.picked() == {1}
+    harness.change(drop=[make_instance(1)])
     with pytest.raises(Problem, match=r"\(2 registered\)"):
-        listed.subscription.pick()
+        harness.subscription.pick()
 
 
-def test_protected_list_is_picked_from_as_a_whole():
-    listed = Listed(at(1), at(2, healthy=False), at(3, healthy=False))
-    healthy = listed.subscription.where(healthy=True)
-    assert listed.picked() == {1}
-    # The threshold alone may be all that changes.
-    listed.change(protect_threshold=0.5)
-    assert listed.picked() == {1, 2, 3}
-    assert listed.picked(healthy) == {1}
-    assert listed.picked(listed.subscription.where(healthy=False)) == {2, 3}
-    listed.change(protect_threshold=0.2)
-    assert listed.picked() == {1}
+def test_protect_threshold_makes_unhealthy_instances_eligible():
+    harness = SubscriptionHarness(
+        make_instance(1), make_instance(2, healthy=False), make_instance(3, healthy=False)
+    )
+    healthy = harness.subscription.where(healthy=True)
+    assert harness.picked() == {1}
+    # A delta can change only the threshold.
+    harness.change(protect_threshold=0.5)
+    assert harness.picked() == {1, 2, 3}
+    assert harness.picked(healthy) == {1}
+    assert harness.picked(harness.subscription.where(healthy=False)) == {2, 3}
+    harness.change(protect_threshold=0.2)
+    assert harness.picked() == {1}
 
 
 def test_selection_has_its_own_balancer():
     a, b = (
-        [at(10 * n + 1, cluster=zone, metadata={"v": "1"}), at(10 * n + 2, cluster=zone, metadata={"v": "2"})]
+        [
+            make_instance(10 * n + 1, cluster=zone, metadata={"v": "1"}),
+            make_instance(10 * n + 2, cluster=zone, metadata={"v": "2"}),
+        ]
         for n, zone in enumerate(("zone-a", "zone-b"), 1)
     )
-    listed = Listed(*a, *b)
-    orders = listed.subscription
+    harness = SubscriptionHarness(*a, *b)
+    orders = harness.subscription
     near = orders.where(cluster="zone-a")
     assert [i.port for i in near.instances] == [11, 12]
-    assert listed.picked(near) == {11, 12}
-    assert listed.picked(orders.where(cluster="zone-a,zone-b")) == {11, 12, 21, 22}
-    assert listed.picked(orders.where(selector="v=2")) == {12, 22}
-    assert listed.picked(orders.where(cluster="zone-b", selector="v in (2,3)")) == {22}
-    assert listed.picked(orders.where(strategy="random"), times=100) == {11, 12, 21, 22}
+    assert harness.picked(near) == {11, 12}
+    assert harness.picked(orders.where(cluster="zone-a,zone-b")) == {11, 12, 21, 22}
+    assert harness.picked(orders.where(selector="v=2")) == {12, 22}
+    assert harness.picked(orders.where(cluster="zone-b", selector="v in (2,3)")) == {22}
+    assert harness.picked(orders.where(strategy="random"), times=100) == {11, 12, 21, 22}
     assert orders.where().instances is orders.instances
-    listed.change(at(11, cluster="zone-a", healthy=False), at(12, cluster="zone-a", healthy=False))
+    harness.change(
+        make_instance(11, cluster="zone-a", healthy=False), make_instance(12, cluster="zone-a", healthy=False)
+    )
     with pytest.raises(Problem, match="that matches the filter"):
         near.pick()
-    # Its instances are the selected ones, healthy or not.
+    # `instances` contains every instance that matches the filter, including unhealthy ones.
     assert len(near.instances) == 2
-    assert listed.picked() == {21, 22}
+    assert harness.picked() == {21, 22}
     # Picks from a selection don't advance the rotation of the whole list.
     turns = [orders.pick().port for _ in range(2)]
     orders.where(cluster="zone-b").pick()
@@ -150,14 +157,14 @@ def test_selection_has_its_own_balancer():
     ("wrong", "field"),
     [({"cluster": "a b"}, "cluster"), ({"selector": "a in"}, "selector"), ({"strategy": "best"}, "strategy")],
 )
-def test_invalid_selection_is_refused(wrong, field):
+def test_invalid_selection_is_rejected(wrong, field):
     with pytest.raises(Problem) as refused:
-        Listed(at(1)).subscription.where(**wrong)
+        SubscriptionHarness(make_instance(1)).subscription.where(**wrong)
     assert refused.value.field == field
 
 
 class First:
-    """A user's own strategy."""
+    """A custom strategy that always picks the first instance."""
 
     def pick(self, instances, _):
         return instances[0] if instances else None
@@ -171,84 +178,88 @@ async def test_strategy_may_be_a_name_or_an_object(registry):
         assert collections.Counter(orders.pick().port for _ in range(6)) == {1: 2, 2: 2, 3: 2}
         assert await client.subscribe("orders", strategy=First()) is orders
         assert {orders.pick().port for _ in range(6)} == {orders.instances[0].port}
-        # Without a strategy the current one stays.
+        # Subscribing without a strategy keeps the current one.
         await client.subscribe("orders")
         assert len({orders.pick().port for _ in range(6)}) == 1
 
 
-def test_caller_strategy_goes_before_service_settings():
-    listed = Listed(at(1, weight=9.0), at(2), at(3, cluster="zone-b"))
-    orders = listed.subscription
+def test_caller_strategy_overrides_service_settings():
+    harness = SubscriptionHarness(
+        make_instance(1, weight=9.0), make_instance(2), make_instance(3, cluster="zone-b")
+    )
+    orders = harness.subscription
     mine = orders.where(strategy="weighted-random")
-    assert listed.picked(times=20) == {1, 2, 3}
-    # The strategy may be the only change.
-    listed.change(balancing=Balancing(strategy="round-robin", prefer_zone=0.5))
-    assert listed.picked() == {3}
-    assert listed.picked(mine) == {3}, "the service decides the fields that the caller leaves out"
-    listed.change(balancing=Balancing(strategy="round-robin"))
+    assert harness.picked(times=20) == {1, 2, 3}
+    # A delta can change only the balancing settings.
+    harness.change(balancing=Balancing(strategy="round-robin", prefer_zone=0.5))
+    assert harness.picked() == {3}
+    assert harness.picked(mine) == {3}, "unset fields fall back to the service settings"
+    harness.change(balancing=Balancing(strategy="round-robin"))
     assert [orders.pick().port for _ in range(9)].count(1) == 3
     assert [mine.pick().port for _ in range(100)].count(1) > 60
-    listed.change()
+    harness.change()
     assert [orders.pick().port for _ in range(11)].count(1) == 9
 
 
 def test_requests_with_the_same_key_go_to_the_same_instance():
-    listed = Listed(*(at(port) for port in range(1, 9)))
-    sticky = listed.subscription.where(strategy="consistent-hash")
+    harness = SubscriptionHarness(*(make_instance(port) for port in range(1, 9)))
+    sticky = harness.subscription.where(strategy="consistent-hash")
     owner = {key: sticky.pick(key).port for key in "abcdefgh"}
     assert len(set(owner.values())) > 1
     assert all(sticky.pick(key).port == port for key, port in owner.items())
 
 
 def test_requests_report_slow_and_failing_instances():
-    listed = Listed(at(1), at(2))
-    orders = listed.subscription
+    harness = SubscriptionHarness(make_instance(1), make_instance(2))
+    orders = harness.subscription
     with orders.request() as instance:
         assert orders.feedback.in_flight(instance.key) == 1
-        listed.clock += 0.25
+        harness.clock += 0.25
     assert orders.feedback.in_flight(instance.key) == 0
     assert orders.feedback.response_time(instance.key) == 0.25
     for _ in range(2):
         with pytest.raises(OSError), orders.request(tried={instance.key}):
             raise ConnectionRefusedError
-    assert listed.picked() == {instance.port}
-    # An excluded instance is better than none.
+    assert harness.picked() == {instance.port}
+    # The ejected instance is picked as a last resort.
     assert orders.pick(tried={instance.key}).port != instance.port
-    assert code(lambda: orders.pick(tried={at(1).key, at(2).key})) == "no_instance"
-    listed.clock += 30.0
+    assert (
+        error_code(lambda: orders.pick(tried={make_instance(1).key, make_instance(2).key})) == "no_instance"
+    )
+    harness.clock += 30.0
     assert [orders.pick().port for _ in range(10)].count(instance.port) == 9
 
 
 @pytest.mark.parametrize(("error", "ports"), [(TimeoutError, {2}), (ValueError, {1, 2})])
 def test_slow_failure_ejects_only_a_possibly_silent_instance(error, ports):
-    listed = Listed(at(1), at(2))
+    harness = SubscriptionHarness(make_instance(1), make_instance(2))
 
     def fail():
-        listed.clock += 2.0
+        harness.clock += 2.0
         raise error
 
-    with pytest.raises(error), listed.subscription.request(tried={at(2).key}):
+    with pytest.raises(error), harness.subscription.request(tried={make_instance(2).key}):
         fail()
-    assert listed.picked() == ports
+    assert harness.picked() == ports
 
 
 def test_ejected_instance_is_probed_when_the_list_shows_its_recovery():
-    listed = Listed(at(1), at(2))
+    harness = SubscriptionHarness(make_instance(1), make_instance(2))
     for _ in range(2):
-        with pytest.raises(OSError), listed.subscription.request(tried={at(2).key}):
+        with pytest.raises(OSError), harness.subscription.request(tried={make_instance(2).key}):
             raise ConnectionRefusedError
-    listed.change(at(1, healthy=False))
-    assert listed.picked() == {2}
-    listed.change(at(1))
-    assert listed.picked() == {1, 2}
+    harness.change(make_instance(1, healthy=False))
+    assert harness.picked() == {2}
+    harness.change(make_instance(1))
+    assert harness.picked() == {1, 2}
 
 
-async def test_cancelled_request_is_not_reported():
-    listed = Listed(at(1))
+async def test_canceled_request_is_not_reported():
+    harness = SubscriptionHarness(make_instance(1))
     began = asyncio.Event()
 
     async def ask():
-        with listed.subscription.request():
+        with harness.subscription.request():
             began.set()
             await asyncio.Event().wait()
 
@@ -256,75 +267,75 @@ async def test_cancelled_request_is_not_reported():
     await began.wait()
     asking.cancel()
     await asyncio.wait([asking])
-    key = at(1).key
-    assert listed.subscription.feedback.in_flight(key) == 0
-    assert listed.subscription.feedback.response_time(key) == 0.0
+    key = make_instance(1).key
+    assert harness.subscription.feedback.in_flight(key) == 0
+    assert harness.subscription.feedback.response_time(key) == 0.0
 
 
 def test_feedback_of_removed_instances_is_forgotten():
-    listed = Listed(at(1), at(2))
+    harness = SubscriptionHarness(make_instance(1), make_instance(2))
     for _ in range(4):
-        with listed.subscription.request():
+        with harness.subscription.request():
             pass
-    assert len(listed.subscription.feedback) == 2
-    listed.change(drop=[at(1)])
-    listed.picked()
-    assert len(listed.subscription.feedback) == 1
+    assert len(harness.subscription.feedback) == 2
+    harness.change(drop=[make_instance(1)])
+    harness.picked()
+    assert len(harness.subscription.feedback) == 1
 
 
-# --- what changes ---------------------------------------------------------------------------------------
+# --- change streams -------------------------------------------------------------------------------------
 
 
 async def test_changes_have_added_changed_and_removed_instances():
-    listed = Listed(at(1), at(2))
-    changes = aiter(listed.subscription.changes())
-    assert await anext(changes) == ([at(1), at(2)], [], [])
-    listed.change(at(2, weight=5.0), at(3), drop=[at(1)])
-    assert await anext(changes) == ([at(3)], [at(2, weight=5.0)], [at(1)])
+    harness = SubscriptionHarness(make_instance(1), make_instance(2))
+    changes = aiter(harness.subscription.changes())
+    assert await anext(changes) == ([make_instance(1), make_instance(2)], [], [])
+    harness.change(make_instance(2, weight=5.0), make_instance(3), drop=[make_instance(1)])
+    assert await anext(changes) == ([make_instance(3)], [make_instance(2, weight=5.0)], [make_instance(1)])
 
 
 async def test_slow_reader_gets_merged_changes():
-    listed = Listed(at(1), at(2), at(3))
-    changes = aiter(listed.subscription.changes())
+    harness = SubscriptionHarness(make_instance(1), make_instance(2), make_instance(3))
+    changes = aiter(harness.subscription.changes())
     await anext(changes)
-    listed.change(at(1, weight=2.0), at(4))
-    listed.change(at(1), at(2, healthy=False), drop=[at(4)])
-    listed.change(at(2), drop=[at(3)])
-    listed.change(at(3, weight=7.0))
-    # 1 and 2 are as they were, 4 came and went, 3 went and came back as another.
-    assert await anext(changes) == ([], [at(3, weight=7.0)], [])
+    harness.change(make_instance(1, weight=2.0), make_instance(4))
+    harness.change(make_instance(1), make_instance(2, healthy=False), drop=[make_instance(4)])
+    harness.change(make_instance(2), drop=[make_instance(3)])
+    harness.change(make_instance(3, weight=7.0))
+    # Instances 1 and 2 were reverted, 4 was added and removed, and 3 was re-added with a new weight.
+    assert await anext(changes) == ([], [make_instance(3, weight=7.0)], [])
     waiting = asyncio.ensure_future(anext(changes))
-    listed.change(at(5))
-    listed.change(drop=[at(5)])
+    harness.change(make_instance(5))
+    harness.change(drop=[make_instance(5)])
     for _ in range(3):
         await asyncio.sleep(0)
     assert not waiting.done()
-    listed.change(at(6))
-    assert await waiting == ([at(6)], [], [])
+    harness.change(make_instance(6))
+    assert await waiting == ([make_instance(6)], [], [])
 
 
-async def test_each_reader_of_changes_has_its_own_pace():
-    listed = Listed(at(1))
-    quick, slow = (aiter(listed.subscription.changes()) for _ in range(2))
+async def test_change_iterators_are_independent():
+    harness = SubscriptionHarness(make_instance(1))
+    quick, slow = (aiter(harness.subscription.changes()) for _ in range(2))
     await anext(quick)
-    listed.change(at(2))
-    assert (await anext(quick)).added == [at(2)]
-    assert (await anext(slow)).added == [at(1), at(2)]
+    harness.change(make_instance(2))
+    assert (await anext(quick)).added == [make_instance(2)]
+    assert (await anext(slow)).added == [make_instance(1), make_instance(2)]
     await quick.aclose()
     await slow.aclose()
-    assert not listed.state.coalescers
+    assert not harness.state.coalescers
 
 
-async def test_changes_of_a_missing_list_begin_with_it():
-    listed = Listed()
-    changes = aiter(listed.subscription.changes())
+async def test_change_iterator_waits_for_the_first_snapshot():
+    harness = SubscriptionHarness()
+    changes = aiter(harness.subscription.changes())
     waiting = asyncio.ensure_future(anext(changes))
     await asyncio.sleep(0)
-    listed.snapshot(at(1))
-    assert (await waiting).added == [at(1)]
+    harness.snapshot(make_instance(1))
+    assert (await waiting).added == [make_instance(1)]
     # A new snapshot yields only the differences.
-    listed.snapshot(at(2), at(1, weight=2.0))
-    assert await anext(changes) == ([at(2)], [at(1, weight=2.0)], [])
+    harness.snapshot(make_instance(2), make_instance(1, weight=2.0))
+    assert await anext(changes) == ([make_instance(2)], [make_instance(1, weight=2.0)], [])
 
 
 async def test_changes_over_a_real_session(registry):
@@ -349,7 +360,7 @@ async def test_changes_over_a_real_session(registry):
     await asyncio.wait_for(following, 10)
 
 
-# --- names ----------------------------------------------------------------------------------------------
+# --- listing services -----------------------------------------------------------------------------------
 
 
 async def test_services_are_listed_over_http(registry):
@@ -426,7 +437,7 @@ async def test_all_pages_are_read_and_each_service_is_returned_once():
         (TimeoutError(), "registry_unreachable"),
     ],
 )
-async def test_invalid_service_list_is_a_problem(answer, code):
+async def test_invalid_service_list_raises_a_problem(answer, code):
     async def get(url, query, timeout):
         if isinstance(answer, Exception):
             raise answer
@@ -445,11 +456,11 @@ async def test_patterns_and_names_share_their_lists(registry):
 
 
 def test_short_lived_instances_cost_a_slow_reader_nothing():
-    first, last = at(1), at(2)
+    first, last = make_instance(1), make_instance(2)
     watcher = ChangeCoalescer([first.key])
     watcher.take_update({first.key: first}.get)
     for port in range(1000, 2000):
-        passing = at(port)
+        passing = make_instance(port)
         watcher.record_change(InstanceChanges([passing], []))
         watcher.record_change(InstanceChanges([], [passing.key]))
     watcher.record_change(InstanceChanges([last], [first.key]))
@@ -457,13 +468,13 @@ def test_short_lived_instances_cost_a_slow_reader_nothing():
     assert watcher.take_update({last.key: last}.get) == ([last], [], [first])
 
 
-async def test_service_followed_again_while_its_end_is_reported_gets_a_live_list():
+async def test_resubscribing_from_a_removal_event_creates_a_live_subscription():
     client = Client("nowhere")
     matching = client.follow_matching(Pattern(service="o*"))
     session = client.session
     session.on_connected(0.0)
     (question,) = session.take_outgoing_frames()
-    instance = at(1)
+    instance = make_instance(1)
     snapshot = Snapshot(
         service="orders",
         revision="b.1",

@@ -1,7 +1,7 @@
-"""A user's program, as ``mypy --strict`` sees it; it is checked, and never run.
+"""A sample application that is type-checked with ``mypy --strict`` but never run.
 
-What is right says so by ``assert_type``; what is wrong is marked, and mypy complains of marks that are not
-needed.
+``assert_type`` verifies correct usage. Incorrect usage carries an ignore comment, which mypy reports as
+unused if it does not detect the error.
 """
 
 from __future__ import annotations

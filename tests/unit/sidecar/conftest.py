@@ -105,14 +105,14 @@ class FakeRegistry:
             if service in wanted:
                 await self._send(ws, delta)
 
-    async def say(self, frame: protocol.RegistryFrame) -> None:
+    async def broadcast(self, frame: protocol.RegistryFrame) -> None:
         for ws in self._sockets:
             await self._send(ws, frame)
 
     def revision(self, service: ServiceKey) -> str:
         return f"{self.boot}.{self.revisions.get(service, 0)}"
 
-    def got(self, kind: type) -> list:
+    def received(self, kind: type) -> list:
         return [f for f in self.frames if isinstance(f, kind)]
 
     async def until(self, condition) -> None:
@@ -137,7 +137,7 @@ class FakeRegistry:
                 if isinstance(frame, protocol.Barrier):
                     waits.append(asyncio.create_task(self._barrier(ws, frame)))
                 else:
-                    await self._take(ws, frame)
+                    await self._handle_frame(ws, frame)
                 self.frame_received.set()
         finally:
             del self._sockets[ws]
@@ -150,7 +150,7 @@ class FakeRegistry:
         await self.barrier_opens.wait()
         await self._send(ws, protocol.Done(id=frame.id, complete=self.complete))
 
-    async def _take(self, ws: web.WebSocketResponse, frame: protocol.ClientFrame) -> None:
+    async def _handle_frame(self, ws: web.WebSocketResponse, frame: protocol.ClientFrame) -> None:
         problem = self.refusals.get(type(frame))
         if problem is not None:
             await self._send(ws, protocol.Refused(id=getattr(frame, "id", 0), problem=problem.details()))
@@ -256,7 +256,7 @@ def free_port():
 
 @pytest.fixture
 def run(free_port):
-    """Run a sidecar in this process for the length of a block."""
+    """Return a context manager factory that runs an in-process sidecar."""
 
     @contextlib.asynccontextmanager
     async def running(*registries: str, **fields):
@@ -277,7 +277,7 @@ def run(free_port):
 
 @pytest.fixture
 def proxy(run, registry, service):
-    """Run a sidecar whose service ``orders`` has these instances."""
+    """Return a function that runs a sidecar with the given backends as the instances of ``orders``."""
 
     def running(*backends, **settings):
         registry.lists[service("orders")] = [getattr(b, "instance", b) for b in backends]
@@ -298,7 +298,7 @@ def service():
 
 @pytest.fixture
 def eventually():
-    """Wait until a condition, which may be a coroutine function, holds."""
+    """Return a function that polls a sync or async condition until it is true."""
 
     async def wait(condition, seconds: float = 5.0):
         async with asyncio.timeout(seconds):

@@ -1,4 +1,4 @@
-"""Registration, health checks and draining of a sidecar in this process."""
+"""Tests for registration, health checks, and draining, using an in-process sidecar."""
 
 from __future__ import annotations
 
@@ -31,18 +31,18 @@ def states(registry) -> list[bool]:
 async def test_nothing_is_registered_without_a_service(registry, run):
     async with run(registry.address) as caller:
         await caller.get("/services/orders")
-        assert registry.got(protocol.Attach) == []
+        assert registry.received(protocol.Attach) == []
         _, health = await caller.get("/healthz")
         assert health["registration"] == "idle"
 
 
-async def test_registers_and_releases_its_lease_at_the_end(registry, run, eventually):
+async def test_sidecar_registers_and_releases_its_lease_on_shutdown(registry, run, eventually):
     async with run(registry.address, **ORDERS, owner="uid-1") as caller:
         await eventually(lambda: caller.sidecar.registrar.state == "registered")
         (entry,) = registry.entries.values()
         assert (entry.ip, entry.port, entry.owner, entry.alive) == ("10.0.0.7", 8080, "uid-1", True)
-        assert registry.got(protocol.Release) == []
-    assert len(registry.got(protocol.Release)) == 1
+        assert registry.received(protocol.Release) == []
+    assert len(registry.received(protocol.Release)) == 1
     assert registry.entries == {}
 
 
@@ -61,13 +61,13 @@ async def test_unreadable_interface_addresses_keep_the_registration(registry, ru
         assert [e.ip for e in registry.entries.values()] == ["127.0.0.1"]
 
 
-async def test_lost_address_is_unhealthy_until_there_is_another(registry, run, monkeypatch):
-    there = [ipaddress.ip_address("127.0.0.1")]
-    monkeypatch.setattr(own_address, "list_interface_addresses", lambda: there)
+async def test_instance_becomes_unhealthy_when_its_address_is_lost(registry, run, monkeypatch):
+    addresses = [ipaddress.ip_address("127.0.0.1")]
+    monkeypatch.setattr(own_address, "list_interface_addresses", lambda: addresses)
     settings = {"service": "orders", "ports": "8080", "preferred_networks": ("127.0.0.0/8",)}
     async with run(registry.address, **settings, reread_interval=0.1):
         await registry.until(lambda: states(registry) == [True])
-        there.clear()
+        addresses.clear()
         await registry.until(lambda: states(registry) == [False])
 
 
@@ -95,7 +95,7 @@ async def test_healthy_after_the_first_successful_check(registry, run, eventuall
         server, _ = await application(port)
         async with server:
             await eventually(lambda: states(registry) == [True])
-        # Each change sends a heartbeat at once.
+        # Each health change triggers an immediate heartbeat.
         await eventually(lambda: states(registry) == [False])
         server, _ = await application(port)
         async with server:
@@ -122,16 +122,16 @@ async def test_new_registration_has_the_current_health(registry, run, eventually
         registry.entries.clear()
         await registry.start()
         await eventually(lambda: registry.entries)
-        assert [e.alive for e in registry.got(protocol.Register)[0].entries] == [True]
+        assert [e.alive for e in registry.received(protocol.Register)[0].entries] == [True]
 
 
 async def test_short_timings_send_frequent_heartbeats(registry, run, eventually):
     async with run(registry.address, **ORDERS, heartbeat_interval=0.3):
         # The registry's default is 5 seconds.
-        await eventually(lambda: registry.got(protocol.Beat), 3.0)
+        await eventually(lambda: registry.received(protocol.Beat), 3.0)
 
 
-async def test_after_410_it_never_registers_again_but_serves_lookups(registry, run, eventually):
+async def test_sidecar_stops_registering_after_410_but_serves_lookups(registry, run, eventually):
     registry.refusals[protocol.Register] = Problem("pod_terminating", "the pod is terminating")
     async with run(registry.address, **ORDERS) as caller:
         await eventually(lambda: caller.sidecar.registrar.state == "dismissed")
@@ -141,11 +141,11 @@ async def test_after_410_it_never_registers_again_but_serves_lookups(registry, r
         await registry.start()
         response, _ = await caller.get("/services/orders")
         assert response.status == 200
-        await registry.until(lambda: registry.got(protocol.Subscribe))
-        assert registry.got(protocol.Register) == []
+        await registry.until(lambda: registry.received(protocol.Subscribe))
+        assert registry.received(protocol.Register) == []
 
 
-async def test_heartbeat_refused_with_410_ends_the_registration(registry, run, eventually):
+async def test_heartbeat_rejected_with_410_ends_the_registration(registry, run, eventually):
     async with run(registry.address, **ORDERS, heartbeat_interval=0.3) as caller:
         await eventually(lambda: caller.sidecar.registrar.state == "registered")
         registry.refusals[protocol.Beat] = Problem("pod_gone", "the pod is gone")
@@ -217,21 +217,21 @@ async def test_outage_log_has_a_reason_before_any_failure(run, eventually, monke
     assert entry["reason"]
 
 
-async def test_ending_pod_deregisters_after_its_subscribers_acknowledge(registry, run, eventually):
+async def test_terminating_pod_deregisters_and_waits_for_its_subscribers(registry, run, eventually):
     registry.barrier_opens.clear()
     async with run(registry.address, **ORDERS, hooks_host="127.0.0.1") as caller:
         await eventually(lambda: caller.sidecar.registrar.state == "registered")
         await caller.get("/drain/self", hooks=True, headers=KEY)
         waits = [asyncio.create_task(caller.get("/drain/wait", hooks=True, headers=KEY)) for _ in range(2)]
-        await registry.until(lambda: registry.got(protocol.Barrier))
+        await registry.until(lambda: registry.received(protocol.Barrier))
         kinds = [type(f) for f in registry.frames]
         assert kinds.index(protocol.Deregister) < kinds.index(protocol.Barrier)
-        assert registry.got(protocol.Barrier)[0].services == [("public", "DEFAULT_GROUP", "orders")]
+        assert registry.received(protocol.Barrier)[0].services == [("public", "DEFAULT_GROUP", "orders")]
         assert not any(w.done() for w in waits)
         registry.barrier_opens.set()
         for response, drained in await asyncio.gather(*waits):
             assert (response.status, drained["outcome"]) == (200, "acknowledged")
-        assert len(registry.got(protocol.Barrier)) == 1
+        assert len(registry.received(protocol.Barrier)) == 1
         assert registry.entries == {}
 
         await registry.stop()
@@ -240,7 +240,7 @@ async def test_ending_pod_deregisters_after_its_subscribers_acknowledge(registry
         await eventually(lambda: caller.sidecar.client.connected)
         response, _ = await caller.get("/services/orders")
         assert response.status == 200
-        assert registry.got(protocol.Register) == []
+        assert registry.received(protocol.Register) == []
 
 
 async def test_restarted_container_is_unhealthy_until_it_works_again(registry, run, free_port, eventually):
@@ -261,10 +261,10 @@ async def test_restarted_container_is_unhealthy_until_it_works_again(registry, r
         again, _ = await application(port)
         async with again:
             await registry.until(lambda: states(registry) == [True])
-    assert registry.got(protocol.Deregister) == []
+    assert registry.received(protocol.Deregister) == []
 
 
-async def test_own_hook_deregisters(registry, run, eventually):
+async def test_sidecar_hook_deregisters(registry, run, eventually):
     async with run(registry.address, **ORDERS, hooks_host="127.0.0.1") as caller:
         await eventually(lambda: registry.entries)
         response, _ = await caller.get("/drain/self", hooks=True, headers=KEY)
@@ -279,7 +279,7 @@ async def test_drain_needs_the_secret(registry, run, eventually):
         assert response.status == 403
         _, health = await caller.get("/healthz")
         assert health["registration"] == "registered"
-        assert registry.got(protocol.Deregister) == []
+        assert registry.received(protocol.Deregister) == []
 
 
 async def test_drain_during_an_outage_ends_in_time(registry, run, eventually):
@@ -292,8 +292,8 @@ async def test_drain_during_an_outage_ends_in_time(registry, run, eventually):
         assert drained["outcome"] == "unreachable"
         registry.frames.clear()
         await registry.start()
-        await registry.until(lambda: registry.got(protocol.Deregister))
-        assert registry.got(protocol.Register) == []
+        await registry.until(lambda: registry.received(protocol.Deregister))
+        assert registry.received(protocol.Register) == []
 
 
 async def test_port_in_use_is_reported_with_its_flag(registry, run, free_port):

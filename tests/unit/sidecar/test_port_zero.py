@@ -1,4 +1,4 @@
-"""Instances with port 0, as Dubbo consumers register: they are listed, but get no requests."""
+"""Tests that instances with port 0, such as Dubbo consumers, are discoverable but receive no traffic."""
 
 from __future__ import annotations
 

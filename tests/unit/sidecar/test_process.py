@@ -1,4 +1,4 @@
-"""The command ``rollbook-sidecar``, with a real registry."""
+"""Tests that run ``rollbook-sidecar`` as a real process."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ EXAMPLE = ROOT / "examples" / "balancer"
 
 @pytest.fixture
 async def start():
-    """Start a command; processes that remain are ended with the test."""
+    """Yield a function that starts a command. Any remaining processes are killed after the test."""
     started = []
 
     async def spawn(
@@ -55,7 +55,7 @@ async def get(eventually):
     async with aiohttp.ClientSession() as http:
 
         async def ask(port: int, path: str, accept=lambda _response, _body: True, **options):
-            """Repeat a request until there is an acceptable response."""
+            """Retry a request until its response satisfies `accept`."""
 
             async def once():
                 with contextlib.suppress(aiohttp.ClientError):
@@ -68,7 +68,7 @@ async def get(eventually):
         yield ask
 
 
-async def test_serves_without_a_registry_and_sigterm_ends_with_status_0(
+async def test_sidecar_serves_without_a_registry_and_exits_cleanly_on_sigterm(
     start, get, free_port, absent_registry, tmp_path
 ):
     port = free_port()
@@ -90,13 +90,13 @@ async def test_serves_without_a_registry_and_sigterm_ends_with_status_0(
     assert b"Traceback" not in logged
 
 
-async def test_sigterm_ends_it_without_a_name_server(start, free_port):
+async def test_sigterm_stops_the_sidecar_while_dns_hangs(start, free_port):
     code = """
 import os, socket, threading
 from rollbook_sidecar.cli import main
 
 def hang(*_, **__):
-    # Two threads come here at once, and print() writes the end of its line separately.
+    # Two threads call this concurrently, and print() would write the newline separately.
     os.write(1, b"asked\\n")
     threading.Event().wait()
 
@@ -115,7 +115,7 @@ main()
     assert sidecar.returncode == 0
 
 
-async def test_it_works_while_the_system_allows_no_other_thread(start, get, free_port):
+async def test_sidecar_works_when_no_more_threads_can_be_started(start, get, free_port):
     code = """
 import threading
 from rollbook_sidecar.cli import main
@@ -139,7 +139,7 @@ main()
     assert (response.status, problem["code"]) == (503, "registry_unreachable")
 
 
-async def test_port_in_use_ends_it_with_a_message_naming_the_flag(start, absent_registry):
+async def test_port_conflict_exits_with_an_error_that_names_the_flag(start, absent_registry):
     server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     async with server:
@@ -178,7 +178,7 @@ async def test_registration_and_lookup_with_a_real_registry(start, get, free_por
         _, chosen = await get(caller, "/services/orders/pick")
         assert (chosen["ip"], chosen["port"]) == ("127.0.0.1", port)
 
-        # Without the registry lookups go on, marked as stale.
+        # Lookups keep working while the registry is down, but they are marked as stale.
         registry.terminate()
         await registry.communicate()
         response, same = await get(
@@ -186,7 +186,7 @@ async def test_registration_and_lookup_with_a_real_registry(start, get, free_por
         )
         assert [i["key"] for i in same["instances"]] == [i["key"] for i in found["instances"]]
 
-        # After its restart all instances are registered again.
+        # All instances register again after the registry restarts.
         await start("rollbook-registry", *registry_flags)
         await get(caller, "/services/orders", lambda r, _: r.headers.get("X-Rollbook-Stale") == "false")
         await get(http_port, "/services/orders", lists(True))
@@ -208,7 +208,7 @@ async def test_registration_and_lookup_with_a_real_registry(start, get, free_por
 
 @pytest.mark.thorough
 async def test_expired_instance_registers_again(start, get, free_port, tmp_path):
-    """A sidecar hangs, its lease ends, and it recovers without a restart."""
+    """A sidecar that hangs until its lease expires recovers without a restart."""
     http_port, session_port, lookup_port = (free_port() for _ in range(3))
     await start(
         "rollbook-registry",
@@ -252,7 +252,7 @@ async def test_restart_without_a_registry_uses_the_cache_file(start, get, free_p
     registry.kill()
     sidecar.kill()
     await asyncio.gather(registry.wait(), sidecar.wait())
-    # As if saved an hour ago.
+    # Backdate the cache file by an hour.
     os.utime(copy, (copy.stat().st_mtime - 3600,) * 2)
     await start("rollbook-sidecar", *flags)
     response, found = await get(lookup_port, "/services/orders")
@@ -296,7 +296,7 @@ async def test_service_settings_apply_to_the_next_picks(start, get, free_port, t
 
 
 async def test_registration_and_lookup_over_tls(start, get, free_port, tmp_path):
-    """The sidecar gets the CA as injected ones do, and the command line uses it, too."""
+    """The sidecar and the CLI both read the CA from the variable that injected sidecars use."""
     authority = Authority(tmp_path)
     certificate_file, key_file = authority.issue()
     http_port, session_port, lookup_port = (free_port() for _ in range(3))

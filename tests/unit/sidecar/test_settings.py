@@ -62,7 +62,7 @@ def test_connect_timeout_allows_a_lost_packet():
         ("--metadata", {"service": "orders", "ports": "80", "metadata": "a=" + "x" * 33_000}),
     ],
 )
-def test_conflicting_settings_are_refused_with_the_flag(flag, fields):
+def test_conflicting_settings_are_rejected_with_the_flag(flag, fields):
     with pytest.raises(Problem) as refused:
         SidecarSettings(**{"registry": R, **fields})
     assert refused.value.field == flag
@@ -130,7 +130,7 @@ def test_flags_and_variables_are_equivalent():
         (["--registry", "r", "--max-services", "0"], "--max-services"),
     ],
 )
-def test_invalid_settings_end_with_status_2(arguments, named):
+def test_invalid_settings_exit_with_status_2(arguments, named):
     result = CliRunner().invoke(main, arguments)
     assert result.exit_code == 2
     assert named in result.output

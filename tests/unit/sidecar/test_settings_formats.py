@@ -37,7 +37,7 @@ def test_ports_are_a_number_or_named(text, expected):
         "9" * 9,
     ],
 )
-def test_invalid_ports_are_refused_with_the_accepted_format(text):
+def test_invalid_ports_are_rejected_with_the_accepted_format(text):
     with pytest.raises(Problem) as refused:
         settings_formats.parse_ports(text)
     assert refused.value.field == "--ports"
@@ -61,7 +61,7 @@ def test_metadata_is_json_or_pairs(text, expected):
 @pytest.mark.parametrize(
     "text", ['{"a": 1}', '{"a": {}}', "{", "version", "=2", "a=1,a=2", "a=1,,b=2", "[1]"]
 )
-def test_invalid_metadata_is_refused(text):
+def test_invalid_metadata_is_rejected(text):
     with pytest.raises(Problem) as refused:
         settings_formats.parse_metadata(text)
     assert refused.value.field == "--metadata"
@@ -95,7 +95,7 @@ def test_valid_health_checks(text, expected):
         "none:",
     ],
 )
-def test_invalid_health_checks_are_refused(text):
+def test_invalid_health_checks_are_rejected(text):
     with pytest.raises(Problem) as refused:
         settings_formats.parse_health_check(text)
     assert refused.value.field == "--health-check"
@@ -111,7 +111,7 @@ def test_valid_instance_id_templates(text):
 @pytest.mark.parametrize(
     "text", ["{srevice}", "{}", "{0}", "{port:>9}", "{port!r}", "{port.real}", "{port", "}"]
 )
-def test_invalid_templates_are_refused_with_the_placeholders(text):
+def test_invalid_templates_are_rejected_with_the_placeholders(text):
     with pytest.raises(Problem) as refused:
         settings_formats.check_instance_id_template(text)
     assert refused.value.field == "--instance-id"
@@ -131,7 +131,7 @@ def test_valid_service_names(text, expected):
 
 
 @pytest.mark.parametrize("text", ["", "prod/orders", "@@orders", "/blue@@orders", "a b", "blue@@", "a@@b@@c"])
-def test_invalid_service_names_are_refused(text):
+def test_invalid_service_names_are_rejected(text):
     with pytest.raises(Problem) as refused:
         settings_formats.parse_service(text, "--subscribe", "home")
     assert refused.value.field.startswith("--subscribe")
@@ -149,5 +149,5 @@ def test_invalid_service_names_are_refused(text):
         ("h", False),
     ],
 )
-def test_loopback_is_recognised(host, expected):
+def test_loopback_is_recognized(host, expected):
     assert is_loopback_host(host) is expected

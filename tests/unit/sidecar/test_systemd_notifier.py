@@ -1,4 +1,4 @@
-"""Notifications to systemd, over a socket like its own."""
+"""Tests for systemd notifications, using a fake notification socket."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from rollbook_sidecar.lifecycle.systemd_notifier import SystemdNotifier
 
 @pytest.fixture(params=["path", "abstract"])
 def systemd(request, tmp_path):
-    """The socket that systemd listens on, and its name."""
+    """Yield a fake systemd notification socket and its address."""
     name = str(tmp_path / "notify") if request.param == "path" else f"@rollbook-{secrets.token_hex(8)}"
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as there:
-        there.bind(name.replace("@", "\0") if name.startswith("@") else name)
-        there.settimeout(5)
-        yield there, name
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
+        listener.bind(name.replace("@", "\0") if name.startswith("@") else name)
+        listener.settimeout(5)
+        yield listener, name
 
 
-def test_systemd_is_notified_of_readiness_and_end(systemd):
-    there, name = systemd
+def test_systemd_is_notified_of_readiness_and_shutdown(systemd):
+    listener, name = systemd
     notifier = SystemdNotifier({"NOTIFY_SOCKET": name})
     notifier.notify_ready()
     notifier.notify_stopping()
-    assert [there.recv(100), there.recv(100)] == [b"READY=1", b"STOPPING=1"]
+    assert [listener.recv(100), listener.recv(100)] == [b"READY=1", b"STOPPING=1"]
 
 
 async def test_watchdog_is_notified_at_half_its_interval(systemd, monkeypatch):
-    there, name = systemd
+    listener, name = systemd
     pauses = []
 
     async def sleep(seconds):
@@ -44,7 +44,7 @@ async def test_watchdog_is_notified_at_half_its_interval(systemd, monkeypatch):
     with pytest.raises(asyncio.CancelledError):
         await SystemdNotifier(environment).feed_watchdog()
     assert pauses == [15.0] * 3
-    assert [there.recv(100) for _ in pauses] == [b"WATCHDOG=1"] * 3
+    assert [listener.recv(100) for _ in pauses] == [b"WATCHDOG=1"] * 3
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""What people do in the console, without JavaScript, in a registry that asks for no login."""
+"""Tests for console actions, without JavaScript and with authentication disabled."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ async def ann(registry):
         yield ann
 
 
-def command(page):
-    """Return the page's command."""
+def extract_curl_command(page):
+    """Return the curl command that the page displays."""
     return html.unescape(page.partition("<pre><code>curl")[2].partition("</code>")[0]).join(("curl", ""))
 
 
-async def instance(registry, service="orders"):
+async def get_instance(registry, service="orders"):
     _, body, _ = await registry.request("GET", f"/services/{service}")
     return body["instances"][0] if body["instances"] else None
 
@@ -41,16 +41,16 @@ async def test_an_instance_goes_offline_with_a_reason_and_online_again(registry,
     assert "Clients of orders will stop sending requests" in page
 
     await ann.submit(reason="disk <b>swap</b>")
-    assert (await instance(registry))["enabled"] is False
+    assert (await get_instance(registry))["enabled"] is False
     assert "10.0.0.7:8080 is now offline in orders" in ann.text
 
     page = await ann.open(f"{SERVICE}/instances/{key}/online")
     assert "disk &lt;b&gt;swap&lt;/b&gt;" in page
     await ann.submit()
-    assert (await instance(registry))["enabled"] is True
+    assert (await get_instance(registry))["enabled"] is True
 
 
-async def test_an_instance_says_that_a_nacos_client_has_taken_it_offline(registry, ann):
+async def test_instance_page_shows_that_a_nacos_client_took_it_offline(registry, ann):
     key = await register(registry, "orders")
     change = "serviceName=orders&ip=10.0.0.7&port=8080&enabled=false"
     async with ann.http.put(f"{registry.url}/nacos/v1/ns/instance?{change}") as answer:
@@ -67,12 +67,12 @@ async def test_an_override_keeps_an_instance_offline_until_it_is_deleted(registr
     await ann.open(f"{SERVICE}/instances/{key}/override")
     assert ann.form()["reason"] == "slow"
     await ann.submit(weight="0,5", metadata="canary=yes")
-    found = await instance(registry)
+    found = await get_instance(registry)
     assert (found["weight"], found["enabled"], found["metadata"]) == (0.5, False, {"canary": "yes"})
 
     await ann.open(f"{SERVICE}/instances/{key}/override/delete")
     await ann.submit()
-    found = await instance(registry)
+    found = await get_instance(registry)
     assert (found["weight"], found["enabled"], found["metadata"]) == (1.0, True, {})
 
 
@@ -84,26 +84,26 @@ async def test_a_bad_value_is_explained_at_its_field(registry, ann):
         assert ann.status == 400
         assert re.search(r'id="weight" name="weight".* aria-invalid="true"', page)
         assert ann.form()["weight"] == weight
-    assert (await instance(registry))["weight"] == 1.0
+    assert (await get_instance(registry))["weight"] == 1.0
 
 
 async def test_a_persistent_instance_is_registered_and_removed(registry, ann):
     await ann.open("/console/register?service=orders")
     filled = {"ip": "10.0.0.9", "port": "5432", "metadata": "team=shop\r\nversion=2", "check__type": "none"}
     await ann.submit(**filled)
-    found = await instance(registry)
+    found = await get_instance(registry)
     assert (found["ip"], found["port"], found["ephemeral"]) == ("10.0.0.9", 5432, False)
     assert found["metadata"] == {"team": "shop", "version": "2"}
 
     page = await ann.open(f"{SERVICE}/instances/{found['key']}/remove")
     assert "permanently deleted" in page
     await ann.submit()
-    assert await instance(registry) is None
+    assert await get_instance(registry) is None
     await ann.open(f"{SERVICE}/instances/{found['key']}/remove")
     assert ann.status == 404
 
 
-async def test_settings_keep_what_the_form_lacks(registry, ann):
+async def test_saving_settings_preserves_fields_that_are_not_in_the_form(registry, ann):
     settings = {"clusters": {"a": {"metadata": {"x": "1"}}}, "ephemeral": False}
     await registry.request("PUT", "/services/orders/settings", json=settings)
     await ann.open(f"{SERVICE}/settings")
@@ -149,7 +149,7 @@ async def test_pages_link_only_to_actions_that_exist(registry, ann):
             assert ann.status == 200, (path, address)
 
 
-async def test_nobody_overwrites_what_another_has_changed_meanwhile(registry, ann):
+async def test_concurrent_change_is_reported_instead_of_overwritten(registry, ann):
     await ann.open(f"{SERVICE}/settings")
     await registry.request("PUT", "/services/orders/settings", json={"protect_threshold": 0.5})
     page = await ann.submit(protect_threshold="0.3")
@@ -177,14 +177,14 @@ async def test_namespaces_are_created_changed_and_deleted(registry, ann):
 
 @pytest.mark.skipif(sys.platform == "win32", reason="the commands are for POSIX shells")
 @pytest.mark.parametrize("reason", ['it\'s $HOME `id` "x"', "two\\n words; exit 1", "ümlaut !! \\"])
-async def test_the_command_does_the_same_in_a_shell(registry, ann, reason):
+async def test_displayed_curl_command_has_the_same_effect_as_the_form(registry, ann, reason):
     key = await register(registry, "it's$(orders)", ip="fd00::1")
     page = f"/console/services/public/DEFAULT_GROUP/it's%24(orders)/instances/{key}/offline"
     await ann.open(page)
     await ann.submit(reason=reason, step="preview")
-    assert (await instance(registry, "it's%24(orders)"))["enabled"] is True
+    assert (await get_instance(registry, "it's%24(orders)"))["enabled"] is True
 
-    script = f"curl() {{ printf '%s\\0' \"$@\"; }}\n{command(ann.text)}"
+    script = f"curl() {{ printf '%s\\0' \"$@\"; }}\n{extract_curl_command(ann.text)}"
     words = subprocess.run(["sh", "-c", script], capture_output=True, check=True).stdout.decode().split("\0")
     assert words[:2] == ["-X", "POST"]
     assert words[2].startswith(registry.url)
@@ -192,10 +192,10 @@ async def test_the_command_does_the_same_in_a_shell(registry, ann, reason):
     path = words[2].removeprefix(registry.url)
     status, _, _ = await registry.request("POST", path, data=words[4].encode())
     assert status == 200
-    assert (await instance(registry, "it's%24(orders)"))["enabled"] is False
+    assert (await get_instance(registry, "it's%24(orders)"))["enabled"] is False
 
 
-async def test_a_new_service_gets_settings_and_one_for_a_cluster(registry, ann):
+async def test_service_and_cluster_settings_can_be_set_for_a_new_service(registry, ann):
     await ann.open("/console/new-service?service=orders")
     assert "Settings for orders" in ann.text
     await ann.submit(check__type="tcp", metadata="team=shop")

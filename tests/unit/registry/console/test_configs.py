@@ -1,4 +1,4 @@
-"""The console's pages of configurations, without JavaScript."""
+"""Tests for the console's configuration pages, without JavaScript."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ def strip_spans(page):
 
 
 @pytest.mark.parametrize("original", ["a\r\nb\r\n", "\ufeffa\nb", "a\r\nb\nc\rd", " a \n\n", "\n\na"])
-def test_a_form_keeps_line_ends_and_blanks(original):
+def test_form_preserves_line_endings_and_whitespace(original):
     typed = make_form_text(original.encode()).replace("\n", "\r\n")
     assert read_form_text(typed, original.encode()).decode() == original
 
 
-def test_new_lines_end_as_the_others_do():
+def test_added_lines_use_the_existing_line_endings():
     assert read_form_text("a\r\nnew\r\nb", b"a\r\nb") == b"a\r\nnew\r\nb"
     assert read_form_text("a\r\nnew\r\nb", b"a\nb") == b"a\nnew\nb"
     assert read_form_text("x\r\na\r\nb\r\nc\r\nd", b"a\r\nb\nc\nd") == b"x\na\r\nb\nc\nd"
@@ -70,7 +70,7 @@ async def test_the_list_is_filtered(registry, ann):
     assert ann.status == 400
 
 
-async def test_a_page_shows_text_history_and_changes(registry, ann):
+async def test_page_shows_content_history_and_diffs(registry, ann):
     await publish(registry, "a: <1>\r\n")
     await publish(registry, "a: <2>\r\n")
     page = await ann.open(APP)
@@ -97,27 +97,27 @@ async def test_two_namespaces_are_compared(registry, ann):
     assert "+a: 2" in strip_spans(page)
 
 
-def read(registry, data_id="app.yaml", namespace="public"):
+def read_config(registry, data_id="app.yaml", namespace="public"):
     config = registry.server.configs.catalog.find_config(make_config_key(data_id, namespace=namespace))
     return config.content.decode() if config is not None else None
 
 
-async def test_a_change_is_published_only_after_its_difference_was_seen(registry, ann):
+async def test_change_is_published_only_after_its_diff_is_reviewed(registry, ann):
     await publish(registry, "a: 1\r\nb: <2>\r\n")
     await ann.open(f"{APP}/edit")
     page = await ann.submit(text="a: 1\r\nb: <3>\r\n", step="publish")
     assert "-b: &lt;2&gt;␍" in strip_spans(page)
     assert "+b: &lt;3&gt;␍" in strip_spans(page)
-    assert read(registry) == "a: 1\r\nb: <2>\r\n"
+    assert read_config(registry) == "a: 1\r\nb: <2>\r\n"
     page = await ann.submit(text="a: 1\r\nb: 4\r\n", step="publish")
     assert "+b: 4" in strip_spans(page)
-    assert read(registry) == "a: 1\r\nb: <2>\r\n"
+    assert read_config(registry) == "a: 1\r\nb: <2>\r\n"
     page = await ann.submit(step="publish")
     assert "Published app.yaml." in page
-    assert read(registry) == "a: 1\r\nb: 4\r\n"
+    assert read_config(registry) == "a: 1\r\nb: 4\r\n"
 
 
-async def test_a_text_that_was_changed_in_between_is_not_overwritten(registry, ann):
+async def test_concurrently_changed_content_is_not_overwritten(registry, ann):
     await publish(registry, "a: 1\n")
     await ann.open(f"{APP}/edit")
     await ann.submit(text="a: 2\n")
@@ -127,12 +127,12 @@ async def test_a_text_that_was_changed_in_between_is_not_overwritten(registry, a
     assert "This configuration was changed by 127.0.0.1 (version 2) while you were editing it" in page
     assert "-a: 3" in strip_spans(page)
     assert ann.form()["text"] == "a: 2\n"
-    assert read(registry) == "a: 3\n"
+    assert read_config(registry) == "a: 3\n"
     await ann.submit(step="publish")
-    assert read(registry) == "a: 2\n"
+    assert read_config(registry) == "a: 2\n"
 
 
-async def test_the_syntax_is_checked_by_the_type(registry, ann):
+async def test_syntax_is_checked_according_to_the_config_type(registry, ann):
     await ann.open("/console/new-config?data_id=new.json&namespace=&group=")
     page = await ann.submit(text='{"a": ]')
     assert "Line 1, column 7: invalid JSON" in page
@@ -140,20 +140,20 @@ async def test_the_syntax_is_checked_by_the_type(registry, ann):
     page = await ann.submit(text="{}", description="<i>", tags="a, b")
     assert "Publish anyway" not in page
     await ann.submit(step="publish")
-    assert read(registry, "new.json") == "{}"
+    assert read_config(registry, "new.json") == "{}"
     _, body, _ = await registry.request("GET", "/configs")
     assert (body["configs"][0]["tags"], body["configs"][0]["description"]) == (["a", "b"], "<i>")
 
 
-async def test_a_gray_version_is_tried_changed_and_given_to_all(registry, ann):
+async def test_gray_release_can_be_started_edited_and_promoted(registry, ann):
     await publish(registry, "a: 1\n")
     await ann.open(f"{APP}/edit?to=beta")
     await ann.submit(text="a: 2\n")
-    assert ann.status == 400  # for whom?
+    assert ann.status == 400  # No recipients were specified.
     await ann.submit(clients="10.0.0.7, 10.0.0.8")
     page = await ann.submit(step="publish")
     assert "at 10.0.0.7, 10.0.0.8" in page
-    assert read(registry) == "a: 1\n"
+    assert read_config(registry) == "a: 1\n"
 
     await ann.open(f"{APP}/edit?to=beta")
     await ann.submit(clients="10.0.0.9")
@@ -167,10 +167,10 @@ async def test_a_gray_version_is_tried_changed_and_given_to_all(registry, ann):
 
     assert "+a: 2" in strip_spans(await ann.open(f"{APP}/gray/beta/promote"))
     await ann.submit()
-    assert read(registry) == "a: 2\n"
+    assert read_config(registry) == "a: 2\n"
 
 
-async def test_a_gray_version_is_tried_with_clients_that_listen_now(registry, ann):
+async def test_gray_release_can_target_currently_subscribed_clients(registry, ann):
     await publish(registry, "a: 1\n")
     speaker = await registry.speaker()
     await speaker.attach("lease")
@@ -179,7 +179,7 @@ async def test_a_gray_version_is_tried_with_clients_that_listen_now(registry, an
     assert "Select from 1 client watching this configuration" in page
     chosen = {"client.127.0.0.1": "yes"}
     await ann.submit(text="a: 2\n", to="formal", **chosen)
-    assert ann.status == 400, "all would get it"
+    assert ann.status == 400, "selected clients must not be ignored"
     page = await ann.submit(to="beta", clients="10.0.0.7")
     assert "Recipients: clients at 127.0.0.1, 10.0.0.7" in page
     page = await ann.submit(step="publish")
@@ -214,7 +214,7 @@ async def test_a_gray_version_may_end_while_its_clients_are_counted(registry, an
     assert not configs.catalog.gray_versions(key)
 
 
-async def test_a_gray_version_that_was_changed_in_between_is_not_given_to_all(registry, ann):
+async def test_promotion_is_rejected_after_a_concurrent_change(registry, ann):
     await publish(registry, "a: 1\n")
     gray = "/configs/app.yaml/gray/beta"
     await registry.request("PUT", f"{gray}?ips=10.0.0.7", data="a: 2\n")
@@ -223,34 +223,34 @@ async def test_a_gray_version_that_was_changed_in_between_is_not_given_to_all(re
     await publish(registry, "a: 3\n")
     await ann.submit()
     assert ann.status == 409
-    # The same by the API, which the page calls.
+    # The API endpoint behind the page enforces the same preconditions.
     headers = {"If-Match": command.partition("If-Match: ")[2].partition("'")[0]}
     path = gray + "/promote" + command.partition("/promote")[2].partition("'")[0]
     assert (await registry.exchange("POST", path, headers=headers))[0] == 412
     await publish(registry, "a: 1\n")
     headers["If-Match"], right = '"0123"', headers["If-Match"]
     assert (await registry.exchange("POST", path, headers=headers))[0] == 412
-    assert read(registry) == "a: 1\n"
+    assert read_config(registry) == "a: 1\n"
     assert (await registry.exchange("POST", path, headers={"If-Match": right}))[0] == 200
-    assert read(registry) == "a: 2\n"
+    assert read_config(registry) == "a: 2\n"
 
 
-async def test_an_old_version_and_a_deleted_configuration_come_back(registry, ann):
+async def test_old_version_and_deleted_configuration_can_be_restored(registry, ann):
     await publish(registry, "a: 1\n")
     await publish(registry, "a: 2\n")
     assert "+a: 1" in strip_spans(await ann.open(f"{APP}/history/1"))
     await ann.submit()
-    assert read(registry) == "a: 1\n"
+    assert read_config(registry) == "a: 1\n"
     await ann.open(f"{APP}/delete")
     await ann.submit()
-    assert read(registry) is None
+    assert read_config(registry) is None
     assert '<p class="verdict warn">Deleted <time' in await ann.open(APP)
     await ann.open(f"{APP}/history/2")
     await ann.submit()
-    assert read(registry) == "a: 2\n"
+    assert read_config(registry) == "a: 2\n"
 
 
-async def test_an_export_is_imported_after_its_changes_were_seen(registry, ann):
+async def test_export_is_imported_only_after_a_preview(registry, ann):
     await publish(registry, "a: 1\r\n")
     await publish(registry, "b: <1>", "other.yaml")
     await publish(registry, "a: 0\n", namespace="test")
@@ -262,17 +262,17 @@ async def test_an_export_is_imported_after_its_changes_were_seen(registry, ann):
     await ann._send("POST", "/console/import-configs", data=form)
     assert "other.yaml <small>DEFAULT_GROUP</small> new" in ann.text
     assert "-a: 0" in strip_spans(ann.text)
-    assert read(registry, namespace="test") == "a: 0\n"
+    assert read_config(registry, namespace="test") == "a: 0\n"
 
     form = aiohttp.FormData(ann.form("/console/import-configs"), default_to_multipart=True)
     await ann._send("POST", "/console/import-configs", data=form)
     assert "Published 2 configurations to test." in ann.text
-    assert read(registry, namespace="test") == "a: 1\r\n"
-    assert read(registry, "other.yaml", namespace="test") == "b: <1>"
+    assert read_config(registry, namespace="test") == "a: 1\r\n"
+    assert read_config(registry, "other.yaml", namespace="test") == "b: <1>"
 
 
 async def import_archive(ann, texts):
-    """Open what an archive changes, and return the form that publishes it."""
+    """Upload an archive for preview, and return the form that publishes it."""
     archived = [(ArchivedConfig("DEFAULT_GROUP", name), text.encode()) for name, text in texts.items()]
     await ann.open("/console/import-configs")
     form = aiohttp.FormData(ann.form())
@@ -281,7 +281,7 @@ async def import_archive(ann, texts):
     return aiohttp.FormData(ann.form("/console/import-configs"), default_to_multipart=True)
 
 
-async def test_an_import_is_whole_or_says_what_is_published(registry, ann, monkeypatch):
+async def test_import_is_atomic_or_reports_partial_progress(registry, ann, monkeypatch):
     writer = registry.server.configs.writer
     await writer.publish(make_config_key("kept.yaml"), b"a: 1", author=Author(source="configmap shop/kept"))
     plan_write = writer._planner.plan_write
@@ -298,14 +298,14 @@ async def test_an_import_is_whole_or_says_what_is_published(registry, ann, monke
     await ann._send("POST", "/console/import-configs", data=form)
     assert ann.status == 400
     assert "Nothing was published: bad.yaml: " in ann.text
-    assert read(registry, "good.yaml") is None
+    assert read_config(registry, "good.yaml") is None
 
     monkeypatch.setattr("rollbook_registry.console.configs.imports.MAX_WRITES", 2)
     form = await import_archive(ann, {"1.yaml": "a: 1", "2.yaml": "a: 1", "3.yaml": "a: 1", "bad.yaml": "b"})
     await ann._send("POST", "/console/import-configs", data=form)
     assert "The import stopped after publishing 2 configurations: bad.yaml: " in ann.text
     assert "3.yaml <small>DEFAULT_GROUP</small> new" in ann.text
-    assert (read(registry, "2.yaml"), read(registry, "3.yaml")) == ("a: 1", None)
+    assert (read_config(registry, "2.yaml"), read_config(registry, "3.yaml")) == ("a: 1", None)
 
 
 async def test_an_import_may_have_many_configurations(registry, ann):
@@ -314,15 +314,15 @@ async def test_an_import_may_have_many_configurations(registry, ann):
     assert "Published 120 configurations to public." in ann.text
 
 
-async def test_a_text_is_copied_to_another_namespace(registry, ann):
+async def test_content_can_be_copied_to_another_namespace(registry, ann):
     await publish(registry, "a: 1\r\n")
     await ann.open("/console/configs/test/DEFAULT_GROUP/app.yaml/edit?from_namespace=public")
     await ann.submit()
     await ann.submit(step="publish")
-    assert read(registry, namespace="test") == "a: 1\r\n"
+    assert read_config(registry, namespace="test") == "a: 1\r\n"
 
 
-async def test_people_see_and_do_only_what_they_may(start):
+async def test_configuration_pages_enforce_permissions(start):
     registry = await start_with_users(start)
     role = {"users": ["ann"], "grants": [{"access": "read", "namespace": "public", "data_id": "app.*"}]}
     async with visitor(registry) as root, visitor(registry) as ann:
@@ -331,7 +331,7 @@ async def test_people_see_and_do_only_what_they_may(start):
             await root.open(f"/console/configs/public/DEFAULT_GROUP/{name}/edit")
             await root.submit(text="password: hunter2")
             await root.submit(step="publish")
-            assert read(registry, name) == "password: hunter2"
+            assert read_config(registry, name) == "password: hunter2"
         await root.open(f"{APP}/edit?to=beta")
         await root.submit(text="a: 1", clients="10.0.0.7")
         await root.submit(step="publish")
@@ -364,10 +364,10 @@ async def test_people_see_and_do_only_what_they_may(start):
         assert "You cannot publish this configuration" in await ann.open(f"{APP}/edit")
         assert "is not allowed to write" in await ann.submit(text="a: 1")
         assert ann.status == 403
-        assert read(registry) == "password: hunter2"
+        assert read_config(registry) == "password: hunter2"
 
 
-async def test_an_open_page_hears_of_changes(registry, ann):
+async def test_open_page_is_notified_of_changes(registry, ann):
     await publish(registry, "a: 1")
     page = await ann.open(APP)
     address = html.unescape(page.partition('data-live="')[2].partition('"')[0])
@@ -379,7 +379,7 @@ async def test_an_open_page_hears_of_changes(registry, ann):
     await until(lambda: registry.server.configs.change_listeners == [])
 
 
-async def test_the_largest_text_can_be_edited(registry, ann):
+async def test_content_of_the_maximum_size_can_be_edited(registry, ann):
     text = "ä\r\n" * (MAX_CONFIG_BYTES // 4)
     await publish(registry, text, "large.txt")
     await ann.open("/console/configs/public/DEFAULT_GROUP/large.txt/edit")
@@ -387,10 +387,10 @@ async def test_the_largest_text_can_be_edited(registry, ann):
     assert "+ü" in ann.text
     await ann.submit(step="publish")
     assert ann.status == 200
-    assert read(registry, "large.txt") == text.replace("ä", "ü", 1)
+    assert read_config(registry, "large.txt") == text.replace("ä", "ü", 1)
 
 
-async def test_a_change_between_check_and_publication_is_refused(registry, ann, monkeypatch):
+async def test_a_change_between_check_and_publication_is_rejected(registry, ann, monkeypatch):
     await publish(registry, "a: 1")
     await ann.open(f"{APP}/edit")
     await ann.submit(text="a: 2")
@@ -403,7 +403,7 @@ async def test_a_change_between_check_and_publication_is_refused(registry, ann, 
     await ann.submit(step="publish")
     assert ann.status == 412
     assert ann.form()["text"] == "a: 2"
-    assert read(registry) == "a: 1"
+    assert read_config(registry) == "a: 1"
 
 
 async def test_a_bad_archive_is_explained(registry, ann):
@@ -415,7 +415,7 @@ async def test_a_bad_archive_is_explained(registry, ann):
     assert "Cannot read the zip file" in ann.text
 
 
-async def test_several_are_copied_exported_and_deleted_at_once(registry, ann):
+async def test_configurations_can_be_copied_exported_and_deleted_in_bulk(registry, ann):
     for name in ("a.yaml", "b.yaml", "c.yaml"):
         await publish(registry, f"name: {name}", name, app="shop", tags="x,y")
     page = await ann.open("/console/configs?app=shop&tags=y,x&sort=changed")
@@ -429,7 +429,10 @@ async def test_several_are_copied_exported_and_deleted_at_once(registry, ann):
     del fields["take.DEFAULT_GROUP/a.yaml"]
     form = aiohttp.FormData(fields, default_to_multipart=True)
     await ann._send("POST", "/console/import-configs", data=form)
-    assert (read(registry, "a.yaml", "test"), read(registry, "b.yaml", "test")) == (None, "name: b.yaml")
+    assert (read_config(registry, "a.yaml", "test"), read_config(registry, "b.yaml", "test")) == (
+        None,
+        "name: b.yaml",
+    )
 
     async with ann.http.get(f"{registry.url}/console/configs/export?{chosen}") as response:
         assert {c.data_id for c in ConfigArchive(await response.read()).configs} == {"a.yaml", "b.yaml"}
@@ -437,7 +440,7 @@ async def test_several_are_copied_exported_and_deleted_at_once(registry, ann):
     page = await ann.open(f"/console/delete-configs?{chosen}")
     assert "Delete 2 configurations" in page
     assert "Deleted 2 configurations." in await ann.submit()
-    assert (read(registry, "b.yaml"), read(registry, "c.yaml")) == (None, "name: c.yaml")
+    assert (read_config(registry, "b.yaml"), read_config(registry, "c.yaml")) == (None, "name: c.yaml")
     page = await ann.open("/console/configs?state=deleted&namespace=public")
     assert "public/DEFAULT_GROUP/b.yaml" in page
     assert "c.yaml" not in page
@@ -446,7 +449,7 @@ async def test_several_are_copied_exported_and_deleted_at_once(registry, ann):
     assert ann.status == 404
 
 
-async def test_an_import_says_what_is_uncertain(registry, ann, monkeypatch):
+async def test_import_reports_an_unconfirmed_batch(registry, ann, monkeypatch):
     async def fail(*_, **__):
         raise Problem("store_unavailable", "not acknowledged (timeout); it may yet be committed")
 

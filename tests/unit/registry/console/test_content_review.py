@@ -128,13 +128,13 @@ def test_a_long_line_is_shown_where_it_differs():
     assert added.text.endswith("z[40,043 characters not shown]")
 
 
-def test_a_long_diff_says_how_many_lines_are_missing():
+def test_truncated_diff_reports_the_number_of_omitted_lines():
     *shown, note = compare_texts(b"", (b"a" * 999 + b"\n") * 1000)
     assert sum(len(line.text) for line in shown) <= MAX_DIFF_CHARACTERS
     assert note.text == f"Diff truncated. Lines not shown: {1001 - len(shown)}"
 
 
-async def test_histories_and_comparisons_have_pages(registry, ann, monkeypatch):
+async def test_histories_and_comparisons_are_paginated(registry, ann, monkeypatch):
     monkeypatch.setattr(pages, "ROWS_PER_PAGE", 3)
     writer = registry.server.configs.writer
     for number in range(6):

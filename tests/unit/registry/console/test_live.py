@@ -1,4 +1,4 @@
-"""Open pages are told of changes that they show, and of no others."""
+"""Tests that an open page is notified only of changes to the data that it displays."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ORDERS = "/console/live?namespace=public&group=DEFAULT_GROUP&service=orders"
 
 
 @contextlib.asynccontextmanager
-async def following(registry, path):
+async def open_event_stream(registry, path):
     """Yield a function that waits for the next event."""
     async with registry._http.get(registry.url + path) as response:
         assert response.content_type == "text/event-stream"
@@ -27,8 +27,11 @@ async def following(registry, path):
         yield next_event
 
 
-async def test_a_page_is_told_of_its_services_changes_only(registry):
-    async with following(registry, ORDERS) as next_event, following(registry, "/console/live") as any_event:
+async def test_service_page_is_notified_only_of_changes_to_its_service(registry):
+    async with (
+        open_event_stream(registry, ORDERS) as next_event,
+        open_event_stream(registry, "/console/live") as any_event,
+    ):
         await register(registry, "mail")
         assert await any_event() == b"event: change\ndata:\n\n"
         await register(registry, "orders")
@@ -37,8 +40,8 @@ async def test_a_page_is_told_of_its_services_changes_only(registry):
         assert time.monotonic() - begun < 1
 
 
-async def test_pages_about_nodes_are_renewed_less_often(registry):
-    async with following(registry, "/console/live?of=nodes") as next_event:
+async def test_node_pages_are_refreshed_less_often(registry):
+    async with open_event_stream(registry, "/console/live?of=nodes") as next_event:
         await register(registry, "mail")
         assert await next_event() == b"event: change\ndata:\n\n"
         await register(registry, "orders")
@@ -46,18 +49,18 @@ async def test_pages_about_nodes_are_renewed_less_often(registry):
             await next_event(timeout=1.5)
 
 
-async def test_nothing_is_watched_after_the_last_page_was_closed(registry):
+async def test_listeners_are_removed_when_the_last_page_closes(registry):
     listeners = registry.server.registry.listeners
     before = {event: len(found) for event, found in listeners.items()}
-    async with following(registry, ORDERS):
+    async with open_event_stream(registry, ORDERS):
         assert {event: len(found) for event, found in listeners.items()} != before
     async with asyncio.timeout(5):
         while {event: len(found) for event, found in listeners.items()} != before:
             await asyncio.sleep(0.01)
 
 
-async def test_an_open_page_does_not_delay_the_registrys_end(registry):
-    async with following(registry, "/console/live?of=nodes") as next_event:
+async def test_open_page_does_not_delay_registry_shutdown(registry):
+    async with open_event_stream(registry, "/console/live?of=nodes") as next_event:
         await register(registry, "mail")
         await next_event()
         begun = time.monotonic()

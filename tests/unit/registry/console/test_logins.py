@@ -1,4 +1,4 @@
-"""Logins in the console: cookies, forged forms, and what people may do."""
+"""Tests for console logins: cookies, CSRF protection, and permissions."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def cookies(person):
     return {cookie.key: cookie for cookie in person.http.cookie_jar}
 
 
-async def test_a_login_leads_back_to_the_page(registry, person):
+async def test_login_redirects_to_the_requested_page(registry, person):
     await person.open(f"{SERVICE}/settings?a=b")
     assert "<h1>Log in</h1>" in person.text
     await person.submit("/console/login", username="root", password=PASSWORD)
@@ -73,11 +73,11 @@ async def test_a_login_leads_back_to_the_page(registry, person):
         "",
     ],
 )
-def test_a_login_leads_to_the_consoles_pages_only(target):
+def test_login_redirects_only_to_console_pages(target):
     assert get_local_path(target) == "/console"
 
 
-async def test_wrong_passwords_are_refused_and_limited(registry, person):
+async def test_wrong_passwords_are_rejected_and_rate_limited(registry, person):
     await person.open("/console/login")
     for n in range(10):
         await person.submit("/console/login", username="root", password=f"wrong {n}")
@@ -88,7 +88,7 @@ async def test_wrong_passwords_are_refused_and_limited(registry, person):
     assert "rollbook-login" not in cookies(person)
 
 
-async def test_the_first_person_becomes_the_administrator(start):
+async def test_first_visitor_becomes_the_administrator(start):
     registry = await start(auth="users")
     registry.server.logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
     async with visitor(registry) as first, visitor(registry) as second:
@@ -108,7 +108,7 @@ async def test_the_first_person_becomes_the_administrator(start):
         assert 'name="username"' in second.text
 
 
-async def test_a_login_ends_by_logout_and_by_a_new_password(registry, person):
+async def test_logout_and_password_change_end_the_session(registry, person):
     await person.log_in("ann", PASSWORD)
     await person.open("/console/account")
     await person.submit("/console/logout")
@@ -174,7 +174,7 @@ async def test_logout_applies_to_other_replicas_and_survives_a_restart(start, tm
         assert not await is_logged_in(await start_replica("third"), cookie)
 
 
-async def test_logout_says_so_if_the_session_cannot_be_revoked(registry, person, monkeypatch):
+async def test_logout_warns_if_the_session_cannot_be_revoked(registry, person, monkeypatch):
     async def fail(*_, **__):
         raise Problem("store_unavailable", "the disk is full")
 
@@ -208,7 +208,7 @@ async def test_users_change_their_own_password(registry, person):
     assert ">ann</a>" in person.text
 
 
-async def test_a_form_needs_the_token_of_this_browser(registry, person):
+async def test_form_requires_the_csrf_token_of_the_same_browser(registry, person):
     await person.log_in("root", PASSWORD)
     await person.open("/console/new-namespace")
     token = person.form()["form_token"]
@@ -225,13 +225,13 @@ async def test_a_form_needs_the_token_of_this_browser(registry, person):
     assert registry.catalog.durable_records.namespaces == {}
 
 
-async def test_cookies_of_encrypted_pages_are_sent_encrypted_only(registry):
+async def test_cookies_are_marked_secure_over_https(registry):
     assert "Secure" not in (await registry.exchange("GET", "/console/login"))[2]["Set-Cookie"]
     headers = {"X-Forwarded-Proto": "https"}
     assert "Secure" in (await registry.exchange("GET", "/console/login", headers=headers))[2]["Set-Cookie"]
 
 
-async def test_a_cookie_counts_for_pages_only(registry, person):
+async def test_api_does_not_accept_the_session_cookie(registry, person):
     await person.log_in("root", PASSWORD)
     login = cookies(person)["rollbook-login"].value
     headers = {"Cookie": f"rollbook-login={login}"}
@@ -240,7 +240,7 @@ async def test_a_cookie_counts_for_pages_only(registry, person):
     assert problem["code"] == "unauthenticated"
 
 
-async def test_pages_of_other_sites_get_nothing(registry, person):
+async def test_cross_origin_form_submission_is_rejected(registry, person):
     await person.log_in("root", PASSWORD)
     await person.open("/console/new-namespace")
     fields = person.form() | {"namespace": "forged"}
@@ -251,13 +251,13 @@ async def test_pages_of_other_sites_get_nothing(registry, person):
     assert registry.catalog.durable_records.namespaces == {}
 
 
-async def test_a_link_on_another_site_finds_the_login(registry, person):
-    """Browsers keep the cookie back until a page of this site leads on."""
+async def test_cross_site_link_reloads_the_page_to_send_the_cookie(registry, person):
+    """Browsers send a SameSite=Strict cookie only if the navigation starts on the same site."""
     page = await person.open("/console/namespaces", **{"Sec-Fetch-Site": "cross-site"})
     assert '<meta http-equiv="refresh" content="0; url=/console/namespaces">' in page
 
 
-async def test_a_person_without_the_right_sees_why(registry, person):
+async def test_user_without_permission_sees_the_reason(registry, person):
     key = "10.0.0.7:8080:DEFAULT"
     await registry.server.logins.users.create_user("bob", PASSWORD, by=UNRESTRICTED_CLIENT)
     await person.log_in("ann", PASSWORD)
@@ -277,7 +277,7 @@ async def test_a_person_without_the_right_sees_why(registry, person):
         assert reason, path
         assert "ann is not allowed to" in reason[0]
         assert "<button class=" not in page
-        # The API answers the same, whatever the page says.
+        # Submitting the form anyway fails too, because the API enforces the permission.
         await person.submit(**typed)
         assert person.status == 403, path
     for path in ("/console/users", "/console/roles"):
@@ -343,7 +343,7 @@ async def test_a_service_account_logs_in_with_its_token(start):
         assert registry.catalog.durable_records.namespaces["a"].made_by == "administrator:ops/admin"
 
 
-async def test_users_log_in_where_nacos_clients_have_to(start):
+async def test_users_can_log_in_when_nacos_auth_is_enabled(start):
     async with in_kubernetes(start, nacos_auth=True) as (registry, _), visitor(registry) as person:
         await add_users(registry)
         await person.log_in("ann", PASSWORD)
@@ -356,7 +356,7 @@ async def test_users_log_in_where_nacos_clients_have_to(start):
         assert registry.catalog.durable_records.namespaces["a"].made_by == "administrator:root"
 
 
-async def test_no_login_is_offered_where_all_may_do_everything(start):
+async def test_no_login_is_offered_when_auth_is_disabled(start):
     registry = await start()
     async with visitor(registry) as person:
         page = await person.open("/console/login?next=/console/namespaces")

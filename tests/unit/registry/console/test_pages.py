@@ -24,7 +24,7 @@ async def fetch(registry, path, **headers):
     return status, body.decode(), received
 
 
-async def test_browsers_get_the_overview_and_programs_what_they_got(registry):
+async def test_root_path_serves_the_overview_only_to_browsers(registry):
     await fill_with_samples(registry)
 
     status, text, headers = await fetch(registry, "/")
@@ -36,7 +36,7 @@ async def test_browsers_get_the_overview_and_programs_what_they_got(registry):
     assert problem["code"] == "not_found"
 
 
-async def test_pages_allow_nothing_from_elsewhere(registry):
+async def test_content_security_policy_blocks_external_resources(registry):
     _, text, headers = await fetch(registry, "/")
 
     policy = headers["Content-Security-Policy"]
@@ -47,7 +47,7 @@ async def test_pages_allow_nothing_from_elsewhere(registry):
     assert "http" not in text.replace('xmlns="http://www.w3.org/2000/svg"', "")
 
 
-async def test_static_files_are_kept_by_their_version(registry):
+async def test_versioned_static_files_are_cached_as_immutable(registry):
     _, text, _ = await fetch(registry, "/")
     address = text.partition('rel="stylesheet" href="')[2].partition('"')[0]
 
@@ -66,7 +66,7 @@ async def test_markup_in_names_is_shown_as_text(registry):
 
 
 @pytest.mark.parametrize("path", ["/console/nothing", "/console/static/nothing.css"])
-async def test_an_unknown_page_is_an_error_in_the_form_that_the_client_reads(registry, path):
+async def test_not_found_error_uses_the_format_that_the_client_accepts(registry, path):
     status, text, headers = await fetch(registry, path)
     assert status == 404
     assert "<h1>Not found</h1>" in text
@@ -74,7 +74,7 @@ async def test_an_unknown_page_is_an_error_in_the_form_that_the_client_reads(reg
     assert (await registry.problem("GET", path))["code"] == "not_found"
 
 
-async def test_reading_needs_the_login_that_the_api_needs(start):
+async def test_pages_require_a_login_when_the_api_does(start):
     registry = await start(auth="users")
 
     status, text, _ = await fetch(registry, "/")
@@ -111,10 +111,10 @@ async def test_instances_are_filtered_by_node_metadata_and_health(registry):
     assert (await fetch(registry, f"{path}?selector=("))[0] == 400
 
 
-async def test_a_node_shows_what_runs_there(registry):
+async def test_node_page_shows_its_instances(registry):
     fill_with_pods(registry)
     _, text, _ = await fetch(registry, "/console/nodes")
-    assert text.index("worker-0") < text.index("worker-1"), "it has an unhealthy instance"
+    assert text.index("worker-0") < text.index("worker-1"), "nodes with unhealthy instances come first"
     _, text, _ = await fetch(registry, "/console/nodes/worker-0")
     assert "1 of 2 instances on this node is healthy (2 pods)." in text
     assert "shop/checkout-6d8f9c7b5-7wbrs" in text
@@ -122,7 +122,7 @@ async def test_a_node_shows_what_runs_there(registry):
     assert "No instances are registered on this node" in text
 
 
-async def test_a_client_shows_what_it_reads_and_a_service_who_calls_it(tmp_path):
+async def test_client_page_shows_subscriptions_and_service_page_shows_callers(tmp_path):
     async with replicas(tmp_path, 2) as cluster:
         first, second = await cluster.ready(0, 1)
         speaker = await second.speaker()
@@ -141,7 +141,7 @@ async def test_a_client_shows_what_it_reads_and_a_service_who_calls_it(tmp_path)
         assert "/console/clients/127.0.0.1" in text
 
 
-async def test_a_dashboard_links_to_its_dashboard(start):
+async def test_service_page_links_to_its_dashboard(start):
     link = "Dashboard=https://grafana.example/d/x?var-service={service}&ns={namespace}"
     registry = await start(dashboard_links=(link,))
     _, text, _ = await fetch(registry, "/console/services/public/DEFAULT_GROUP/a%22%26b")
@@ -158,13 +158,13 @@ async def test_a_dashboard_links_to_its_dashboard(start):
         "x=https://[",
     ],
 )
-def test_other_links_are_refused(link):
+def test_invalid_dashboard_links_are_rejected(link):
     with pytest.raises(Problem) as refused:
         RegistrySettings(dashboard_links=(link,))
     assert refused.value.field == "--dashboard-links"
 
 
-async def test_examples_of_programs_work(registry, capsys):
+async def test_code_examples_run(registry, capsys):
     await register(registry, "a'b", namespace="test")
     await registry.request("PUT", "/configs/app.yaml?group=G", data=b"a: 1")
     service = make_service_examples(ServiceKey("test", "DEFAULT_GROUP", "a'b"), registry.url)
@@ -172,7 +172,8 @@ async def test_examples_of_programs_work(registry, capsys):
     for examples, expected in ((service, "10.0.0.7:8080"), (config, "a: 1")):
         found = {}
         python = next(example.code for example in examples if example.title == "Python SDK")
-        exec(python.replace("asyncio.run(main())", ""), found)  # it is ours
+        # Trusted code from the console's own template.
+        exec(python.replace("asyncio.run(main())", ""), found)
         await found["main"]()
         assert expected in capsys.readouterr().out
         curl = shlex.split(examples[1].code)[1].removeprefix(registry.url)
@@ -191,7 +192,7 @@ async def test_any_two_configurations_are_compared(registry):
     assert "+a: 1" in text
 
 
-async def test_the_operator_says_on_which_node_a_pod_runs(registry):
+async def test_service_page_shows_the_node_reported_by_the_operator(registry):
     operator = await registry.speaker()
     attached = await operator.attach(kind="operator", epoch=1)
     assert attached.accepts_nodes

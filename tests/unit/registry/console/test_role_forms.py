@@ -59,7 +59,7 @@ async def test_rows_are_added_and_removed_without_losing_input(root, roles):
     )
 
 
-async def test_the_largest_role_survives_its_form(registry, root, roles):
+async def test_largest_role_round_trips_through_its_form(registry, root, roles):
     levels = ("read", "write", "write-only")
     grants = {
         "grants": tuple(
@@ -118,7 +118,7 @@ async def test_creating_never_replaces_an_existing_record(registry, root, roles)
     assert registry.catalog.durable_records.namespaces["shop"].title == "Shop"
 
 
-async def test_a_built_in_role_does_not_pretend_to_lose_its_permission(root):
+async def test_removing_the_permission_of_a_built_in_role_is_rejected(root):
     await root.open("/console/roles/editor")
     await root.submit(step="remove-0")
     assert "remove its members" in await root.submit()
@@ -150,7 +150,7 @@ async def test_an_outdated_user_form_changes_nothing(registry, root, roles):
     assert root.status == 404
 
 
-async def test_users_can_neither_see_nor_take_roles(registry, roles):
+async def test_regular_users_cannot_view_or_assign_roles(registry, roles):
     await store(registry, "secret-team")
     async with visitor(registry) as ann:
         await ann.log_in("ann", SECRET)

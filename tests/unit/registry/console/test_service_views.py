@@ -1,4 +1,4 @@
-"""What pages say about services: shares of requests, filters, missing instances and verdicts."""
+"""Tests for the data on service pages: traffic shares, filters, missing instances, and health summaries."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def shares(*instances, zone="", threshold=None, **balancing):
     return compute_request_shares(instances, settings, zone).of
 
 
-def test_requests_are_shared_by_weight_among_those_that_can_get_them():
+def test_traffic_is_shared_by_weight_among_eligible_instances():
     instances = [
         an_instance("a", weight=3),
         an_instance("b"),
@@ -42,22 +42,22 @@ def test_requests_are_shared_by_weight_among_those_that_can_get_them():
     assert shares(*instances, strategy="round-robin") == {"a": 0.5, "b": 0.5}
 
 
-def test_a_protected_list_shares_requests_with_unhealthy_instances_too():
+def test_protected_service_also_sends_traffic_to_unhealthy_instances():
     instances = [an_instance("a"), an_instance("ill", healthy=False)]
     assert shares(*instances, threshold=0.5) == {"a": 0.5, "ill": 0.5}
 
 
-def test_callers_in_a_zone_stay_there():
+def test_zone_preference_keeps_traffic_in_the_callers_zone():
     instances = [an_instance("a", cluster="zone-a"), an_instance("b", cluster="zone-b")]
     assert shares(*instances, zone="zone-a", prefer_zone=0.7) == {"a": 1.0}
     assert shares(*instances, prefer_zone=0.7) == {"a": 0.5, "b": 0.5}
 
 
-def test_each_event_has_a_text():
+def test_every_event_reason_has_a_description():
     assert set(EVENT_TEXTS) == set(EventReason)
 
 
-def test_a_page_behind_the_last_one_is_the_last_one():
+def test_page_number_is_clamped_to_the_last_page():
     pages = paginate(101, page=9, size=50)
     assert (pages.page, pages.first, pages.last) == (3, 101, 101)
     assert paginate(0, page=1, size=50).slice() == slice(0, 0)
@@ -86,7 +86,7 @@ async def test_services_are_filtered_and_sorted(registry):
     assert list_services(catalog, ServiceQuery(text="mail")).rows[0].protected
 
 
-async def test_a_service_says_why_instances_are_unhealthy_or_missing(registry):
+async def test_service_view_explains_unhealthy_and_missing_instances(registry):
     await register(registry, "orders", ip="10.0.0.1")
     await register(registry, "orders", ip="10.0.0.2", alive=False)
     await register(registry, "orders", ip="10.0.0.3")
@@ -102,7 +102,7 @@ async def test_a_service_says_why_instances_are_unhealthy_or_missing(registry):
     assert view.rows[0].publisher.text == "an HTTP client"
 
 
-async def test_instances_of_pods_name_the_pod_and_say_what_it_lacks(registry):
+async def test_pod_instances_show_the_pod_and_why_it_is_unhealthy(registry):
     fill_with_pods(registry)
     core = registry.server.registry
 
@@ -122,7 +122,7 @@ async def test_instances_of_pods_name_the_pod_and_say_what_it_lacks(registry):
     }
 
 
-async def test_an_unknown_service_names_those_that_are_called_the_same(registry):
+async def test_unknown_service_suggests_services_with_the_same_name(registry):
     await register(registry, "Orders", namespace="test")
     core = registry.server.registry
 
@@ -131,7 +131,7 @@ async def test_an_unknown_service_names_those_that_are_called_the_same(registry)
     assert [str(key) for key in view.elsewhere] == ["test/DEFAULT_GROUP@@Orders"]
 
 
-async def test_an_instance_that_nobody_has_registered_is_explained(registry):
+async def test_unregistered_instance_is_explained(registry):
     core = registry.server.registry
     view = build_instance_view(core, EntryRef(service="orders", ip="10.0.0.9", port=1), core.now())
     assert view.verdict.startswith("This instance is not discoverable: it is not registered now")
@@ -141,7 +141,7 @@ async def test_an_instance_that_nobody_has_registered_is_explained(registry):
     ("text", "where"),
     [("0.7:80", "address"), ("canary", "track=canary"), ("track=canary", "track=canary"), ("nothing", None)],
 )
-async def test_a_search_says_where_it_has_found_something(registry, text, where):
+async def test_search_reports_which_field_matched(registry, text, where):
     await register(registry, "orders", metadata={"track": "canary"})
     found = Findings(text)
     for _ in found.search_steps(registry.server.registry.catalog):
@@ -157,7 +157,7 @@ async def test_a_search_finds_the_instances_on_a_node(registry):
     assert {one.where for one in found.instances} == {"node worker-0"}
 
 
-def a_cluster(**member):
+def make_cluster_view(**member):
     other = MemberView(
         **{
             "ordinal": 1,
@@ -186,9 +186,9 @@ def a_cluster(**member):
         ({"heard": False}, "unreachable because of an outage or a network failure"),
     ],
 )
-async def test_the_overview_says_why_a_replica_differs(registry, member, why):
+async def test_overview_explains_why_a_replica_is_out_of_sync(registry, member, why):
     core = registry.server.registry
-    view = build_overview(core, a_cluster(**member), core.now())
+    view = build_overview(core, make_cluster_view(**member), core.now())
     assert view.replicas[1].why == why
     assert view.fault_tolerance.startswith(
         "2 of 3 replicas are connected. Quorum will be lost if any of them fails"
@@ -198,7 +198,7 @@ async def test_the_overview_says_why_a_replica_differs(registry, member, why):
     assert (view.verdict == "Replicas are out of sync.") is bool(member)
 
 
-async def test_the_overview_names_pods_that_kubernetes_sees_otherwise(registry):
+async def test_overview_lists_pods_that_have_drifted_from_kubernetes(registry):
     fill_with_pods(registry)
     core = registry.server.registry
     core.apply(lambda c, now: c.pod_removal.fence_pods([GonePod(uid="uid-0", ips=["10.244.0.17"])], now))

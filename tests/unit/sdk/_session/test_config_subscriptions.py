@@ -1,4 +1,4 @@
-"""A session's configurations on the client's side, and the parsed values."""
+"""Tests for client-side configuration subscriptions and for parsing configuration values."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ class Session:
         return self.state.take_outgoing_frames()
 
     def receive(self, *frames):
-        """Return the frames that are sent, and the events."""
+        """Deliver the frames, and return the resulting outgoing frames and events."""
         for frame in frames:
             self.state.on_frame_received(frame, 0.0)
         return self.state.take_outgoing_frames(), self.state.take_session_events()
 
 
-def test_a_reconnection_offers_the_text_that_the_client_has():
+def test_reconnection_sends_the_md5_of_the_cached_content():
     session = Session()
     (request,) = session.connect()
     assert (request.data_id, request.md5) == ("app.yaml", "")
@@ -62,7 +62,7 @@ def test_a_reconnection_offers_the_text_that_the_client_has():
     )
 
 
-def test_an_answer_without_a_text_that_has_changed_meanwhile_is_asked_again():
+def test_omitted_content_is_requested_again_if_the_cache_has_changed():
     session = Session()
     session.connect()
     session.receive(config("a: 1"))
@@ -75,7 +75,7 @@ def test_an_answer_without_a_text_that_has_changed_meanwhile_is_asked_again():
     assert (changed.old.text, changed.new.text) == ("a: 2", "a: 1")
 
 
-def test_a_restored_older_version_is_taken():
+def test_restored_older_version_is_accepted():
     session = Session()
     session.connect()
     session.receive(config("a: 7", 7))
@@ -83,7 +83,7 @@ def test_a_restored_older_version_is_taken():
     assert session.view.current.text == "a: 5"
 
 
-def test_an_ended_subscription_keeps_its_text_and_is_asked_again():
+def test_revoked_subscription_keeps_its_content_and_can_be_retried():
     session = Session()
     session.connect()
     session.receive(config("a: 1"))
@@ -99,12 +99,12 @@ def test_an_ended_subscription_keeps_its_text_and_is_asked_again():
     assert session.view.problem is None
 
 
-def test_a_registry_of_a_version_without_configurations():
+def test_older_registry_without_configurations_is_reported_as_unsupported():
     session = Session()
     other = ConfigRef(make_config_key("other.yaml"))
     session.state.config_watches.follow_config(other)
     assert len(session.connect()) == 2
-    # What the released version answers.
+    # Reproduce the error that the released version returns.
     try:
         CODEC.decode_client_frame(
             protocol.msgspec.msgpack.encode({"type": "subscribeconfigs", "id": 1, "data_id": "app.yaml"})
@@ -116,7 +116,7 @@ def test_a_registry_of_a_version_without_configurations():
     assert sent == []
     assert {(e.config, e.problem.code) for e in seen} == {(APP, "not_supported"), (other, "not_supported")}
     assert session.state.lease_problem is None
-    # Nothing else is sent that it doesn't know.
+    # The client sends no further configuration frames on this connection.
     session.state.config_watches.unfollow_config(other)
     session.state.config_watches.refresh_config(APP)
     assert session.state.take_outgoing_frames() == []
@@ -126,7 +126,7 @@ def test_a_registry_of_a_version_without_configurations():
     assert (request.data_id, session.view.problem) == ("app.yaml", None)
 
 
-def test_texts_are_in_no_representation():
+def test_repr_does_not_reveal_content():
     session = Session()
     session.connect()
     frame = config("password: hunter2")
@@ -157,7 +157,7 @@ def test_texts_are_in_no_representation():
         ),
     ],
 )  # fmt: skip
-def test_values(format_, text, value):
+def test_content_is_parsed_according_to_its_format(format_, text, value):
     assert parse_config_value(text, format_) == value
 
 
@@ -180,7 +180,7 @@ def test_values(format_, text, value):
         ("yaml", "a: b\nfiles: *hunter2", "line 2, column 8"),
     ],
 )
-def test_errors_name_the_position_but_no_text(format_, text, position):
+def test_parse_errors_include_the_position_but_not_the_content(format_, text, position):
     with pytest.raises(Problem) as error:
         parse_config_value(text, format_)
     assert error.value.code == "bad_value"
@@ -189,37 +189,37 @@ def test_errors_name_the_position_but_no_text(format_, text, position):
     assert error.value.__cause__ is None
 
 
-def test_many_continued_lines_take_no_time():
+def test_many_continuation_lines_are_parsed_quickly():
     start = time.process_time()
     value = parse_config_value("k=" + "a\\\n" * 340_000, "properties")
     assert (len(value["k"]), time.process_time() - start < 4) == (340_000, True)
 
 
-def a_version(number, text):
+def make_version(number, text):
     return ConfigVersion(text=text, md5=compute_md5(text.encode()), version=number, format="json")
 
 
-def test_the_last_good_value_is_found_although_nobody_had_asked_for_it():
+def test_last_good_value_is_found_even_if_it_was_never_read():
     parsed = ParsedValue()
-    good, bad, worse = a_version(1, "1"), a_version(2, "x"), a_version(3, "y z")
+    good, bad, worse = make_version(1, "1"), make_version(2, "x"), make_version(3, "y z")
     parsed.add_replaced_version(good)
     parsed.add_replaced_version(bad)
     value, problem = parsed.parse_newest(worse)
     assert (value, problem.detail) == (1, "line 1, column 1: invalid JSON")
     assert parsed.parse_newest(worse) == (value, problem)
-    assert parsed.parse_newest(a_version(4, "4")) == (4, None)
+    assert parsed.parse_newest(make_version(4, "4")) == (4, None)
 
 
-def test_a_text_that_was_rolled_back_is_not_the_last_good_value():
+def test_rolled_back_content_is_not_the_last_good_value():
     parsed = ParsedValue()
-    good, mistake, bad = a_version(1, "1"), a_version(2, "2"), a_version(4, "x")
+    good, mistake, bad = make_version(1, "1"), make_version(2, "2"), make_version(4, "x")
     parsed.parse_newest(good)
-    for replaced in (good, mistake, a_version(3, "1")):
+    for replaced in (good, mistake, make_version(3, "1")):
         parsed.add_replaced_version(replaced)
     assert parsed.parse_newest(bad)[0] == 1
 
 
-def test_without_any_good_text_there_is_no_value():
+def test_value_is_missing_if_no_version_is_valid():
     parsed = ParsedValue()
-    assert parsed.parse_newest(a_version(1, "x"))[0] is None
+    assert parsed.parse_newest(make_version(1, "x"))[0] is None
     assert not parsed.has_value

@@ -1,4 +1,4 @@
-"""Clients' credentials: tokens, and names with passwords."""
+"""Tests for client credentials: bearer tokens, and usernames with passwords."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_file_holds_a_token_or_a_name_and_password(data, shown, tmp_path):
 
 
 @pytest.mark.parametrize("data", [b"", b"\n", b"a\nb", b"a:b\nc:d", "tokén".encode(), b"ann:\xe4", b"\x00"])
-def test_file_without_credentials_is_refused(data, tmp_path):
+def test_file_without_credentials_is_rejected(data, tmp_path):
     (tmp_path / "login").write_bytes(data)
     with pytest.raises(OSError, match=r"does not contain valid credentials|saved in another encoding"):
         read_token_file(tmp_path / "login")

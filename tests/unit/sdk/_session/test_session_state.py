@@ -1,4 +1,4 @@
-"""The client's session state, through reconnections, ended leases and restarts."""
+"""Tests for the client's session state across reconnections, expired leases, and registry restarts."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rollbook.model import EntryRef, Instance
 from rollbook.model.digest import compute_list_digest, format_digest
 from rollbook.model.identifiers import LeaseId
 
-CLOSED = Problem("pod_terminating", "pod u is terminating")
+POD_TERMINATING = Problem("pod_terminating", "pod u is terminating")
 
 
 class SessionHarness:
@@ -22,11 +22,11 @@ class SessionHarness:
     def __init__(self, **options):
         self.session = state.SessionState(LeaseId("lease"), **options)
         self.now = 0.0
-        self.attentive = StallAwareClock(0.0)
+        self.clock = StallAwareClock(0.0)
         self.term = 0
 
     def connect(self, boot="b1", **attached):
-        """Connect and attach; returns what is sent after that."""
+        """Connect and attach, and return the frames that the client sends after `Attach`."""
         self.session.on_connected(self.now)
         before = self.sent()
         assert isinstance(before[0], protocol.Attach)
@@ -58,12 +58,12 @@ class SessionHarness:
         return [e for e in self.session.take_session_events() if isinstance(e, kind)]
 
     def wait(self, seconds, step=0.25):
-        """Let time pass in the client's ticks."""
+        """Advance the clock tick by tick, and return the frames that the client sends."""
         frames_sent = []
         end = self.now + seconds
         while self.now + step <= end:
             self.now += step
-            self.session.on_tick(self.now, self.attentive.advance_clock(self.now))
+            self.session.on_tick(self.now, self.clock.advance_clock(self.now))
             frames_sent += self.sent()
         return frames_sent
 
@@ -80,7 +80,7 @@ def an_instance(n):
     return Instance(key=f"10.0.0.{n}:80:DEFAULT", ip=f"10.0.0.{n}", port=80)
 
 
-def kinds(sent):
+def frame_types(sent):
     return [type(f).__name__ for f in sent]
 
 
@@ -127,19 +127,19 @@ def test_first_entry_of_an_open_connection_attaches(harness):
     assert register.entries == [an_entry(), an_entry(81)]
 
 
-def test_heartbeat_leaves_out_invalid_references(harness):
+def test_heartbeat_omits_invalid_references(harness):
     harness.session.put_entries([an_entry(port, alive=False) for port in (80, 81, 82)])
     (together,) = harness.connect()
     taken, held, odd = harness.refuse(together, Problem("bad_value", "no", field="entries[2].ip"))
     harness.done(taken)
-    # Entries that were put before may still be in the registry.
+    # The registry may still store an earlier registration of a valid entry that it now rejects.
     harness.refuse(held, Problem("limit_reached", "no"))
     harness.refuse(odd, Problem("bad_value", "no", field="entries[0].ip"))
     (heartbeat,) = harness.wait(5.0, step=5.0)[:1]
     assert heartbeat.down == [a_ref(80), a_ref(81)]
 
 
-def test_equal_reference_is_sent_as_the_entry_was_put(harness):
+def test_references_are_sent_in_the_form_in_which_they_were_registered(harness):
     harness.session.put_entries([an_entry(80)])
     harness.done(*harness.connect())
     harness.session.set_down_entries([a_ref(80.0)], harness.now)
@@ -150,7 +150,7 @@ def test_equal_reference_is_sent_as_the_entry_was_put(harness):
     assert [type(ref.port) for ref in deregister.entries] == [int]
 
 
-def test_only_invalid_references_of_a_refused_removal_stay(harness):
+def test_rejected_removal_is_retried_one_entry_at_a_time(harness):
     refs = [a_ref(port) for port in (80, 81, 82)]
     harness.session.put_entries([an_entry(ref.port) for ref in refs])
     harness.done(*harness.connect())
@@ -169,7 +169,7 @@ def test_only_invalid_references_of_a_refused_removal_stay(harness):
     assert not harness.session.registrations.deregistering
 
 
-def test_many_entries_are_removed_though_one_frame_is_refused(harness, monkeypatch):
+def test_removal_continues_after_one_frame_is_rejected(harness, monkeypatch):
     monkeypatch.setattr(registrations, "MAX_ENTRIES_PER_FRAME", 1)
     harness.session.put_entries([an_entry(80), an_entry(81)])
     harness.done(*harness.connect())
@@ -179,7 +179,7 @@ def test_many_entries_are_removed_though_one_frame_is_refused(harness, monkeypat
     assert second.entries == [a_ref(81)]
 
 
-def test_answer_to_an_older_removal_does_not_confirm_a_newer_one(harness):
+def test_response_to_an_older_removal_does_not_confirm_a_newer_one(harness):
     harness.session.put_entries([an_entry()])
     harness.done(*harness.connect())
     harness.session.remove_entries([a_ref()])
@@ -194,19 +194,19 @@ def test_answer_to_an_older_removal_does_not_confirm_a_newer_one(harness):
     assert harness.take_events() == [events.Withdrawn((a_ref(),))]
 
 
-def test_refusal_of_an_older_put_does_not_reject_a_newer_one(harness):
+def test_rejection_of_an_older_put_does_not_affect_a_newer_one(harness):
     harness.session.put_entries([an_entry()])
     (first,) = harness.connect()
     harness.session.put_entries([an_entry(weight=2.0)])
     (second,) = harness.sent()
-    harness.refuse(first, CLOSED)
+    harness.refuse(first, POD_TERMINATING)
     assert harness.take_events() == []
     assert harness.session.get_rejection(a_ref()) is None
     harness.done(second)
     assert harness.take_events() == [events.Confirmed((a_ref(),))]
 
 
-def test_put_replaces_the_health_of_the_application(harness):
+def test_put_resets_the_reported_health(harness):
     harness.session.put_entries([an_entry()])
     harness.done(*harness.connect())
     harness.session.set_down_entries([a_ref()], harness.now)
@@ -217,11 +217,11 @@ def test_put_replaces_the_health_of_the_application(harness):
     assert [f.down for f in harness.wait(5.0, step=5.0) if isinstance(f, protocol.Beat)] == [[]]
 
 
-def test_refused_lease_is_tried_again_with_the_next_connection(harness):
+def test_rejected_lease_is_tried_again_with_the_next_connection(harness):
     harness.session.put_entries([an_entry()])
     harness.session.on_connected(0.0)
     harness.sent()
-    harness.session.on_frame_received(protocol.Refused(id=0, problem=CLOSED.details()), 0.0)
+    harness.session.on_frame_received(protocol.Refused(id=0, problem=POD_TERMINATING.details()), 0.0)
     assert harness.session.lease_problem is not None
     harness.session.on_disconnected()
     assert harness.session.lease_problem is None
@@ -244,7 +244,7 @@ def test_additions_are_sent_before_removals(harness):
     harness.session.on_disconnected()
     harness.session.remove_entries([a_ref()])
     harness.session.put_entries([an_entry(81)])
-    assert kinds(harness.connect()) == ["Register", "Deregister"]
+    assert frame_types(harness.connect()) == ["Register", "Deregister"]
 
 
 def test_many_entries_are_sent_in_several_frames(harness):
@@ -257,7 +257,7 @@ def test_entry_that_is_removed_and_put_again_stays(harness):
     harness.done(harness.connect()[0])
     harness.session.remove_entries([a_ref()])
     harness.session.put_entries([an_entry()])
-    assert kinds(harness.sent()) == ["Deregister", "Register"]
+    assert frame_types(harness.sent()) == ["Deregister", "Register"]
     harness.session.on_disconnected()
     (register,) = harness.connect()
     assert register.entries == [an_entry()]
@@ -338,7 +338,7 @@ def test_health_after_release_is_ignored(harness):
     assert harness.sent() == []
 
 
-# --- reconnections, ended leases and refusals -----------------------------------------------------------
+# --- reconnections, expired leases, and rejections ------------------------------------------------------
 
 
 def test_entries_are_registered_again_after_a_reconnection_with_the_same_term(harness):
@@ -352,7 +352,7 @@ def test_entries_are_registered_again_after_a_reconnection_with_the_same_term(ha
     assert register.entries == [an_entry()]
     assert harness.session.term == 2
     assert not harness.take_events(events.Rebooted)
-    # Entries count as confirmed again after a new acknowledgement.
+    # The entries are unconfirmed until the registry acknowledges them again.
     assert not harness.session.is_confirmed(a_ref())
     harness.done(register)
     assert harness.session.is_confirmed(a_ref())
@@ -401,7 +401,7 @@ def test_ended_lease_is_attached_again_and_entries_are_registered(harness):
     assert harness.receive(protocol.LeaseEnded(lease="lease", term=7)) == [
         protocol.Attach(lease="lease", term=7)
     ]
-    # A second heartbeat of the old term may have got the same response.
+    # Another heartbeat from the old term may have triggered the same response.
     assert harness.receive(protocol.LeaseEnded(lease="lease", term=7)) == []
     assert harness.take_events() == [events.Confirmed((a_ref(),)), events.Ended(7)]
     harness.term = 7
@@ -440,10 +440,10 @@ def test_the_node_of_a_pod_is_sent_to_registries_that_accept_it(harness):
 def test_invalid_entry_is_isolated_and_the_others_are_registered(harness):
     harness.session.put_entries([an_entry(n) for n in (81, 82, 83)])
     (register,) = harness.connect()
-    singles = harness.refuse(register, CLOSED)
+    singles = harness.refuse(register, POD_TERMINATING)
     assert [[e.port for e in f.entries] for f in singles] == [[81], [82], [83]]
     harness.done(singles[0])
-    assert harness.refuse(singles[1], CLOSED) == []
+    assert harness.refuse(singles[1], POD_TERMINATING) == []
     harness.done(singles[2])
     (rejected,) = harness.take_events(events.Rejected)
     assert (rejected.ref, rejected.problem.code) == (a_ref(82), "pod_terminating")
@@ -458,26 +458,26 @@ def test_rejection_is_kept_until_the_entry_is_sent_again(harness):
     harness.session.put_entries([an_entry()])
     (register,) = harness.connect()
     assert harness.session.get_rejection(a_ref()) is None
-    harness.refuse(register, CLOSED)
+    harness.refuse(register, POD_TERMINATING)
     assert harness.session.get_rejection(a_ref()).code == "pod_terminating"
     harness.session.put_entries([an_entry()])
     assert harness.session.get_rejection(a_ref()) is None
-    harness.refuse(harness.sent()[0], CLOSED)
+    harness.refuse(harness.sent()[0], POD_TERMINATING)
     # A new connection registers all entries again.
     harness.session.on_disconnected()
     (register,) = harness.connect()
     assert harness.session.get_rejection(a_ref()) is None
-    harness.refuse(register, CLOSED)
+    harness.refuse(register, POD_TERMINATING)
     harness.session.remove_entries([a_ref()])
     assert harness.session.get_rejection(a_ref()) is None
 
 
-def test_earlier_refusal_does_not_reject_the_newest_put(harness):
+def test_earlier_rejection_does_not_affect_the_newest_put(harness):
     harness.session.put_entries([an_entry()])
     (first,) = harness.connect()
     harness.session.put_entries([an_entry(weight=2.0)])
     (second,) = harness.sent()
-    harness.refuse(first, CLOSED)
+    harness.refuse(first, POD_TERMINATING)
     assert harness.session.get_rejection(a_ref()) is None
     harness.done(second)
     assert harness.session.is_confirmed(a_ref())
@@ -490,40 +490,40 @@ def test_removal_is_reported_when_it_is_confirmed(harness):
     harness.session.remove_entries([a_ref(), a_ref(81), a_ref(99)])
     (deregister,) = harness.sent()
     assert a_ref() in harness.session.registrations.deregistering
-    # An entry that was put again meanwhile stays.
+    # An entry that was put again in the meantime stays registered.
     harness.session.put_entries([an_entry(81)])
     harness.done(deregister)
     assert harness.take_events(events.Withdrawn) == [events.Withdrawn((a_ref(),))]
     assert a_ref() not in harness.session.registrations.deregistering
 
 
-def test_answer_takes_constant_time_with_many_pending_requests(monkeypatch):
-    """Otherwise thousands of single puts would block the process for minutes."""
-    looks = []
+def test_response_takes_constant_time_with_many_pending_requests(monkeypatch):
+    """Otherwise, thousands of individual puts would block the process for minutes."""
+    lookups = []
     hash_of = EntryRef.__hash__
-    monkeypatch.setattr(EntryRef, "__hash__", lambda ref: looks.append(ref) or hash_of(ref))
+    monkeypatch.setattr(EntryRef, "__hash__", lambda ref: lookups.append(ref) or hash_of(ref))
 
-    def costs(waiting):
-        """Put entries one by one and drop them; return how often one was looked up at an answer to each."""
+    def count_lookups(waiting):
+        """Return the number of hash lookups needed to confirm one registration and one removal."""
         harness = SessionHarness()
         harness.session.put_entries([an_entry(1)])
         harness.done(harness.connect()[0])
         for port in range(2, 2 + waiting):
             harness.session.put_entries([an_entry(port)])
         offered = harness.sent()
-        looks.clear()
+        lookups.clear()
         harness.done(offered[0])
-        confirming = len(looks)
+        confirming = len(lookups)
         for port in range(2, 2 + waiting):
             harness.session.remove_entries([a_ref(port)])
         dropped = [f for f in harness.sent() if isinstance(f, protocol.Deregister)]
-        looks.clear()
+        lookups.clear()
         harness.done(dropped[0])
-        return confirming, len(looks)
+        return confirming, len(lookups)
 
-    few = costs(2)
+    few = count_lookups(2)
     assert min(few) > 0
-    assert costs(100) == few
+    assert count_lookups(100) == few
 
 
 def test_removal_is_repeated_after_a_reconnection(harness):
@@ -538,11 +538,11 @@ def test_removal_is_repeated_after_a_reconnection(harness):
     assert harness.take_events(events.Withdrawn) == [events.Withdrawn((a_ref(),))]
 
 
-def test_refusal_of_a_lease_is_kept_until_it_attaches(harness):
+def test_rejection_of_a_lease_is_kept_until_it_attaches(harness):
     harness.session.put_entries([an_entry()])
     harness.session.on_connected(0.0)
     assert harness.session.attaching
-    harness.refuse(harness.sent()[0], CLOSED)
+    harness.refuse(harness.sent()[0], POD_TERMINATING)
     assert harness.session.lease_problem.code == "pod_terminating"
     assert not harness.session.attaching
     harness.session.put_entries([an_entry()])
@@ -550,16 +550,16 @@ def test_refusal_of_a_lease_is_kept_until_it_attaches(harness):
     assert harness.session.lease_problem is None
 
 
-def test_refused_attach_is_reported(harness):
+def test_rejected_attach_is_reported(harness):
     harness.session.put_entries([an_entry()])
     harness.session.on_connected(0.0)
     (attach,) = harness.sent()
-    harness.refuse(attach, CLOSED)
+    harness.refuse(attach, POD_TERMINATING)
     (refused,) = harness.take_events()
     assert refused.problem.code == "pod_terminating"
     # The next put attaches again.
     harness.session.put_entries([an_entry(81)])
-    assert kinds(harness.sent()) == ["Attach"]
+    assert frame_types(harness.sent()) == ["Attach"]
 
 
 def test_request_is_answered_or_fails_with_the_connection(harness):
@@ -575,7 +575,7 @@ def test_request_is_answered_or_fails_with_the_connection(harness):
     answers = {e.id: e for e in harness.take_events(events.Answered)}
     assert answers[first].done.complete is False
     assert answers[second].problem.code == answers[third].problem.code == "registry_unreachable"
-    assert kinds(harness.connect()) == ["Register"]
+    assert frame_types(harness.connect()) == ["Register"]
 
 
 def test_release_forgets_all_entries(harness):
@@ -591,12 +591,12 @@ def test_release_forgets_all_entries(harness):
 # --- pings and timeouts ---------------------------------------------------------------------------------
 
 
-def test_silent_registry_is_pinged_after_2_s_and_given_up_after_5_more(harness):
+def test_silent_registry_is_pinged_after_2s_and_times_out_5s_later(harness):
     harness.session.put_entries([an_entry()])
     harness.connect()
-    assert "Ping" not in kinds(harness.wait(1.75))
-    assert kinds(harness.wait(0.25)) == ["Ping"]
-    assert kinds(harness.wait(4.75)) == ["Beat"]
+    assert "Ping" not in frame_types(harness.wait(1.75))
+    assert frame_types(harness.wait(0.25)) == ["Ping"]
+    assert frame_types(harness.wait(4.75)) == ["Beat"]
     assert not harness.session.liveness.dead
     harness.wait(0.25)
     assert harness.session.liveness.dead
@@ -605,7 +605,7 @@ def test_silent_registry_is_pinged_after_2_s_and_given_up_after_5_more(harness):
     assert not harness.session.liveness.dead
 
 
-def test_any_frame_counts_as_an_answer(harness):
+def test_any_frame_resets_the_ping_timeout(harness):
     harness.session.subscriptions.follow_service(ORDERS)
     harness.session.on_connected(0.0)
     for answer in (protocol.Pong(), protocol.Settled(), protocol.Done(id=99)):
@@ -614,11 +614,11 @@ def test_any_frame_counts_as_an_answer(harness):
     assert not harness.session.liveness.dead
 
 
-def test_own_stall_does_not_end_the_connection(harness):
+def test_client_stall_does_not_close_the_connection(harness):
     harness.session.subscriptions.follow_service(ORDERS)
     harness.session.on_connected(0.0)
     harness.wait(2.0)
-    # This process was stopped for a minute after a ping: the response may have arrived unread.
+    # Simulate a one-minute stall after a ping. The response could be waiting in the socket buffer.
     harness.wait(60.0, step=60.0)
     assert not harness.session.liveness.dead
     harness.wait(3.75)
@@ -634,7 +634,7 @@ def test_goodbye_ends_the_session(harness):
     assert harness.session.liveness.death_reason == "the registry closed the session: stopping"
 
 
-# --- lists ----------------------------------------------------------------------------------------------
+# --- subscriptions --------------------------------------------------------------------------------------
 
 
 def test_list_is_acknowledged_and_reported(harness):
@@ -648,14 +648,14 @@ def test_list_is_acknowledged_and_reported(harness):
     assert (changed.service, changed.change.put) == (ORDERS, [a])
 
 
-def test_refusal_of_a_list_is_kept_until_it_arrives(harness):
+def test_subscription_rejection_is_kept_until_a_snapshot_arrives(harness):
     harness.session.subscriptions.follow_service(ORDERS)
     harness.session.on_connected(0.0)
     (subscribe,) = harness.sent()
     harness.refuse(subscribe, Problem("limit_reached", "too many"))
     assert harness.session.refused_services[ORDERS].code == "limit_reached"
     assert [e.problem.code for e in harness.take_events(events.NotListed)] == ["limit_reached"]
-    # Notifications to all subscribers do not contain it.
+    # A broadcast to all subscribers does not clear the rejection.
     harness.receive(protocol.Settled())
     assert ORDERS in harness.session.refused_services
     harness.session.subscriptions.refresh_list(ORDERS)
@@ -726,7 +726,7 @@ def test_unsubscribed_list_is_not_acknowledged(harness):
     harness.session.subscriptions.follow_service(ORDERS)
     harness.session.on_connected(0.0)
     harness.session.subscriptions.unfollow_service(ORDERS)
-    assert kinds(harness.sent()) == ["Subscribe", "Unsubscribe"]
+    assert frame_types(harness.sent()) == ["Subscribe", "Unsubscribe"]
     assert harness.receive(snapshot("b1.4")) == []
 
 
@@ -744,7 +744,7 @@ def test_refresh_sends_the_known_revision(harness):
 # --- operators ------------------------------------------------------------------------------------------
 
 
-def test_operator_attaches_at_once_with_its_epoch(operator):
+def test_operator_attaches_immediately_with_its_epoch(operator):
     operator.session.on_connected(0.0)
     assert operator.sent() == [protocol.Attach(lease="lease", kind="operator", epoch=3)]
 
@@ -778,13 +778,13 @@ def test_unanswered_pods_are_sent_again_after_a_reconnection(operator):
     operator.session.announce_fenced_pods([protocol.GonePod(uid="u2")])
     operator.sent()
     operator.session.on_disconnected()
-    assert kinds(operator.connect("b1")) == ["Close", "Fence"]
+    assert frame_types(operator.connect("b1")) == ["Close", "Fence"]
 
 
 def test_fenced_pod_is_not_sent_as_terminating(operator):
     operator.session.announce_terminating_pods(["u"])
     operator.session.announce_fenced_pods([protocol.GonePod(uid="u")])
-    assert kinds(operator.connect()) == ["Fence"]
+    assert frame_types(operator.connect()) == ["Fence"]
 
 
 def test_synced_follows_all_entries_and_is_repeated_after_a_restart(operator):
@@ -795,25 +795,25 @@ def test_synced_follows_all_entries_and_is_repeated_after_a_restart(operator):
     assert isinstance(synced, protocol.Synced)
     operator.done(synced)
     operator.session.on_disconnected()
-    assert kinds(operator.connect("b1")) == ["Register"]
+    assert frame_types(operator.connect("b1")) == ["Register"]
     operator.session.on_disconnected()
     (register,) = operator.connect("b2")
-    assert kinds(operator.done(register)) == ["Synced"]
+    assert frame_types(operator.done(register)) == ["Synced"]
     operator.session.on_disconnected()
     (register,) = operator.connect("b2")
-    assert kinds(operator.done(register)) == ["Synced"]
+    assert frame_types(operator.done(register)) == ["Synced"]
 
 
-def test_synced_waits_for_the_entries_of_a_refused_frame(operator):
+def test_synced_waits_for_the_entries_of_a_rejected_frame(operator):
     operator.session.put_entries([an_entry(81, owner="u1"), an_entry(82, owner="u2")])
     operator.session.mark_synced()
     (register,) = operator.connect()
-    first, second = operator.refuse(register, CLOSED)
+    first, second = operator.refuse(register, POD_TERMINATING)
     assert operator.done(first) == []
-    assert kinds(operator.refuse(second, CLOSED)) == ["Synced"]
+    assert frame_types(operator.refuse(second, POD_TERMINATING)) == ["Synced"]
 
 
 def test_empty_cluster_is_synced_too(operator):
     operator.connect()
     operator.session.mark_synced()
-    assert kinds(operator.sent()) == ["Synced"]
+    assert frame_types(operator.sent()) == ["Synced"]

@@ -30,7 +30,7 @@ class Clock:
         return self.now
 
 
-def surroundings(seed=1, clock=None, rules=None, zone=""):
+def make_context(seed=1, clock=None, rules=None, zone=""):
     clock = clock or Clock()
     outliers = balance.Outliers(rules) if rules else None
     return balance.Surroundings(
@@ -56,17 +56,17 @@ def test_instance_without_port_does_not_count_for_protection():
 
 
 @pytest.mark.parametrize("name", balance.STRATEGIES)
-def test_strategies_pick_none_of_none_and_the_only_one(name):
-    strategy = balance.strategy(name, surroundings())
+def test_strategies_handle_empty_and_single_instance_lists(name):
+    strategy = balance.strategy(name, make_context())
     assert strategy.pick((), "") is None
     assert strategy.pick((an_instance("a"),), "").key == "a"
     assert strategy.pick((), "") is None
     assert strategy.pick((an_instance("b"),), "").key == "b"
 
 
-def test_unknown_strategy_is_refused_with_accepted_names():
+def test_unknown_strategy_is_rejected_with_accepted_names():
     with pytest.raises(Problem) as refused:
-        balance.strategy("best", surroundings())
+        balance.strategy("best", make_context())
     assert refused.value.field == "strategy"
     assert "round-robin" in refused.value.accepted
     assert next(iter(balance.STRATEGIES)) == balance.DEFAULT_STRATEGY
@@ -105,7 +105,7 @@ def test_smooth_weighted_round_robin_deviates_by_less_than_one_pick(weights, see
     for n in range(1, 3 * total + 1):
         taken[strategy.pick(instances).key] += 1
         for key, weight in weights.items():
-            # In whole numbers: taken - n * weight / total, times total.
+            # This is abs(taken - n * weight / total) < 1, multiplied by total to avoid rounding.
             assert abs(taken[key] * total - n * weight) < total, (key, n)
 
 
@@ -120,7 +120,7 @@ def test_smooth_weighted_round_robin_keeps_shares_for_any_weights(weights):
 
 @given(st.lists(st.tuples(WEIGHTS, st.integers(0, 12)), max_size=30), st.integers())
 def test_smooth_weighted_round_robin_keeps_shares_when_the_list_changes(phases, seed):
-    """An instance that stays gets the sum of its shares over all lists."""
+    """An instance that is in every list receives the sum of its shares of those lists."""
     strategy = balance.SmoothWeightedRoundRobin(random.Random(seed))
     share = collections.Counter()
     taken = collections.Counter()
@@ -136,7 +136,7 @@ def test_list_that_changes_at_every_pick_does_not_favor_one_instance():
     strategy = balance.SmoothWeightedRoundRobin()
     lists = [weighted({"a": 1, "b": 1, "c": 1, "d": weight}) for weight in (1, 2)]
     chosen = collections.Counter(strategy.pick(lists[n % 2]).key for n in range(300))
-    # d's share is a quarter and two fifths by turns.
+    # The share of d alternates between 1/4 and 2/5.
     assert abs(chosen["d"] - 97.5) < 2
     assert all(abs(chosen[key] - 67.5) < 2 for key in "abc")
 
@@ -144,11 +144,11 @@ def test_list_that_changes_at_every_pick_does_not_favor_one_instance():
 def test_callers_that_start_together_begin_with_different_instances():
     instances = weighted(dict.fromkeys("abcdefgh", 1))
     for name in balance.STRATEGIES:
-        first = {balance.strategy(name, surroundings(n)).pick(instances, "").key for n in range(100)}
+        first = {balance.strategy(name, make_context(n)).pick(instances, "").key for n in range(100)}
         assert first == set("abcdefgh"), name
 
 
-# --- the others -----------------------------------------------------------------------------------------
+# --- other strategies -----------------------------------------------------------------------------------
 
 
 def test_round_robin_continues_after_a_change():
@@ -174,8 +174,8 @@ def test_weighted_random_follows_changed_weights():
     assert set(picks(strategy, weighted({"b": 1, "c": 0.001}), 20)) == {"b"}
 
 
-class Top(random.Random):
-    """The largest possible fraction."""
+class MaxRandom(random.Random):
+    """A generator that always returns the largest float below 1."""
 
     def random(self):
         return 1 - 2**-53
@@ -185,12 +185,14 @@ class Top(random.Random):
 def test_draw_index_never_exceeds_the_last_index(name):
     instances = tuple(an_instance(str(n), weight=0.1) for n in range(10))
     clock = Clock()
-    assert balance.strategy(name, balance.Surroundings(Top(), clock)).pick(instances, "") is instances[-1]
+    assert (
+        balance.strategy(name, balance.Surroundings(MaxRandom(), clock)).pick(instances, "") is instances[-1]
+    )
 
 
 def test_power_of_two_choices_never_compares_an_instance_with_itself():
     instances = tuple(an_instance(str(n), weight=0.1) for n in range(10))
-    context = balance.Surroundings(Top(), Clock())
+    context = balance.Surroundings(MaxRandom(), Clock())
     context.feedback.reported("9", 1.0)
     assert balance.strategy("power-of-two-choices", context).pick(instances, "").key == "8"
 
@@ -207,15 +209,15 @@ IGNORE_WEIGHTS = {"round-robin", "random"}
 )
 @settings(max_examples=60, deadline=None)
 def test_shares_converge_to_weights(name, weights, seed):
-    """While all instances are alike, only weights count, for every strategy."""
+    """If all instances perform equally, the distribution depends only on the weights."""
     instances = weighted(weights)
-    strategy = balance.strategy(name, surroundings(seed))
+    strategy = balance.strategy(name, make_context(seed))
     total = sum(weights.values())
     count = 4000
     chosen = collections.Counter(strategy.pick(instances, "").key for _ in range(count))
     for key, weight in weights.items():
         share = 1 / len(weights) if name in IGNORE_WEIGHTS else weight / total
-        # Five standard deviations of chance; and the points of a hash ring lie as they do.
+        # Allow five standard deviations of sampling error, plus the uneven spacing of a hash ring.
         tolerance = 5 * math.sqrt(count * share * (1 - share)) + 1
         if name == "consistent-hash":
             tolerance += 5 * count * share / math.sqrt(balance_ring.count_ring_points(instances)[key])
@@ -228,7 +230,7 @@ def test_same_seed_gives_the_same_picks(name, weights, seed):
     instances = weighted(weights)
     runs = []
     for _ in range(2):
-        context = surroundings(seed)
+        context = make_context(seed)
         strategy = balance.strategy(name, context)
         run = []
         for n in range(30):
@@ -264,32 +266,34 @@ LISTS = st.lists(ANY_INSTANCE, min_size=1, max_size=8, unique_by=lambda i: i.key
 def test_unhealthy_instances_are_not_picked_while_there_is_a_healthy_one(
     name, lists, zone, slow, failing, seed
 ):
-    """Not unhealthy, disabled, without weight or ejected; and always one if there is one."""
+    """A pick succeeds if any instance is usable, and skips unhealthy, disabled, zero-weight, and ejected
+    ones.
+    """
     clock = Clock()
-    context = surroundings(seed, clock, balance.Rules(failures=2, share=1.0), zone="zone-a")
+    context = make_context(seed, clock, balance.Rules(failures=2, share=1.0), zone="zone-a")
     balancer = balance.Balancer(context, Balancing(strategy=name, prefer_zone=zone, slow_start=slow))
     for listed in lists:
-        fit = balance.eligible(listed)
+        eligible = balance.eligible(listed)
         for n in range(12):
             clock.now += 4.0
-            admitted = context.feedback.outliers.admitted(fit, clock.now)
-            chosen = balancer.pick(fit, listed, str(n))
-            if not fit:
+            admitted = context.feedback.outliers.admitted(eligible, clock.now)
+            chosen = balancer.pick(eligible, listed, str(n))
+            if not eligible:
                 assert chosen is None
                 continue
-            assert any(chosen is i for i in listed), "as the catalog has it, regardless of its share"
+            assert any(chosen is i for i in listed), "the original instance must be returned"
             assert chosen in admitted
             context.feedback.begun(chosen.key)
             context.feedback.ended(chosen.key, 0.1, failed=chosen.key in failing)
 
 
-# --- those that look at requests ------------------------------------------------------------------------
+# --- load-aware strategies ------------------------------------------------------------------------------
 
 
 @given(WEIGHTS, st.lists(st.booleans(), max_size=80), st.integers())
 def test_least_connections_picks_the_least_busy(weights, steps, seed):
     instances = weighted(weights)
-    context = surroundings(seed)
+    context = make_context(seed)
     strategy = balance.strategy("least-connections", context)
     open_ = []
     rng = random.Random(seed)
@@ -305,7 +309,7 @@ def test_least_connections_picks_the_least_busy(weights, steps, seed):
 
 
 def test_least_connections_handles_more_changes_than_feedback_remembers():
-    context = surroundings()
+    context = make_context()
     strategy = balance.strategy("least-connections", context)
     instances = weighted({"a": 1, "b": 1})
     strategy.pick(instances, "")
@@ -315,7 +319,7 @@ def test_least_connections_handles_more_changes_than_feedback_remembers():
 
 
 def test_least_connections_does_not_let_a_busy_instance_catch_up():
-    context = surroundings()
+    context = make_context()
     strategy = balance.strategy("least-connections", context)
     instances = weighted({"a": 1, "b": 1, "c": 1})
     context.feedback.begun("a")
@@ -326,7 +330,7 @@ def test_least_connections_does_not_let_a_busy_instance_catch_up():
 
 def test_response_time_gives_half_the_requests_for_twice_the_time():
     clock = Clock()
-    context = surroundings(3, clock)
+    context = make_context(3, clock)
     strategy = balance.strategy("response-time", context)
     instances = weighted({"a": 1, "b": 1, "new": 1})
     context.feedback.reported("a", 0.1)
@@ -340,8 +344,8 @@ def test_response_time_gives_half_the_requests_for_twice_the_time():
     assert picks(strategy, instances, 100).count("b") < 5
 
 
-def test_power_of_two_choices_picks_the_sooner_answer():
-    context = surroundings(3)
+def test_power_of_two_choices_prefers_the_faster_instance():
+    context = make_context(3)
     strategy = balance.strategy("power-of-two-choices", context)
     instances = weighted({"a": 1, "b": 1, "c": 1})
     for key, seconds in (("a", 0.01), ("b", 0.02), ("c", 1.0)):
@@ -358,15 +362,15 @@ def test_power_of_two_choices_picks_the_sooner_answer():
     "name", ["least-connections", "response-time", "power-of-two-choices", "consistent-hash"]
 )
 def test_load_aware_strategies_spare_slow_instances(name):
-    """Simulated: one of ten instances takes 5 times as long, and would be overloaded by its even share."""
+    """Simulate ten instances, one of which is five times slower and cannot handle an equal share."""
     scene = queues.SCENES["one takes 5 times as long"]
     even, ours, best = (
         queues.waits(scene, strategy, seed=1, seconds=10.0) for strategy in ("round-robin", name, "")
     )
-    nearly_all = int(0.99 * len(ours))
-    assert ours[nearly_all] < even[nearly_all] / 10
-    assert ours[nearly_all] < 10 * best[nearly_all]
-    assert ours[nearly_all // 2] < 4 * best[nearly_all // 2]
+    p99 = int(0.99 * len(ours))
+    assert ours[p99] < even[p99] / 10
+    assert ours[p99] < 10 * best[p99]
+    assert ours[p99 // 2] < 4 * best[p99 // 2]
 
 
 # --- consistent hash ------------------------------------------------------------------------------------
@@ -375,7 +379,7 @@ KEYS = [f"user-{n}" for n in range(1000)]
 
 
 def owners(instances, seed=0):
-    strategy = balance.strategy("consistent-hash", surroundings(seed))
+    strategy = balance.strategy("consistent-hash", make_context(seed))
     return {key: strategy.pick(instances, key).key for key in KEYS}
 
 
@@ -389,13 +393,13 @@ def test_consistent_hash_moves_only_the_keys_of_a_removed_instance(count, which,
     before, after = owners(instances), owners(others, seed)
     moved = {key for key in KEYS if before[key] != after[key]}
     assert moved == {key for key, owner in before.items() if owner == gone}
-    # Five standard deviations of where the points of one lie, and of where the keys do.
+    # Allow five standard deviations each for the placement of the ring points and of the keys.
     part = len(KEYS) / count
     assert len(moved) <= part * (1 + 5 / math.sqrt(balance_ring.POINTS_PER_INSTANCE)) + 5 * math.sqrt(part)
 
 
 def test_consistent_hash_does_not_depend_on_earlier_lists():
-    strategy = balance.strategy("consistent-hash", surroundings())
+    strategy = balance.strategy("consistent-hash", make_context())
     many = {f"i{n}": 1 for n in range(200)}
     for names in ("abc", "bcd", "dxyz", "a", "abcdefgh", many, [*many, "a"], list(many)[1:]):
         strategy.pick(weighted(dict.fromkeys(names, 1)), "x")
@@ -404,10 +408,10 @@ def test_consistent_hash_does_not_depend_on_earlier_lists():
 
 
 def test_consistent_hash_survives_colliding_points(monkeypatch):
-    """It happens once in ten billion long lists, or on purpose."""
+    """Accidental collisions are extremely rare, but instance keys can be chosen to collide."""
     hashed = balance_ring.hash_to_ring
     monkeypatch.setattr(balance_ring, "hash_to_ring", lambda text: hashed(text) % 10_007)
-    strategy = balance.strategy("consistent-hash", surroundings())
+    strategy = balance.strategy("consistent-hash", make_context())
     rng = random.Random(5)
     for _ in range(200):
         instances = weighted({k: rng.randint(1, 3) for k in rng.sample("abcdefghij", rng.randint(1, 10))})
@@ -419,7 +423,7 @@ def test_consistent_hash_survives_colliding_points(monkeypatch):
 @settings(deadline=None)
 def test_consistent_hash_bounds_the_load_of_an_instance(weights, keys):
     instances = weighted(weights)
-    context = surroundings()
+    context = make_context()
     strategy = balance.strategy("consistent-hash", context)
     total = sum(weights.values())
     for count, key in enumerate(keys, 1):
@@ -429,11 +433,11 @@ def test_consistent_hash_bounds_the_load_of_an_instance(weights, keys):
         assert context.feedback.in_flight(chosen) <= bound
 
 
-# --- zones, newcomers, the ejected ----------------------------------------------------------------------
+# --- zones, slow start, and ejection --------------------------------------------------------------------
 
 
 def in_zones(**healthy):
-    """Ten instances in each zone, of which so many are healthy."""
+    """Return ten instances per zone. Each keyword argument gives a zone's number of healthy instances."""
     return tuple(
         an_instance(f"{zone}{n}", cluster=zone, healthy=n < count)
         for zone, count in healthy.items()
@@ -442,40 +446,40 @@ def in_zones(**healthy):
 
 
 def share_of(balancer, listed, wanted, count=1000):
-    fit = balance.eligible(listed)
-    return sum(wanted(balancer.pick(fit, listed)) for _ in range(count)) / count
+    eligible = balance.eligible(listed)
+    return sum(wanted(balancer.pick(eligible, listed)) for _ in range(count)) / count
 
 
 @pytest.mark.parametrize(("healthy", "stays"), [(10, 1.0), (7, 1.0), (6, 6 / 7), (1, 1 / 7), (0, 0.0)])
 def test_requests_stay_in_the_zone_while_enough_of_it_is_usable(healthy, stays):
-    balancer = balance.Balancer(surroundings(zone="a"), Balancing(prefer_zone=0.7))
+    balancer = balance.Balancer(make_context(zone="a"), Balancing(prefer_zone=0.7))
     assert share_of(balancer, in_zones(a=healthy, b=10), lambda i: i.cluster == "a") == pytest.approx(
         stays, abs=0.01
     )
 
 
-def test_zone_alone_gets_all_requests_and_empty_zone_none():
-    balancer = balance.Balancer(surroundings(zone="a"), Balancing(strategy="random", prefer_zone=1.0))
+def test_only_populated_zone_receives_all_requests():
+    balancer = balance.Balancer(make_context(zone="a"), Balancing(strategy="random", prefer_zone=1.0))
     assert share_of(balancer, in_zones(a=2), lambda i: i.cluster == "a") == 1.0
     assert share_of(balancer, in_zones(b=2), lambda i: i.cluster == "b") == 1.0
 
 
 def test_slow_start_applies_to_new_instances_but_not_to_the_first_list():
     clock = Clock()
-    balancer = balance.Balancer(surroundings(clock=clock), Balancing(slow_start=100.0))
+    balancer = balance.Balancer(make_context(clock=clock), Balancing(slow_start=100.0))
     three, four = weighted(dict.fromkeys("abc", 1)), weighted(dict.fromkeys("abcd", 1))
     assert share_of(balancer, three, lambda i: i.key == "a", 300) == pytest.approx(1 / 3, abs=0.01)
-    fit = balance.eligible(four)
+    eligible = balance.eligible(four)
     seen = []
     for _ in range(5):
-        seen.append(sum(balancer.pick(fit, four).key == "d" for _ in range(1000)) / 1000)
+        seen.append(sum(balancer.pick(eligible, four).key == "d" for _ in range(1000)) / 1000)
         clock.now += 25.0
     assert seen == pytest.approx([0.1 / 3.1, 0.25 / 3.25, 0.5 / 3.5, 0.75 / 3.75, 0.25], abs=0.005)
 
 
 def test_failing_instance_is_ejected_and_then_probed():
     clock = Clock()
-    context = surroundings(clock=clock, rules=balance.Rules(failures=2, ejection=10.0))
+    context = make_context(clock=clock, rules=balance.Rules(failures=2, ejection=10.0))
     balancer = balance.Balancer(context, Balancing(strategy="round-robin"))
     instances = weighted(dict.fromkeys("abc", 1))
     for _ in range(2):
@@ -488,7 +492,7 @@ def test_failing_instance_is_ejected_and_then_probed():
 
 
 def test_retry_goes_to_another_instance():
-    context = surroundings()
+    context = make_context()
     instances = weighted({"a": 100, "b": 1, "c": 1})
     for name in balance.STRATEGIES:
         balancer = balance.Balancer(context, Balancing(strategy=name))
@@ -497,7 +501,7 @@ def test_retry_goes_to_another_instance():
         assert balancer.pick(instances, instances, "k", tried="abc") is None
 
 
-KEEP_A_POSITION = {"round-robin", "smooth-weighted-round-robin", "least-connections"}
+ROTATING_STRATEGIES = {"round-robin", "smooth-weighted-round-robin", "least-connections"}
 
 
 @given(
@@ -507,27 +511,26 @@ KEEP_A_POSITION = {"round-robin", "smooth-weighted-round-robin", "least-connecti
     st.integers(),
 )
 @settings(max_examples=150, deadline=None)
-def test_retries_go_by_weight_and_do_not_change_first_requests(name, weights, failing, seed):
-    """For all strategies, numbers of instances and shares of failing ones."""
+def test_retries_respect_weights_and_do_not_skew_first_attempts(name, weights, failing, seed):
     instances = weighted({f"i{n}": weight for n, weight in enumerate(weights)})
     good = {i.key: 1 if name in IGNORE_WEIGHTS else i.weight for i in instances}
     for i in instances[: round(failing * (len(instances) - 1))]:
         del good[i.key]
-    undisturbed, balancer = (balance.Balancer(surroundings(seed), Balancing(strategy=name)) for _ in range(2))
+    undisturbed, balancer = (balance.Balancer(make_context(seed), Balancing(strategy=name)) for _ in range(2))
     count = 1000
     first, again = collections.Counter(), collections.Counter()
     for _ in range(count):
         tried = []
         chosen = balancer.pick(instances, instances).key
         first[chosen] += 1
-        if name in KEEP_A_POSITION:
+        if name in ROTATING_STRATEGIES:
             assert chosen == undisturbed.pick(instances, instances).key
         while chosen not in good:
             tried.append(chosen)
             chosen = balancer.pick(instances, instances, tried=tried).key
             assert chosen not in tried
             again[chosen] += 1
-    if name in KEEP_A_POSITION:
+    if name in ROTATING_STRATEGIES:
         served = sum(again[key] for key in good)
         for key, weight in good.items():
             assert abs(again[key] - served * weight / sum(good.values())) < 2, again
@@ -542,7 +545,7 @@ def test_retries_go_by_weight_and_do_not_change_first_requests(name, weights, fa
 
 def test_first_requests_stay_even_if_one_of_two_instances_fails():
     instances = weighted({"good": 1, "broken": 1})
-    balancer = balance.Balancer(surroundings(), DEFAULT_BALANCING)
+    balancer = balance.Balancer(make_context(), DEFAULT_BALANCING)
     first = collections.Counter()
     for _ in range(40):
         chosen = balancer.pick(instances, instances).key
@@ -553,9 +556,9 @@ def test_first_requests_stay_even_if_one_of_two_instances_fails():
 
 
 def test_retries_are_fair_whichever_instances_fail():
-    """An instance that is excluded every second time still gets its retries."""
+    """An instance that is excluded from every other retry still receives its share."""
     instances = weighted(dict.fromkeys("abc", 1))
-    balancer = balance.Balancer(surroundings(), DEFAULT_BALANCING)
+    balancer = balance.Balancer(make_context(), DEFAULT_BALANCING)
     again = collections.Counter(
         balancer.pick(instances, instances, tried={"ab"[n % 2]}).key for n in range(300)
     )
@@ -564,7 +567,7 @@ def test_retries_are_fair_whichever_instances_fail():
 
 def test_instance_excluded_for_long_does_not_get_all_retries():
     instances = weighted(dict.fromkeys("abc", 1))
-    balancer = balance.Balancer(surroundings(), DEFAULT_BALANCING)
+    balancer = balance.Balancer(make_context(), DEFAULT_BALANCING)
     for _ in range(300):
         balancer.pick(instances, instances, tried={"a"})
     again = collections.Counter(balancer.pick(instances, instances, tried={"b"}).key for _ in range(20))
@@ -572,24 +575,24 @@ def test_instance_excluded_for_long_does_not_get_all_retries():
 
 
 def test_retry_with_key_goes_to_the_next_instance_on_the_ring():
-    """So two instances have a key's cached data, and not all."""
+    """This limits a key's cached data to two instances instead of spreading it across all of them."""
     instances = weighted(dict.fromkeys("abcdefgh", 1))
-    strategy = balance.strategy("consistent-hash", surroundings())
-    balancer = balance.Balancer(surroundings(3), Balancing(strategy="consistent-hash"))
+    strategy = balance.strategy("consistent-hash", make_context())
+    balancer = balance.Balancer(make_context(3), Balancing(strategy="consistent-hash"))
     for key in KEYS[:100]:
         owner = strategy.pick(instances, key)
         others = tuple(i for i in instances if i is not owner)
         for _ in range(3):
             assert balancer.pick(instances, instances, key, tried={owner.key}) in others
         again = {balancer.pick(instances, instances, key, tried={owner.key}).key for _ in range(5)}
-        assert again == {balance.strategy("consistent-hash", surroundings()).pick(others, key).key}
+        assert again == {balance.strategy("consistent-hash", make_context()).pick(others, key).key}
 
 
 def test_retries_use_custom_weights():
     idle = {"a": 3.0, "b": 1.0, "c": 0.0, "d": 9.0}
     own = balance.Weighed(balance.SmoothWeightedRoundRobin(), lambda i: idle[i.key])
     instances = weighted(dict.fromkeys("abcd", 1))
-    balancer = balance.Balancer(surroundings(), strategy=own)
+    balancer = balance.Balancer(make_context(), strategy=own)
     again = collections.Counter(balancer.pick(instances, instances, tried={"d"}).key for _ in range(40))
     assert again == {"a": 30, "b": 10}
 
@@ -604,31 +607,31 @@ def test_any_strategy_can_use_custom_weights():
 # --- precedence of settings -----------------------------------------------------------------------------
 
 
-def in_turns(balancer, instances):
-    """Whether weights are ignored, as round robin does."""
-    fit = balance.eligible(instances)
-    chosen = collections.Counter(balancer.pick(fit, instances).key for _ in range(20))
+def picks_evenly(balancer, instances):
+    """Return whether the balancer picks all instances equally often, as round robin does."""
+    eligible = balance.eligible(instances)
+    chosen = collections.Counter(balancer.pick(eligible, instances).key for _ in range(20))
     return len(set(chosen.values())) == 1
 
 
-def test_caller_settings_go_before_the_service_and_defaults():
+def test_caller_settings_override_service_settings_and_defaults():
     uneven = weighted({"a": 4, "b": 1})
     fair, turns = Balancing(strategy="smooth-weighted-round-robin"), Balancing(strategy="round-robin")
-    balancer = balance.Balancer(surroundings(), defaults=turns)
-    assert in_turns(balancer, uneven)
+    balancer = balance.Balancer(make_context(), defaults=turns)
+    assert picks_evenly(balancer, uneven)
     balancer.apply_service_settings(fair)
-    assert not in_turns(balancer, uneven)
+    assert not picks_evenly(balancer, uneven)
     balancer.apply_service_settings(DEFAULT_BALANCING)
-    assert in_turns(balancer, uneven)
-    balancer = balance.Balancer(surroundings(), turns, defaults=fair)
+    assert picks_evenly(balancer, uneven)
+    balancer = balance.Balancer(make_context(), turns, defaults=fair)
     balancer.apply_service_settings(Balancing(strategy="weighted-random"))
-    assert in_turns(balancer, uneven)
+    assert picks_evenly(balancer, uneven)
 
 
 def test_unknown_strategy_in_service_settings_falls_back_to_the_default(caplog):
-    balancer = balance.Balancer(surroundings(), defaults=Balancing(strategy="round-robin"))
+    balancer = balance.Balancer(make_context(), defaults=Balancing(strategy="round-robin"))
     balancer.apply_service_settings(Balancing(strategy="by-the-moon"))
-    assert in_turns(balancer, weighted({"a": 4, "b": 1}))
+    assert picks_evenly(balancer, weighted({"a": 4, "b": 1}))
     assert "by-the-moon" in caplog.text
 
 
@@ -651,7 +654,7 @@ def test_balancing_settings_merge_by_field():
         ("slow_start", math.inf),
     ],
 )
-def test_invalid_balancing_settings_are_refused_by_field(field, value):
+def test_invalid_balancing_settings_are_rejected_by_field(field, value):
     with pytest.raises(Problem) as refused:
         check_balancing(Balancing(**{field: value}), "balancing.")
     assert refused.value.field == f"balancing.{field}"

@@ -38,10 +38,10 @@ def keys(found):
     return "".join(i.key for i in found)
 
 
-# --- response times and requests under way ------------------------------------------------------------------
+# --- response times and in-flight requests ------------------------------------------------------------------
 
 
-def test_slow_answer_raises_the_cost_at_once_and_fast_ones_lower_it_gradually(clock):
+def test_cost_rises_immediately_and_decays_gradually(clock):
     feedback = Feedback(clock)
     feedback.reported("a", 0.010)
     feedback.reported("a", 1.0)
@@ -55,7 +55,7 @@ def test_slow_answer_raises_the_cost_at_once_and_fast_ones_lower_it_gradually(cl
     assert feedback.cost("a") == pytest.approx(0.010, rel=0.01)
 
 
-def test_response_time_is_an_average_from_the_first_answers(clock):
+def test_response_time_is_a_moving_average_from_the_first_sample(clock):
     feedback = Feedback(clock)
     for n in range(200):
         clock.now += DECAY_SECONDS / 10_000
@@ -83,7 +83,7 @@ def test_hanging_instance_does_not_become_cheaper(clock):
     assert feedback.cost("a") == pytest.approx(0.02)
 
 
-def test_requests_under_way_cost_and_weight_divides_them(clock):
+def test_cost_grows_with_in_flight_requests_divided_by_weight(clock):
     feedback = Feedback(clock)
     feedback.reported("a", 0.01)
     for _ in range(4):
@@ -149,7 +149,7 @@ def test_number_of_tracked_instances_is_bounded(clock, monkeypatch):
     assert feedback.response_time("99") == pytest.approx(0.1)
 
 
-def test_changes_can_be_followed_until_they_are_forgotten(clock):
+def test_changed_since_reports_changes_until_the_history_overflows(clock):
     feedback = Feedback(clock)
     feedback.begun("a")
     assert feedback.changed_since(0) is None, "this is the first check"
@@ -174,7 +174,7 @@ def fail(outliers, key, now, times=RULES.failures):
         outliers.ended(key, now, failed=True)
 
 
-def test_only_failures_in_a_row_eject():
+def test_only_consecutive_failures_eject_an_instance():
     outliers = Outliers(RULES)
     for _ in range(5):
         fail(outliers, "a", 0.0, times=2)
@@ -185,20 +185,20 @@ def test_only_failures_in_a_row_eject():
     assert outliers.next_change(0.0) == 10.0
 
 
-def test_probe_decides_after_an_ejection():
+def test_successful_probe_ends_an_ejection():
     outliers = Outliers(RULES)
     fail(outliers, "a", 0.0)
     outliers.ended("a", 5.0, failed=False)
     assert keys(outliers.admitted(FOUR, 9.9)) == "bcd", "requests from before the ejection are ignored"
     assert keys(outliers.admitted(FOUR, 10.0)) == "abcd"
     outliers.picked("a", 10.0)
-    assert keys(outliers.admitted(FOUR, 10.0)) == "bcd", "one, and no more until it has ended"
+    assert keys(outliers.admitted(FOUR, 10.0)) == "bcd", "only one probe is in flight at a time"
     outliers.ended("a", 10.5, failed=False)
     assert outliers.admitted(FOUR, 10.5) is FOUR
     assert not outliers
 
 
-def test_each_ejection_in_a_row_is_longer_up_to_a_limit():
+def test_consecutive_ejections_grow_longer_up_to_a_limit():
     outliers = Outliers(RULES)
     fail(outliers, "a", 0.0)
     now, lengths = 0.0, []
@@ -211,30 +211,30 @@ def test_each_ejection_in_a_row_is_longer_up_to_a_limit():
     assert lengths == [10.0, 20.0, 30.0, 35.0, 35.0]
 
 
-def test_ejections_are_forgotten_after_successful_time():
+def test_ejection_count_decays_while_the_instance_succeeds():
     outliers = Outliers(RULES)
     fail(outliers, "a", 0.0)
     outliers.ended("a", 10.0, failed=True)
     outliers.ended("a", 30.0, failed=False)
     fail(outliers, "a", 41.0)
-    assert outliers.next_change(41.0) == 41.0 + 20.0, "one of two is forgotten"
+    assert outliers.next_change(41.0) == 41.0 + 20.0, "one of the two earlier ejections has expired"
     outliers.ended("a", 61.0, failed=False)
     fail(outliers, "a", 100.0)
     assert outliers.next_change(100.0) == 110.0
 
 
-def test_instance_that_recovers_in_the_list_is_probed_at_once():
+def test_instance_is_probed_as_soon_as_the_registry_reports_recovery():
     outliers = Outliers(RULES)
     fail(outliers, "a", 0.0)
     outliers.look(FOUR, 1.0)
-    assert keys(outliers.admitted(FOUR, 1.0)) == "bcd", "it was healthy in the list all the time"
+    assert keys(outliers.admitted(FOUR, 1.0)) == "bcd", "the registry never reported it as unhealthy"
     outliers.look(instances("abcd", unhealthy="a"), 2.0)
     assert keys(outliers.admitted(FOUR, 2.0)) == "bcd"
     outliers.look(FOUR, 3.0)
     outliers.look(FOUR, 3.0)
     assert keys(outliers.admitted(FOUR, 3.0)) == "abcd"
     outliers.picked("a", 3.0)
-    assert keys(outliers.admitted(FOUR, 3.0)) == "bcd", "by one request"
+    assert keys(outliers.admitted(FOUR, 3.0)) == "bcd", "only one probe is sent"
     fail(outliers, "a", 3.5, times=1)
     assert outliers.next_change(3.5) == 3.5 + 20.0
 
@@ -272,16 +272,16 @@ def test_unreported_probe_is_repeated():
 
 
 def test_callers_without_reports_do_not_keep_a_recovered_instance_ejected(clock):
-    outliers, chance = Outliers(RULES), random.Random(1)
+    outliers, rng = Outliers(RULES), random.Random(1)
     feedback = Feedback(clock, outliers)
-    balancer = Balancer(Surroundings(chance, clock, feedback))
+    balancer = Balancer(Surroundings(rng, clock, feedback))
     fail(outliers, "a", clock())
     clock.now += RULES.ejection
     free = clock()
     while outliers:
         clock.now += 0.01
         chosen = balancer.pick(FOUR, FOUR)
-        if chance.random() < 0.1:
+        if rng.random() < 0.1:
             feedback.begun(chosen.key)
             feedback.ended(chosen.key, 0.01)
     assert clock() - free < 3 * RULES.ejection, "one caller in ten reports outcomes"
@@ -309,13 +309,13 @@ def test_ejection_can_be_turned_off():
 # --- instances that hang --------------------------------------------------------------------------------
 
 
-def lost(clock, balancer, feedback, listed, reports, *, timeout=0.4, pause=0.1, seconds=9.0):
-    """Send requests while one instance has stopped responding; count the requests that it got."""
-    under_way, count = [], 0
+def count_lost_requests(clock, balancer, feedback, listed, reports, *, timeout=0.4, pause=0.1, seconds=9.0):
+    """Send requests while instance "a" hangs, and return the number that were routed to it."""
+    deadlines, count = [], 0
     for _ in range(round(seconds / pause)):
         clock.now += pause
-        while under_way and under_way[0] <= clock.now:
-            del under_way[0]
+        while deadlines and deadlines[0] <= clock.now:
+            del deadlines[0]
             if reports == "of each request":
                 feedback.ended("a", timeout, failed=True)
             elif reports == "that callers went away":
@@ -328,7 +328,7 @@ def lost(clock, balancer, feedback, listed, reports, *, timeout=0.4, pause=0.1, 
             feedback.begun(chosen)
         if chosen == "a":
             count += 1
-            under_way.append(clock.now + timeout)
+            deadlines.append(clock.now + timeout)
         elif begins:
             feedback.ended(chosen, 0.01)
         elif reports == "of each end":
@@ -348,14 +348,14 @@ def lost(clock, balancer, feedback, listed, reports, *, timeout=0.4, pause=0.1, 
 @pytest.mark.parametrize("count", [2, 3, 5, 10])
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_hanging_instance_costs_one_or_two_requests(clock, name, count, reports, most):
-    """Ten requests a second, given up after 0.4 s; after some seconds the list says that it is unhealthy."""
+    """Send ten requests per second with a 0.4 s timeout, before the registry detects the failure."""
     feedback = Feedback(clock, Outliers())
     balancer = Balancer(Surroundings(random.Random(1), clock, feedback), Balancing(strategy=name))
     listed = instances("abcdefghij"[:count])
     if reports != "of failures":
         for i in listed:
             feedback.reported(i.key, 0.01)
-    assert lost(clock, balancer, feedback, listed, reports) <= most
+    assert count_lost_requests(clock, balancer, feedback, listed, reports) <= most
 
 
 def test_instance_with_long_requests_is_not_silent_while_it_answers_others(clock):
@@ -371,7 +371,7 @@ def test_instance_with_long_requests_is_not_silent_while_it_answers_others(clock
     feedback.begun("a")
     feedback.answered("a")
     clock.now += 60
-    assert not feedback.silent("a"), "its answer is long"
+    assert not feedback.silent("a"), "the response is still streaming"
     feedback.ended("a", 0.01, answered=True)
     assert feedback.waiting == 0
 
@@ -404,12 +404,12 @@ def test_no_instance_is_silent_without_ejection(clock):
     assert not feedback.silent("a")
 
 
-def test_one_failure_of_a_silent_instance_ejects_it_shortly(clock):
+def test_single_failure_briefly_ejects_a_silent_instance(clock):
     feedback = Feedback(clock, Outliers())
     feedback.reported("a", 0.01)
     clock.now += 1.0
     feedback.reported("a", 0.05, failed=True)
-    assert not feedback.outliers, "it may have been refused"
+    assert not feedback.outliers, "a fast failure does not indicate a hang"
     feedback.reported("a", 0.4, failed=True)
     assert keys(feedback.outliers.admitted(FOUR, clock())) == "bcd"
     clock.now += MAX_SILENT_EJECTION
@@ -418,7 +418,7 @@ def test_one_failure_of_a_silent_instance_ejects_it_shortly(clock):
     assert not feedback.outliers
 
 
-def test_missing_report_is_no_failure(clock):
+def test_missing_report_is_not_a_failure(clock):
     feedback = Feedback(clock, Outliers())
     for waited in (False, True):
         feedback.begun("a")

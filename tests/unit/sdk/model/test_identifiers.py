@@ -1,4 +1,4 @@
-"""The valid forms of names, addresses and keys."""
+"""Tests for the validation of names, addresses, and keys."""
 
 from __future__ import annotations
 
@@ -50,14 +50,14 @@ CHECKS = [
 @pytest.mark.parametrize(
     ("check", "value"), [(check, value) for check, _, good, _ in CHECKS for value in good]
 )
-def test_usual_names_are_accepted(check, value):
+def test_valid_names_are_accepted(check, value):
     assert check(value) == value
 
 
 @pytest.mark.parametrize(
     ("check", "field", "value"), [(check, field, value) for check, field, _, bad in CHECKS for value in bad]
 )
-def test_invalid_name_names_field_and_accepted_form(check, field, value):
+def test_invalid_name_error_includes_the_field_and_accepted_form(check, field, value):
     with pytest.raises(Problem) as refused:
         check(value)
     problem = refused.value
@@ -70,7 +70,7 @@ def test_invalid_name_names_field_and_accepted_form(check, field, value):
 
 
 @pytest.mark.parametrize("port", [0, -1, 65536])
-def test_invalid_port_is_refused(port):
+def test_invalid_port_is_rejected(port):
     with pytest.raises(Problem, match=r"invalid port .*: must be an integer between 1 and 65535"):
         identifiers.check_port(port)
 
@@ -84,7 +84,7 @@ def test_address_has_one_canonical_form(given, stored):
 
 
 @given(st.from_regex(r"[0-9]{1,4}(\.[0-9]{1,4}){2,4}\n?", fullmatch=True))
-def test_text_like_an_ipv4_address_is_one_or_is_refused(text):
+def test_dotted_numbers_must_be_a_valid_ipv4_address(text):
     try:
         address = ipaddress.IPv4Address(text)
     except ValueError:
@@ -127,7 +127,7 @@ def test_formatted_key_can_be_parsed(ip, port, cluster, owner):
 def test_ipv6_address_has_brackets_in_keys(address):
     key = identifiers.format_instance_key(ip=str(address), port=80, cluster="DEFAULT")
     assert key == f"[{address}]:80:DEFAULT"
-    # All notations of an address mean the same instance.
+    # Every notation of an address identifies the same instance.
     assert identifiers.parse_instance_key(f"[{ipaddress.IPv6Address(address).exploded}]:80").ip == str(
         address
     )
@@ -154,7 +154,7 @@ def test_cluster_of_a_key_is_optional():
         "10.0.0.1:٨٠",
     ],
 )
-def test_invalid_key_is_refused(key):
+def test_invalid_key_is_rejected(key):
     with pytest.raises(Problem) as refused:
         identifiers.parse_instance_key(key)
     assert refused.value.code == "bad_value"
@@ -163,7 +163,7 @@ def test_invalid_key_is_refused(key):
 
 
 @given(st.text(max_size=40))
-def test_any_text_raises_only_a_problem(text):
+def test_arbitrary_input_raises_no_exception_other_than_problem(text):
     for check, *_ in CHECKS:
         with contextlib.suppress(Problem):
             assert check(text) == text or check is identifiers.check_ip

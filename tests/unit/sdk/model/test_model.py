@@ -1,4 +1,4 @@
-"""The validation of entries."""
+"""Tests for entry validation."""
 
 from __future__ import annotations
 
@@ -101,6 +101,6 @@ def test_url_host_of_an_ipv6_instance_has_brackets():
     assert model.Instance(key="k", ip="10.0.0.1", port=80).url_host == "10.0.0.1:80"
 
 
-def test_unknown_fields_of_an_entry_are_refused():
+def test_unknown_fields_of_an_entry_are_rejected():
     with pytest.raises(msgspec.ValidationError, match="unknown field `wieght`"):
         msgspec.json.decode(b'{"service":"a","ip":"10.0.0.1","port":1,"wieght":2}', type=model.Entry)

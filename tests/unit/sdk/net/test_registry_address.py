@@ -1,4 +1,4 @@
-"""Registry addresses, and small parts of the SDK."""
+"""Tests for registry address parsing and basic SDK behavior."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_short_registry_address_is_completed(address, url):
         "::1",
     ],
 )
-def test_invalid_address_is_refused_with_accepted_forms(address):
+def test_invalid_address_is_rejected_with_accepted_forms(address):
     with pytest.raises(Problem) as refused:
         parse_session_url(address)
     assert refused.value.field == "registry"
@@ -109,7 +109,7 @@ async def test_subscribers_of_one_list_all_see_its_last_state(subscription):
     subscription._subscription_state.publish_change(InstanceChanges([], []))
     await asyncio.wait_for(quick_saw.wait(), 5)
     assert len(await asyncio.wait_for(waiter, 5)) == 1
-    # The fast subscriber has read the change and waits again; the slow one reads only now.
+    # The fast subscriber has consumed the change and is waiting again before the slow one resumes.
     slow_may_go_on.set()
     async with asyncio.timeout(5):
         while len(seen["slow"]) < 2:

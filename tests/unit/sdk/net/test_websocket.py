@@ -1,4 +1,4 @@
-"""The client's WebSocket, against aiohttp's server and against invalid bytes."""
+"""Tests for the WebSocket client, using an aiohttp server and malformed input."""
 
 from __future__ import annotations
 
@@ -55,8 +55,8 @@ async def echo(request):
     return ws
 
 
-async def test_address_of_a_vanished_server_is_tried_again(monkeypatch):
-    """A Service's address leads to vanished pods until Kubernetes notices."""
+async def test_unresponsive_address_is_retried(monkeypatch):
+    """A Service keeps routing to dead pods until Kubernetes removes their endpoints."""
     loop = asyncio.get_running_loop()
     connect, tries = loop.sock_connect, []
 
@@ -89,21 +89,21 @@ def accept_handshake(handshake: str, protocol: str = "ours") -> str:
 
 @contextlib.asynccontextmanager
 async def serve_frames(frames: bytes, *, head: str = "", protocol: str = "ours"):
-    """A server that accepts any handshake and then sends some bytes, or responds with the given head."""
+    """Run a server that accepts the handshake, or responds with `head` if given, and then sends `frames`."""
 
-    async def take(reader, writer):
+    async def handle(reader, writer):
         handshake = (await reader.readuntil(b"\r\n\r\n")).decode()
         writer.write((head or accept_handshake(handshake, protocol)).encode() + frames)
         writer.write_eof()
         await reader.read()
         writer.close()
 
-    server = await asyncio.start_server(take, "127.0.0.1", 0)
+    server = await asyncio.start_server(handle, "127.0.0.1", 0)
     async with server:
         yield server.sockets[0].getsockname()[1]
 
 
-async def test_messages_of_any_size_go_both_ways():
+async def test_messages_of_any_size_round_trip():
     async with serving(echo) as port:
         ws = await connected(port)
         for size in SIZES:
@@ -132,19 +132,19 @@ async def test_close_frame_of_the_server_ends_the_connection_with_its_code():
             await ws.send_websocket_message(b"too late")
 
 
-async def test_cancelled_close_leaves_no_connection_behind():
+async def test_canceled_close_leaves_no_connection_behind():
     gone = asyncio.Event()
 
-    async def take(reader, writer):
+    async def handle(reader, writer):
         handshake = (await reader.readuntil(b"\r\n\r\n")).decode()
         writer.write(accept_handshake(handshake).encode())
-        # It never responds to the close frame.
+        # Never respond to the close frame.
         while await reader.read(100):
             pass
         gone.set()
         writer.close()
 
-    async with await asyncio.start_server(take, "127.0.0.1", 0) as server:
+    async with await asyncio.start_server(handle, "127.0.0.1", 0) as server:
         ws = await connected(server.sockets[0].getsockname()[1])
         closing = asyncio.create_task(ws.aclose(60))
         await asyncio.sleep(0)
@@ -172,13 +172,13 @@ async def test_fragments_are_joined_and_control_frames_between_them_handled():
     [
         b"\x82\x81mask!",  # masked
         b"\xc2\x01x",  # compressed without negotiation
-        b"\x83\x01x",  # of no known kind
+        b"\x83\x01x",  # unknown opcode
         b"\x80\x01x",  # a continuation without a first frame
         b"\x02\x01x\x82\x01y",  # a first frame within another message
-        b"\x09\x01x",  # a control frame in pieces
+        b"\x09\x01x",  # a fragmented control frame
         b"\x89\x7e\x00\x80" + bytes(128),  # a control frame that is too long
         b"\x82\x7f" + (1 << 40).to_bytes(8),  # far beyond the size limit
-        b"\x02\x7e\x01\x00" + bytes(256) + b"\x80\x7e\x01\x00" + bytes(256),  # too large in pieces
+        b"\x02\x7e\x01\x00" + bytes(256) + b"\x80\x7e\x01\x00" + bytes(256),  # fragments exceed the limit
     ],
 )
 async def test_invalid_frames_end_the_connection(frames):
@@ -211,7 +211,7 @@ async def test_invalid_frames_end_the_connection(frames):
         ("HTTP/1.1 101", "without responding"),
     ],
 )
-async def test_refusal_gives_the_reason(head, reason):
+async def test_handshake_error_includes_the_reason(head, reason):
     async with serve_frames(b"", head=head) as port:
         with pytest.raises(WebSocketError, match=reason):
             await connected(port)
@@ -246,7 +246,7 @@ async def test_debug_logs_contain_neither_credentials_nor_messages(caplog):
     assert "secret" not in caplog.text
 
 
-async def test_another_subprotocol_is_refused():
+async def test_unexpected_subprotocol_is_rejected():
     async with serve_frames(b"", protocol="theirs") as port:
         with pytest.raises(WebSocketError, match="does not support the subprotocol ours"):
             await connected(port)

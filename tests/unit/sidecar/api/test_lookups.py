@@ -1,4 +1,4 @@
-"""The lookup API of a sidecar in this process, with a fake registry."""
+"""Tests for the lookup API, using an in-process sidecar and a fake registry."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from rollbook import protocol
 from rollbook.model.identifiers import ServiceKey
 
 
-async def test_first_lookup_follows_the_service(registry, run, instance, service):
+async def test_first_lookup_subscribes_to_the_service(registry, run, instance, service):
     registry.lists[service("orders")] = [instance(80), instance(81)]
     async with run(registry.address) as caller:
         for _ in range(3):
             response, found = await caller.get("/services/orders")
             assert response.status == 200
             assert [i["port"] for i in found["instances"]] == [80, 81]
-        assert len(registry.got(protocol.Subscribe)) == 1
+        assert len(registry.received(protocol.Subscribe)) == 1
 
 
 async def test_query_may_be_unencoded(registry, run, instance, service):
@@ -46,7 +46,7 @@ async def test_default_namespace_is_the_home_namespace(registry, run, instance):
         assert [s["service"] for s in (await caller.get("/services"))[1]["services"]] == ["orders", "stock"]
 
 
-async def test_lookup_returns_a_pushed_change_at_once(registry, run, instance, eventually):
+async def test_lookup_returns_a_pushed_change_immediately(registry, run, instance, eventually):
     async with run(registry.address) as caller:
         _, found = await caller.get("/services/orders")
         assert found["instances"] == []
@@ -84,7 +84,7 @@ async def test_other_revision_gets_the_full_list(registry, run):
         assert response.status == 200
 
 
-async def test_long_poll_returns_at_the_change(registry, run, instance):
+async def test_long_poll_returns_when_the_list_changes(registry, run, instance):
     async with run(registry.address) as caller:
         _, found = await caller.get("/services/orders")
         polling = asyncio.create_task(caller.get(f"/services/orders?wait=30s&revision={found['revision']}"))
@@ -148,7 +148,7 @@ async def test_namespace_and_group_distinguish_services(registry, run):
     async with run(registry.address) as caller:
         _, found = await caller.get("/services/orders?namespace=prod&group=blue")
         assert (found["namespace"], found["group"]) == ("prod", "blue")
-        (subscription,) = registry.got(protocol.Subscribe)
+        (subscription,) = registry.received(protocol.Subscribe)
         assert (subscription.namespace, subscription.group, subscription.service) == (
             "prod",
             "blue",
@@ -184,7 +184,7 @@ async def test_namespace_and_group_distinguish_services(registry, run):
         ("/services?page=x", "page"),
     ],
 )
-async def test_invalid_queries_are_refused_with_the_accepted_form(registry, run, path, field):
+async def test_invalid_queries_are_rejected_with_the_accepted_form(registry, run, path, field):
     async with run(registry.address) as caller:
         response, problem = await caller.get(path)
         assert response.status == 400
@@ -202,7 +202,7 @@ async def test_invalid_queries_are_refused_with_the_accepted_form(registry, run,
         ("DELETE", "/services/orders", 405, "method_not_allowed"),
     ],
 )
-async def test_unknown_routes_are_problems(registry, run, method, path, status, code):
+async def test_unknown_routes_return_problem_details(registry, run, method, path, status, code):
     async with run(registry.address) as caller:
         response, problem = await caller.get(path, method=method)
         assert (response.status, problem["code"]) == (status, code)
@@ -245,7 +245,7 @@ async def test_pick_rotates_within_the_selector(registry, run, instance, service
             _, some = await caller.get("/services/orders/pick?strategy=round-robin&selector=version=2")
             all_chosen.append(one["port"])
             some_chosen.append(some["port"])
-        # Each rotation starts at random.
+        # Each rotation starts at a random position.
         assert sorted(all_chosen[:3]) == [80, 81, 82]
         assert all_chosen[3:] == all_chosen[:3]
         assert sorted(some_chosen[:2]) == [81, 82]
@@ -256,8 +256,8 @@ async def test_pick_rotates_within_the_selector(registry, run, instance, service
 
 
 async def test_self_preservation_picks_unhealthy_instances_too(registry, run, instance, service, eventually):
-    ailing = [instance(n, healthy=False, alive=False, metadata={"v": "1"}) for n in (80, 81)]
-    held = registry.lists[service("orders")] = [*ailing, instance(82, metadata={"v": "2"})]
+    unhealthy = [instance(n, healthy=False, alive=False, metadata={"v": "1"}) for n in (80, 81)]
+    held = registry.lists[service("orders")] = [*unhealthy, instance(82, metadata={"v": "2"})]
 
     async def picked(query=""):
         found = [await caller.get(f"/services/orders/pick{query}") for _ in range(6)]
@@ -274,12 +274,12 @@ async def test_self_preservation_picks_unhealthy_instances_too(registry, run, in
         assert await picked() == {80, 81, 82}
         _, found = await caller.get("/services/orders?healthy=false")
         assert [i["healthy"] for i in found["instances"]] == [False, False], "health is never rewritten"
-        # It applies to the selected instances.
+        # The threshold is evaluated against the instances that match the selector.
         assert await picked("?selector=v=1") == {80, 81}
         assert await picked("?selector=v=2") == {82}
         assert (await caller.get("/services/orders?selector=v=2"))[1]["protected"] is False
 
-        # The setting changed during the outage, the instances didn't.
+        # Change only the threshold while the registry is down.
         await registry.stop()
         registry.protect_threshold = None
         await registry.start()
@@ -291,7 +291,7 @@ async def test_self_preservation_picks_unhealthy_instances_too(registry, run, in
         assert await protected() is False
 
 
-async def test_pick_without_an_eligible_instance_is_a_problem(registry, run, instance, service):
+async def test_pick_without_an_eligible_instance_returns_503(registry, run, instance, service):
     registry.lists[service("orders")] = [instance(healthy=False, alive=False)]
     async with run(registry.address) as caller:
         response, problem = await caller.get("/services/orders/pick")
@@ -300,7 +300,7 @@ async def test_pick_without_an_eligible_instance_is_a_problem(registry, run, ins
         assert "ETag" not in response.headers
 
 
-async def test_services_lists_followed_services(registry, run, instance, service):
+async def test_services_endpoint_lists_subscribed_services(registry, run, instance, service):
     registry.lists[service("b")] = [instance(80), instance(81, healthy=False, alive=False)]
     async with run(registry.address) as caller:
         for path in ("/services/b", "/services/a", "/services/a?group=blue", "/services/a?namespace=prod"):
@@ -318,8 +318,8 @@ async def test_services_lists_followed_services(registry, run, instance, service
 
 async def test_configured_subscriptions_need_no_lookup(registry, run):
     async with run(registry.address, subscribe=("orders", "blue@@stock")):
-        await registry.until(lambda: len(registry.got(protocol.Subscribe)) == 2)
-        assert {(f.group, f.service) for f in registry.got(protocol.Subscribe)} == {
+        await registry.until(lambda: len(registry.received(protocol.Subscribe)) == 2)
+        assert {(f.group, f.service) for f in registry.received(protocol.Subscribe)} == {
             ("DEFAULT_GROUP", "orders"),
             ("blue", "stock"),
         }
@@ -328,7 +328,7 @@ async def test_configured_subscriptions_need_no_lookup(registry, run):
 async def test_lists_are_refreshed_regularly(registry, run):
     async with run(registry.address, reread_interval=0.1) as caller:
         await caller.get("/services/orders")
-        await registry.until(lambda: len(registry.got(protocol.Subscribe)) >= 2)
+        await registry.until(lambda: len(registry.received(protocol.Subscribe)) >= 2)
 
 
 async def test_starts_without_a_registry(absent_registry, run):
@@ -399,16 +399,16 @@ async def test_registry_without_data_does_not_empty_the_list(registry, run, inst
         registry.boot, registry.lists, registry.settled = "second", {}, False
         registry.frames.clear()
         await registry.start()
-        await registry.until(lambda: registry.got(protocol.Ack))
+        await registry.until(lambda: registry.received(protocol.Ack))
         _, found = await caller.get("/services/orders")
         assert (len(found["instances"]), found["settled"]) == (1, False)
-        await registry.say(protocol.Settled())
+        await registry.broadcast(protocol.Settled())
 
-        async def let_go():
+        async def retained_instances_dropped():
             _, now = await caller.get("/services/orders")
             return now["settled"] and not now["instances"] and now["revision"] != found["revision"]
 
-        assert await eventually(let_go)
+        assert await eventually(retained_instances_dropped)
 
 
 async def test_metrics_have_stable_names(registry, run):
@@ -453,7 +453,7 @@ async def test_cached_pick_urls_are_bounded(registry, run, instance, service, mo
                 assert response.status == (200 if strategy == "random" else 400)
 
 
-async def test_picks_work_without_room_for_the_own_service(registry, run, service, instance):
+async def test_picks_work_when_the_cache_has_no_room_for_the_local_service(registry, run, service, instance):
     registry.lists[service("billing")] = [instance(80)]
     settings = {"service": "orders", "ports": "80", "owner": "uid-1", "prefer_zone": 0.5}
     async with run(registry.address, subscribe=("billing",), max_services=1, **settings) as caller:

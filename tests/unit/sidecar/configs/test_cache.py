@@ -1,4 +1,4 @@
-"""Which configurations a sidecar follows, and what it knows of them."""
+"""Tests for the sidecar's in-memory configuration cache."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Subscription:
 
 
 class FakeClient:
-    """Records what is followed; a test sends the registry's answers."""
+    """Records subscriptions. Tests supply the registry's responses."""
 
     connected = True
     last_heard = 100.0
@@ -51,7 +51,7 @@ def cache(client):
     return ConfigCache(client, max_configs=3, max_bytes=100, first_answer_timeout=60.0, clock=lambda: 130.0)
 
 
-def answer(client, cache, name, text):
+def deliver_config(client, cache, name, text):
     old = client.followed[ref(name)].current
     new = client.followed[ref(name)].current = ConfigVersion(text=text, md5=text or "", version=1)
     cache.handle_client_event(events.ConfigChanged(ref(name), old, new))
@@ -60,11 +60,11 @@ def answer(client, cache, name, text):
 async def read(client, cache, name, text="x"):
     task = asyncio.create_task(cache.wait_for_first_answer(ref(name)))
     await asyncio.sleep(0)
-    answer(client, cache, name, text)
+    deliver_config(client, cache, name, text)
     return await task
 
 
-async def test_least_recently_read_one_is_dropped(client, cache):
+async def test_least_recently_read_configuration_is_evicted(client, cache):
     cache.pin([ref("pinned")])
     await read(client, cache, "a")
     await read(client, cache, "b")
@@ -73,21 +73,21 @@ async def test_least_recently_read_one_is_dropped(client, cache):
     assert client.followed.keys() == {ref("pinned"), ref("a"), ref("c")}
 
 
-async def test_limit_is_named_if_all_are_in_use(client, cache):
+async def test_error_names_the_limit_if_nothing_can_be_evicted(client, cache):
     cache.pin([ref("a"), ref("b"), ref("c")])
     with pytest.raises(Problem, match="limit of 3 configurations, and all of them are in use"):
         await cache.wait_for_first_answer(ref("d"))
 
 
-async def test_texts_are_dropped_above_the_size_but_not_the_newest(client, cache):
+async def test_size_limit_never_evicts_the_newest_configuration(client, cache):
     await read(client, cache, "a", "x" * 60)
     await read(client, cache, "b", "x" * 60)
     assert client.followed.keys() == {ref("b")}
-    answer(client, cache, "b", "x" * 200)
+    deliver_config(client, cache, "b", "x" * 200)
     assert cache.find_known(ref("b")).version.text == "x" * 200
 
 
-async def test_first_read_waits_and_later_ones_do_not_without_a_registry(client, cache):
+async def test_only_the_first_read_waits_for_an_unreachable_registry(client, cache):
     client.connected = False
     first = asyncio.create_task(cache.wait_for_first_answer(ref("a")))
     await asyncio.sleep(0)
@@ -98,7 +98,7 @@ async def test_first_read_waits_and_later_ones_do_not_without_a_registry(client,
         assert caught.value.code == "registry_unreachable"
 
 
-async def test_text_of_an_earlier_run_waits_for_the_registry_but_not_long(client):
+async def test_restored_content_is_served_only_after_the_registry_times_out(client):
     now = 130.0
     cache = ConfigCache(client, max_configs=3, max_bytes=100, first_answer_timeout=60.0, clock=lambda: now)
     for name in ("a", "b"):
@@ -106,7 +106,7 @@ async def test_text_of_an_earlier_run_waits_for_the_registry_but_not_long(client
     assert cache.find_known(ref("a")) is None
     assert (await read(client, cache, "a", "new")).version.text == "new"
     assert cache.find_known(ref("a")).version.text == "new"
-    now = 190.0  # no registry has answered
+    now = 190.0  # The timeout expires without a response from the registry.
     assert cache.find_known(ref("b")).version.text == "old"
     assert (await cache.wait_for_first_answer(ref("b"))).version.text == "old"
 
@@ -117,7 +117,7 @@ async def test_the_size_limit_counts_bytes_rather_than_characters(client, cache)
     assert client.followed.keys() == {ref("b")}
 
 
-async def test_refusal_keeps_the_last_text(client, cache):
+async def test_rejected_subscription_keeps_the_last_content(client, cache):
     cached = await read(client, cache, "a")
     assert cache.get_staleness(cached) is None
     cache.handle_client_event(events.ConfigRefused(ref("a"), Problem("forbidden", "no")))
@@ -127,9 +127,9 @@ async def test_refusal_keeps_the_last_text(client, cache):
     assert cache.get_staleness(cached) is None
 
 
-async def test_age_counts_from_the_last_contact(client, cache):
+async def test_staleness_is_measured_from_the_last_confirmed_contact(client, cache):
     cached = await read(client, cache, "a")
     cache.handle_client_event(events.Disconnected("url", "gone"))
-    client.last_heard = 120.0  # by a connection that has not confirmed it
+    client.last_heard = 120.0  # A later connection that never confirmed this configuration.
     cache.handle_client_event(events.Disconnected("url", "gone"))
     assert cache.get_staleness(cached) == 30.0

@@ -1,4 +1,4 @@
-"""Configurations on localhost and as files, with real processes of registry and sidecar."""
+"""Tests for serving configurations over HTTP and as files, using real registry and sidecar processes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FIRST = "greeting: hello\r\n"
 
 
 class World:
-    """A registry that can be killed and started again, and sidecars with directories that stay."""
+    """Runs a registry and sidecars whose directories persist across restarts."""
 
     def __init__(self, directory, stack, http):
         self.directory = directory
@@ -55,7 +55,7 @@ class World:
         if files:
             given = {"CONFIGS": files, "CONFIGS_DIR": str(self.configs), **given}
         sidecar = Sidecar(self.address, self._http, **given)
-        # With the same port a restarted one finds its copies.
+        # The disk cache is keyed by port, so a restarted sidecar must reuse its port.
         if "LOOKUP_PORT" in variables:
             sidecar.port = int(variables["LOOKUP_PORT"])
         await self._stack.enter_async_context(sidecar)
@@ -63,16 +63,16 @@ class World:
         return sidecar
 
     def read(self, name):
-        """Return a file's text; ``None`` if there is none."""
+        """Return a file's content, or ``None`` if the file does not exist."""
         with contextlib.suppress(FileNotFoundError):
             return (self.configs / name).read_bytes().decode()
         return None
 
-    async def file_is(self, name, text):
-        async def look():
+    async def wait_for_file(self, name, text):
+        async def read_file():
             return self.read(name)
 
-        await until(look, lambda seen: seen == text, f"{name} has {text!r}")
+        await until(read_file, lambda seen: seen == text, f"{name} has {text!r}")
 
     async def get(self, sidecar, path, **headers):
         async with self._http.get(f"http://127.0.0.1:{sidecar.port}{path}", headers=headers) as response:
@@ -90,7 +90,7 @@ async def world(tmp_path):
         yield World(tmp_path, stack, http)
 
 
-async def test_text_is_served_from_memory_and_after_a_restart_without_a_registry(world):
+async def test_cached_content_survives_a_registry_outage_and_a_restart(world):
     await world.start_registry()
     await world.publish("app.yaml", FIRST)
     port = str(free_port())
@@ -121,7 +121,7 @@ async def test_text_is_served_from_memory_and_after_a_restart_without_a_registry
     status, text, headers = await world.get(sidecar, "/configs/app.yaml")
     assert (status, text, headers["X-Rollbook-Stale"]) == (200, "2", "true")
     assert int(headers["Age"]) < 60
-    # Unknown is not "not found".
+    # The sidecar cannot tell whether an uncached configuration exists, so it must not return 404.
     assert (await world.get(sidecar, "/configs/other.yaml"))[0] == 503
     await world.start_registry()
     await world.publish("app.yaml", "4")
@@ -130,7 +130,7 @@ async def test_text_is_served_from_memory_and_after_a_restart_without_a_registry
     ] == "4"
 
 
-async def test_files_follow_their_configurations(world):
+async def test_files_stay_in_sync_with_their_configurations(world):
     await world.start_registry()
     await world.publish("app.yaml", FIRST)
     await world.publish("main", "user: a", namespace="prod", group="DB")
@@ -139,47 +139,47 @@ async def test_files_follow_their_configurations(world):
     assert world.read("app.yaml") == FIRST
     assert (world.read("db/main.yaml"), world.read("extra.yaml")) == ("user: a", None)
     await world.publish("extra.yaml", "x")
-    await world.file_is("extra.yaml", "x")
+    await world.wait_for_file("extra.yaml", "x")
     await world.publish("app.yaml", "2")
-    await world.file_is("app.yaml", "2")
-    # A restarted application needs the first, and can do without the second.
+    await world.wait_for_file("app.yaml", "2")
+    # The required file is kept in case the application restarts, whereas the optional file is deleted.
     await world.delete("app.yaml")
     await world.delete("extra.yaml")
-    await world.file_is("extra.yaml", None)
+    await world.wait_for_file("extra.yaml", None)
     assert world.read("app.yaml") == "2"
     assert (await sidecar.says("config_files_kept"))["files"] == ["app.yaml"]
 
 
-async def test_a_tag_gets_the_gray_version_until_it_ends(world):
+async def test_tagged_sidecar_receives_the_gray_release_until_it_ends(world):
     await world.start_registry()
     await world.publish("app.yaml", FIRST)
     await world.publish("app.yaml/gray/tag_canary", "a: canary")
     sidecar = await world.start_sidecar("app.yaml", CONFIGS_TAG="canary")
-    await world.file_is("app.yaml", "a: canary")
+    await world.wait_for_file("app.yaml", "a: canary")
     assert (await world.get(sidecar, "/configs/app.yaml"))[:2] == (200, "a: canary")
     await world.delete("app.yaml/gray/tag_canary")
-    await world.file_is("app.yaml", FIRST)
+    await world.wait_for_file("app.yaml", FIRST)
 
 
-async def test_files_that_others_change_are_written_again(world):
+async def test_externally_modified_files_are_restored(world):
     await world.start_registry()
     await world.publish("app.yaml", "1")
     sidecar = await world.start_sidecar("app.yaml", REREAD_INTERVAL="200ms")
     await sidecar.says("config_files_written")
     (world.configs / "app.yaml").write_text("edited")
-    await world.file_is("app.yaml", "1")
-    # In one step, since the sidecar may still be writing there.
+    await world.wait_for_file("app.yaml", "1")
+    # Remove the directory atomically, because the sidecar may still be writing to it.
     world.configs.rename(world.directory / "removed")
-    await world.file_is("app.yaml", "1")
+    await world.wait_for_file("app.yaml", "1")
     # Editors and `sed -i` replace the symlink with a regular file.
     (world.directory / "saved").write_text("edited")
     (world.directory / "saved").replace(world.configs / "app.yaml")
-    await world.file_is("app.yaml", "1")
+    await world.wait_for_file("app.yaml", "1")
     await world.publish("app.yaml", "2")
-    await world.file_is("app.yaml", "2")
+    await world.wait_for_file("app.yaml", "2")
 
 
-async def test_application_waits_for_its_files_and_learns_why(world):
+async def test_startup_probe_waits_for_the_files_and_reports_the_reason(world):
     sidecar = await world.start_sidecar("app.yaml,other.yaml", HOOKS_PORT=str(hooks := free_port()))
 
     async def startup():
@@ -201,7 +201,7 @@ async def test_application_waits_for_its_files_and_learns_why(world):
         lambda reason: "public/DEFAULT_GROUP/other.yaml" in reason and "app.yaml" not in reason,
         "the file names only the missing configuration",
     )
-    assert world.read("app.yaml") is None, "all or none"
+    assert world.read("app.yaml") is None, "no file is written until all are available"
     await world.publish("other.yaml", "2")
     await until(startup, lambda seen: seen[0] == 200, "the application may start")
     assert (world.read("app.yaml"), world.read("other.yaml")) == ("1", "2")
@@ -209,11 +209,11 @@ async def test_application_waits_for_its_files_and_learns_why(world):
     assert any("no registry is reachable" in entry["reason"] for entry in sidecar.said("application_waits"))
 
 
-async def test_files_stay_while_the_registry_is_away(world):
+async def test_files_are_kept_while_the_registry_is_down(world):
     await world.start_registry()
     await world.publish("app.yaml", "1")
     sidecar = await world.start_sidecar("app.yaml,extra.yaml?")
-    await world.file_is("app.yaml", "1")
+    await world.wait_for_file("app.yaml", "1")
     await world.kill_registry()
     await sidecar.end()
     sidecar = await world.start_sidecar("app.yaml,extra.yaml?")
@@ -226,24 +226,24 @@ async def test_files_stay_while_the_registry_is_away(world):
     assert not sidecar.said("config_files_written")
     await world.start_registry()
     await world.publish("app.yaml", "2")
-    await world.file_is("app.yaml", "2")
+    await world.wait_for_file("app.yaml", "2")
 
 
-async def test_copies_make_new_files_if_no_registry_can_be_reached(world):
-    """As after a machine's restart, with the files in memory and the copies on disk."""
+async def test_files_are_recreated_from_the_disk_cache_without_a_registry(world):
+    """Simulate a reboot that clears the files on tmpfs but preserves the disk cache."""
     await world.start_registry()
     await world.publish("app.yaml", "1")
     port = str(free_port())
     sidecar = await world.start_sidecar("app.yaml", LOOKUP_PORT=port)
-    await world.file_is("app.yaml", "1")
+    await world.wait_for_file("app.yaml", "1")
     await sidecar.end()
     await world.kill_registry()
     world.configs.rename(world.directory / "gone")
     await world.start_sidecar("app.yaml", LOOKUP_PORT=port)
-    await world.file_is("app.yaml", "1")
+    await world.wait_for_file("app.yaml", "1")
 
 
-async def test_refusal_is_named_in_the_reason(world):
+async def test_waiting_reason_includes_the_registry_error(world):
     await world.start_registry("--nacos-auth", "true")
     sidecar = await world.start_sidecar("app.yaml")
     reason = (await sidecar.says("application_waits"))["reason"]
@@ -252,13 +252,13 @@ async def test_refusal_is_named_in_the_reason(world):
     assert (status, "unauthenticated" in problem) == (401, True)
 
 
-async def test_quick_changes_leave_only_published_texts_and_at_last_the_newest(world):
+async def test_rapid_changes_are_written_atomically_and_in_order(world):
     await world.start_registry()
     size = 500_000
     texts = [f"{n} " + "x" * size for n in range(40)]
     await world.publish("app.yaml", texts[0])
     await world.start_sidecar("app.yaml")
-    await world.file_is("app.yaml", texts[0])
+    await world.wait_for_file("app.yaml", texts[0])
     seen = []
 
     def watch(stop):
@@ -271,14 +271,14 @@ async def test_quick_changes_leave_only_published_texts_and_at_last_the_newest(w
     watching = asyncio.create_task(asyncio.to_thread(watch, stop))
     for text in texts[1:]:
         await world.publish("app.yaml", text)
-    await world.file_is("app.yaml", texts[-1])
+    await world.wait_for_file("app.yaml", texts[-1])
     stop.set()
     await watching
-    # Each is a published one, and none is older than the one before.
+    # The reader saw only complete versions, in the order in which they were published.
     assert [texts.index(text) for text in seen] == sorted({texts.index(text) for text in seen})
 
 
-async def test_application_is_told_of_each_change_until_it_answers(world):
+async def test_reload_request_is_retried_until_the_application_accepts_it(world):
     await world.start_registry()
     await world.publish("app.yaml", "1")
     requests: asyncio.Queue[bytes] = asyncio.Queue()
@@ -295,7 +295,7 @@ async def test_application_is_told_of_each_change_until_it_answers(world):
         sidecar = await world.start_sidecar(
             "app.yaml", CONFIGS_RELOAD=f"http://localhost:{port}/actuator/refresh"
         )
-        await world.file_is("app.yaml", "1")
+        await world.wait_for_file("app.yaml", "1")
         assert requests.empty(), "the application has not started"
         await world.publish("app.yaml", "2")
         for _ in range(2):
@@ -305,14 +305,14 @@ async def test_application_is_told_of_each_change_until_it_answers(world):
         async def reload():
             return (await world.state(sidecar))["config_reload"]
 
-        await until(reload, lambda seen: seen == {"state": "done", "error": ""}, "it knows")
+        await until(reload, lambda seen: seen == {"state": "done", "error": ""}, "the reload is done")
         metrics = (await world.get(sidecar, "/metrics"))[1]
         assert "rollbook_sidecar_config_reload_failures_total 1.0" in metrics
         assert "rollbook_sidecar_config_reload_due 0.0" in metrics
 
 
-async def test_annotated_pods_sidecar_writes_its_files(world):
-    """With the variables that the webhook sets."""
+async def test_injected_sidecar_writes_the_files_from_the_pod_annotations(world):
+    """Run the sidecar with the environment variables that the webhook injects."""
     annotations = {
         "rollbook.io/configs": "app.yaml, prod/DB/main.yaml=db.yaml?",
         "rollbook.io/configs-reload": "signal:HUP",
@@ -330,11 +330,11 @@ async def test_annotated_pods_sidecar_writes_its_files(world):
     assert (world.configs / "app.yaml").stat().st_mode & 0o777 == 0o644
 
 
-async def test_texts_are_in_no_log_metric_or_state(world):
+async def test_content_does_not_leak_into_logs_metrics_or_health(world):
     await world.start_registry()
     await world.publish("app.yaml", "password: hunter2")
     sidecar = await world.start_sidecar("app.yaml", LOG_LEVEL="debug")
-    await world.file_is("app.yaml", "password: hunter2")
+    await world.wait_for_file("app.yaml", "password: hunter2")
     for path in ("/metrics", "/healthz", "/configs/app.yaml?group=a%20b"):
         assert "hunter2" not in (await world.get(sidecar, path))[1]
     assert "hunter2" not in str(sidecar.log)

@@ -1,4 +1,4 @@
-"""Copies of configurations on disk."""
+"""Tests for the sidecar's on-disk configuration cache."""
 
 import pytest
 
@@ -49,10 +49,10 @@ async def test_versions_survive_a_restart(copies, versions, tmp_path):
     assert {path.stat().st_mode & 0o777 for path in directory.iterdir()} == {0o600}
 
 
-async def test_copy_goes_with_the_configuration(copies, versions):
+async def test_copy_is_removed_after_deletion_or_unsubscription(copies, versions):
     await save(copies, APP, OTHER)
     versions[APP] = ConfigVersion(version=4)  # deleted
-    del versions[OTHER]  # not followed any more
+    del versions[OTHER]  # unsubscribed
     await save(copies, APP, OTHER)
     assert load(copies).versions == {}
 
@@ -72,7 +72,7 @@ async def test_copies_are_written_only_if_they_differ(copies, versions, tmp_path
     assert load(copies).versions[APP].text == "new"
 
 
-async def test_what_a_killed_sidecar_was_writing_is_removed(copies, tmp_path):
+async def test_leftover_temporary_file_is_removed(copies, tmp_path):
     await save(copies, APP)
     (file,) = (tmp_path / "cache" / "configs-8849").iterdir()
     file.rename(file.with_suffix(".tmp"))
@@ -80,7 +80,7 @@ async def test_what_a_killed_sidecar_was_writing_is_removed(copies, tmp_path):
     assert list(file.parent.iterdir()) == []
 
 
-async def test_damaged_copies_are_left_out(copies, versions, tmp_path):
+async def test_corrupt_copies_are_skipped(copies, versions, tmp_path):
     await save(copies, APP, OTHER)
     damaged = max((tmp_path / "cache" / "configs-8849").iterdir(), key=lambda path: path.stat().st_size)
     data = damaged.read_bytes()
@@ -106,7 +106,7 @@ def test_format_stays_readable():
     assert decode_copy(bytes.fromhex(data)) == (OTHER, ConfigVersion(text="a", md5=md5, version=1))
 
 
-async def test_failed_save_is_repeated(copies, tmp_path):
+async def test_failed_save_is_retried(copies, tmp_path):
     (tmp_path / "cache").write_text("no directory")
     saved = copies()
     saved.note_change(APP)

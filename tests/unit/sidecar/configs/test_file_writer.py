@@ -1,4 +1,4 @@
-"""Files that are replaced all at once."""
+"""Tests for replacing a directory of configuration files atomically."""
 
 import contextlib
 import os
@@ -70,7 +70,7 @@ def test_permissions_do_not_depend_on_the_umask(tmp_path, mode, directory_mode):
         assert (directory.path / path).stat().st_mode & 0o777 == mode
 
 
-def test_files_of_others_are_not_overwritten(tmp_path):
+def test_unmanaged_files_are_not_overwritten(tmp_path):
     (tmp_path / "a.yaml").write_text("mine")
     directory = ConfigDirectory(tmp_path, 0o640)
     with pytest.raises(ForeignFileError, match=r"a\.yaml already exists"):
@@ -203,7 +203,7 @@ def test_edited_files_are_recognized_after_a_restart(tmp_path):
 
 
 @pytest.mark.parametrize("path", ["notes", "conf/notes", "conf/more/notes", "..notes/notes"])
-def test_files_that_others_add_are_kept(tmp_path, path):
+def test_unmanaged_files_survive_updates(tmp_path, path):
     directory = ConfigDirectory(tmp_path, 0o640)
     replace(directory, a="1", b="1")
     (tmp_path / path).parent.mkdir(exist_ok=True)

@@ -1,4 +1,4 @@
-"""Files of the application whose directory can't always be written."""
+"""Tests for recovering from failed and interrupted writes of configuration files."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rollbook_sidecar.configs.mounted_files import ConfigFiles
 
 
 class FakeCache:
-    """Has the same text for all configurations."""
+    """Returns the same content for every configuration."""
 
     make_ref = ConfigRef
 
@@ -29,7 +29,7 @@ class FakeCache:
 
 
 class FullDirectory(ConfigDirectory):
-    """Its file system has no space while ``is_full``."""
+    """Simulates a full file system while ``is_full`` is set."""
 
     is_full = False
 
@@ -66,7 +66,7 @@ async def running_files(directory):
             await running
 
 
-async def test_files_that_can_not_be_repaired_are_reported_until_they_are(tmp_path, monkeypatch):
+async def test_write_error_is_reported_until_the_files_are_repaired(tmp_path, monkeypatch):
     monkeypatch.setattr(files_module, "WAITING_INTERVAL", 0.01)
     directory = FullDirectory(tmp_path / "configs", 0o640)
     async with running_files(directory) as files:
@@ -81,11 +81,11 @@ async def test_files_that_can_not_be_repaired_are_reported_until_they_are(tmp_pa
         assert (directory.path / "app.yaml").read_text() == "1"
 
 
-async def test_application_does_not_start_with_what_a_killed_sidecar_has_left(tmp_path):
+async def test_interrupted_write_is_repaired_before_the_application_starts(tmp_path):
     directory = ConfigDirectory(tmp_path / "configs", 0o644)
     directory.replace_files({"app.yaml": b"1"}, {"app.yaml": "public/DEFAULT_GROUP/app.yaml"})
     file = directory.path / "app.yaml"
-    file.unlink()  # it is created after the link to the texts
+    file.unlink()  # Simulate a crash after ..data was linked but before this symlink was created.
     async with running_files(ConfigDirectory(tmp_path / "configs", 0o600)):
         assert (file.read_text(), file.stat().st_mode & 0o777) == ("1", 0o600)
 

@@ -1,4 +1,4 @@
-"""How the application learns that its files have changed."""
+"""Tests for notifying the application that its configuration files have changed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def target(text):
 
 @contextlib.asynccontextmanager
 async def application(answer, port=0):
-    """An HTTP server with one answer; yields its port and the requests that it gets."""
+    """Run an HTTP server with a fixed response, and yield its port and the list of received requests."""
     requests = []
 
     async def handle(reader, writer):
@@ -44,7 +44,7 @@ async def application(answer, port=0):
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1"])
-async def test_application_gets_a_post(host, tmp_path):
+async def test_http_reload_sends_a_post_request(host, tmp_path):
     async with application(b"HTTP/1.1 204 No Content\r\n\r\n") as (port, requests):
         await make_reload_function(target(f"http://{host}:{port}/actuator/refresh?x=1"), tmp_path)(Change())
     head = requests[0].decode().splitlines()
@@ -57,13 +57,13 @@ async def test_application_gets_a_post(host, tmp_path):
     ("answer", "reason"),
     [(b"HTTP/1.1 404 Not Found\r\n\r\n", "status 404"), (b"hello\r\n", "not HTTP"), (b"", "closed")],
 )
-async def test_other_answers_are_failures(answer, reason, tmp_path):
+async def test_error_or_invalid_response_fails_the_reload(answer, reason, tmp_path):
     async with application(answer) as (port, _):
         with pytest.raises(ReloadError, match=reason):
             await make_reload_function(target(f"http://localhost:{port}/"), tmp_path)(Change())
 
 
-async def test_a_connection_that_breaks_after_the_answer_is_no_failure(tmp_path):
+async def test_connection_reset_after_the_response_is_not_a_failure(tmp_path):
     async def handle(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
@@ -77,7 +77,7 @@ async def test_a_connection_that_breaks_after_the_answer_is_no_failure(tmp_path)
         await make_reload_function(target(f"http://localhost:{port}/"), tmp_path)(Change())
 
 
-async def test_it_is_repeated_until_it_succeeds(monkeypatch):
+async def test_reload_is_retried_until_it_succeeds(monkeypatch):
     monkeypatch.setattr(reload, "MIN_RETRY_DELAY", 0.001)
     results = [ReloadError("status 500"), ConnectionRefusedError("refused"), None, None]
     done = asyncio.Queue()
@@ -99,7 +99,7 @@ async def test_it_is_repeated_until_it_succeeds(monkeypatch):
     running.cancel()
 
 
-async def test_change_during_a_reload_needs_another():
+async def test_change_during_a_reload_triggers_another_reload():
     started, go_on, done = asyncio.Queue(), asyncio.Queue(), asyncio.Event()
 
     async def reload_application(change):
@@ -168,7 +168,7 @@ async def test_an_invalid_pid_file_is_a_failure(content, tmp_path):
 
 
 def make_process(proc, pid, *, parent=0, start=0, container=0, device="0:9", name="app"):
-    """Write what ``/proc`` has of a process."""
+    """Create a fake ``/proc`` entry for a process."""
     directory = proc / str(pid)
     directory.mkdir()
     fields = ["S", parent, *[0] * 17, start, 0]
@@ -191,20 +191,20 @@ def test_signal_goes_to_the_main_process_of_each_container_with_the_files(tmp_pa
     make_process(proc, 7, container=2, **volume)
     make_process(proc, 20, start=50, container=3, name="a) S 1 (b", **volume)
     make_process(proc, 21, start=60, parent=20, container=3, **volume)
-    make_process(proc, 9, start=900, container=3, **volume)  # kubectl exec, after the numbers began again
+    make_process(proc, 9, start=900, container=3, **volume)  # kubectl exec, after PID wraparound
     make_process(proc, 30, container=4)
     (proc / "self").symlink_to("7")
-    (proc / "40").mkdir()  # it has just ended
+    (proc / "40").mkdir()  # a process that has just exited
     (main,) = ProcessTable(proc).find_main_processes(configs)
     assert (main.pid, [child.pid for child in main.children]) == (20, [21])
 
 
-async def test_nothing_is_signalled_outside_a_pod(tmp_path):
+async def test_nothing_is_signaled_outside_a_pod(tmp_path):
     with pytest.raises(ReloadError, match="is not a pod volume"):
         await make_reload_function(target("signal:HUP"), tmp_path)(Change())
 
 
-async def test_without_visible_processes_the_reason_says_what_is_missing(tmp_path, monkeypatch):
+async def test_error_suggests_share_process_namespace_if_no_process_is_visible(tmp_path, monkeypatch):
     monkeypatch.setattr("pathlib.Path.is_mount", lambda _: True)
     monkeypatch.setattr(ProcessTable, "find_main_processes", lambda *_: [])
     with pytest.raises(ReloadError, match="shareProcessNamespace"):

@@ -1,7 +1,7 @@
-"""The application ends up with the current content, whatever restarts around a change.
+"""Tests that the application ends up with the current content, whichever components restart during a change.
 
-The files, the reloader and the choice of processes are real. The registry and the application are models,
-and time is simulated, so that every order of events can be tried.
+The files, the reloader, and the process selection are real. The registry, the application, and the clock are
+simulated so that every order of events can be tested.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Directory(ConfigDirectory):
 
 
 class World:
-    """Plays the registry, the sidecar's cache and the application. Each public method is an event."""
+    """Simulates the registry, the sidecar's cache, and the application. The methods in `EVENTS` drive it."""
 
     make_ref = ConfigRef
 

@@ -56,9 +56,9 @@ class Application:
             preexec_fn=lambda: signal.signal(signal.SIGHUP, signal.SIG_DFL),
         )
         self.pid_file.write_text(f"{self.process.pid}\n")
-        await self.says("ready")
+        await self.expect_output("ready")
 
-    async def says(self, word):
+    async def expect_output(self, word):
         async with asyncio.timeout(30):
             assert await self.process.stdout.readline() == f"{word}\n".encode()
 
@@ -71,7 +71,7 @@ class Application:
                 with contextlib.suppress(NotReadyError):
                     self.signal(change)
                 await asyncio.sleep(0.01)
-        await self.says("reloaded")
+        await self.expect_output("reloaded")
         assert len(change.notified) == 1
         assert self.process.returncode is None
 
@@ -102,7 +102,7 @@ async def test_the_signal_waits_for_the_handler_beneath_any_wrapper(application,
         application.signal(change)
     assert not change.notified
     application.process.stdin.write(b"\n")
-    await application.says("ready")
+    await application.expect_output("ready")
     await application.reloads_once(change)
 
 
@@ -136,10 +136,10 @@ async def test_a_trap_that_forwards_the_signal_waits_for_the_handler(application
         application.signal(change)
     assert not change.notified
     application.process.stdin.write(b"\n")
-    await application.says("ready")
+    await application.expect_output("ready")
     application.signal(change)
-    await application.says("rendered")
-    await application.says("reloaded")
+    await application.expect_output("rendered")
+    await application.expect_output("reloaded")
 
 
 async def test_a_reload_trap_runs_even_if_the_program_beneath_it_has_no_handler(application, end_startup):
@@ -182,7 +182,7 @@ async def test_a_program_that_started_after_the_change_is_skipped(application):
     await application.start(f"echo ready; read; sleep 0.05; {APP}; exit", "handle()" + IDLE)
     change = Change()
     application.process.stdin.write(b"\n")
-    await application.says("ready")
+    await application.expect_output("ready")
     application.signal(change)
     assert not change.notified
 
@@ -193,7 +193,7 @@ async def test_a_daemon_that_forked_after_the_change_is_signaled(application):
     await application.start(f"exec {APP}", program + IDLE)
     change = Change()
     application.process.stdin.write(b"\n")
-    await application.says("ready")
+    await application.expect_output("ready")
     await application.reloads_once(change)
 
 

@@ -1,4 +1,4 @@
-"""What the application's files contain, and what it waits for."""
+"""Tests for planning configuration files when a configuration is missing, unknown, or denied."""
 
 import pytest
 
@@ -12,7 +12,7 @@ UNKNOWN = KnownConfig()
 REFUSED = KnownConfig(None, Problem("forbidden", "you may not read it"))
 
 
-def has(text, **more):
+def known_config(text, **more):
     return KnownConfig(ConfigVersion(text=text, md5="x", version=1), **more)
 
 
@@ -26,8 +26,8 @@ def plan(files, written, *, accepts_restored=False, **configs):
     )
 
 
-def test_files_have_the_texts_byte_for_byte():
-    found = plan("a,b=conf/b.yaml", None, a=has("1\r\n"), b=has("\ufeff2"))
+def test_files_match_the_content_byte_for_byte():
+    found = plan("a,b=conf/b.yaml", None, a=known_config("1\r\n"), b=known_config("\ufeff2"))
     assert found.contents == {"a": b"1\r\n", "conf/b.yaml": b"\xef\xbb\xbf2"}
     assert not found.missing
 
@@ -41,31 +41,31 @@ def test_files_have_the_texts_byte_for_byte():
     ],
 )
 def test_application_waits_for_a_file_that_it_never_had(config, reason):
-    assert plan("a,b", None, a=has("1"), b=config).missing == [reason]
+    assert plan("a,b", None, a=known_config("1"), b=config).missing == [reason]
 
 
 @pytest.mark.parametrize("config", [ABSENT, UNKNOWN, REFUSED])
-def test_file_that_was_written_stays(config):
-    found = plan("a,b", {"a": b"0", "b": b"2"}, a=has("1"), b=config)
+def test_existing_file_is_kept_if_its_configuration_is_unavailable(config):
+    found = plan("a,b", {"a": b"0", "b": b"2"}, a=known_config("1"), b=config)
     assert (found.contents, found.missing) == ({"a": b"1", "b": b"2"}, [])
     assert found.kept == ([] if config is UNKNOWN else ["b"])
 
 
-def test_optional_file_may_be_missing_and_goes_with_its_configuration():
-    assert plan("a,b?", None, a=has("1"), b=ABSENT).contents == {"a": b"1"}
-    assert plan("a,b?", {"a": b"1", "b": b"2"}, a=has("1"), b=ABSENT).contents == {"a": b"1"}
+def test_optional_file_is_omitted_if_its_configuration_does_not_exist():
+    assert plan("a,b?", None, a=known_config("1"), b=ABSENT).contents == {"a": b"1"}
+    assert plan("a,b?", {"a": b"1", "b": b"2"}, a=known_config("1"), b=ABSENT).contents == {"a": b"1"}
 
 
-def test_optional_file_is_awaited_until_the_registry_says_that_there_is_none():
+def test_optional_file_is_awaited_until_the_registry_confirms_its_absence():
     assert plan("b?", None, b=UNKNOWN).missing
     assert plan("b?", None, b=REFUSED).missing
-    # Not after a restart: the application runs without it.
+    # A restarted sidecar does not wait, because the application is already running without the file.
     assert plan("b?", {}, b=UNKNOWN) == ({}, [], [])
 
 
-def test_text_of_an_earlier_run_never_replaces_a_file():
-    """The file may be newer than the copy."""
-    old = has("old", is_restored=True)
+def test_content_from_the_disk_cache_never_replaces_a_file():
+    """The file may be newer than the cached copy."""
+    old = known_config("old", is_restored=True)
     assert plan("a", {"a": b"new"}, a=old, accepts_restored=True).contents == {"a": b"new"}
     assert plan("a", None, a=old).missing
     assert plan("a", None, a=old, accepts_restored=True).contents == {"a": b"old"}

@@ -16,13 +16,13 @@ from rollbook_sidecar.discovery.list_snapshot import MAX_CACHED_FILTERS
 from rollbook_sidecar.discovery.picker import MAX_CACHED_BALANCERS
 
 
-class Followed:
+class FakeSubscription:
     def __init__(self, view):
         self.view = view
 
 
 class FakeClient:
-    """Follows services with real views, into which a test feeds frames."""
+    """A client with real service views, to which tests apply frames directly."""
 
     def __init__(self):
         self.connected = True
@@ -33,7 +33,7 @@ class FakeClient:
         self.cache = None
 
     def follow(self, service):
-        return Followed(self.followed.setdefault(service, ServiceView(service)))
+        return FakeSubscription(self.followed.setdefault(service, ServiceView(service)))
 
     def unfollow(self, service):
         del self.followed[service]
@@ -54,149 +54,153 @@ class FakeClient:
         self.cache.handle_client_event(events.ListChanged(service, change, 0.0))
 
 
-class Bench:
-    def __init__(self, *, most=1000, patience=2.0):
+class CacheHarness:
+    def __init__(self, *, max_services=1000, timeout=2.0):
         self.client = FakeClient()
         self.now = 100.0
         self.cache = ServiceCache(
-            self.client, run_id="side", max_services=most, first_list_timeout=patience, clock=lambda: self.now
+            self.client,
+            run_id="side",
+            max_services=max_services,
+            first_list_timeout=timeout,
+            clock=lambda: self.now,
         )
         self.client.cache = self.cache
 
-    async def know(self, service, *instances, **options):
+    async def load_service(self, service, *instances, **options):
         """Look a service up, and deliver its first list."""
-        asking = asyncio.create_task(self.cache.wait_for_initial_list(service))
+        lookup = asyncio.create_task(self.cache.wait_for_initial_list(service))
         await asyncio.sleep(0)
         self.client.snapshot(service, *instances, **options)
-        return await asking
+        return await lookup
 
 
 @pytest.fixture
-async def bench():
-    return Bench()
+async def harness():
+    return CacheHarness()
 
 
-async def test_concurrent_first_lookups_share_one_subscription(bench, service, instance):
+async def test_concurrent_first_lookups_share_one_subscription(harness, service, instance):
     orders = service("orders")
-    asking = [asyncio.create_task(bench.cache.wait_for_initial_list(orders)) for _ in range(5)]
+    lookup = [asyncio.create_task(harness.cache.wait_for_initial_list(orders)) for _ in range(5)]
     await asyncio.sleep(0)
-    assert list(bench.client.followed) == [orders]
-    bench.client.snapshot(orders, instance())
-    found = await asyncio.gather(*asking)
+    assert list(harness.client.followed) == [orders]
+    harness.client.snapshot(orders, instance())
+    found = await asyncio.gather(*lookup)
     assert len({id(cached) for cached in found}) == 1
     assert found[0].current_snapshot.instances == (instance(),)
 
 
-async def test_missing_list_is_a_problem_and_never_an_empty_list(service):
-    bench = Bench(patience=0.01)
+async def test_lookup_timeout_raises_instead_of_returning_an_empty_list(service):
+    harness = CacheHarness(timeout=0.01)
     with pytest.raises(Problem) as refused:
-        await bench.cache.wait_for_initial_list(service("orders"))
+        await harness.cache.wait_for_initial_list(service("orders"))
     assert refused.value.code == "registry_unreachable"
-    assert bench.cache.get_cached_service(service("orders")) is None
+    assert harness.cache.get_cached_service(service("orders")) is None
 
 
 async def test_without_a_connection_only_the_first_lookup_waits(service, instance):
-    bench = Bench(patience=0.01)
-    bench.client.connected = False
+    harness = CacheHarness(timeout=0.01)
+    harness.client.connected = False
     with pytest.raises(Problem):
-        await bench.cache.wait_for_initial_list(service("orders"))
-    bench.cache._first_list_timeout = 3600.0
+        await harness.cache.wait_for_initial_list(service("orders"))
+    harness.cache._first_list_timeout = 3600.0
     with pytest.raises(Problem) as refused:
-        await asyncio.wait_for(bench.cache.wait_for_initial_list(service("orders")), 5)
+        await asyncio.wait_for(harness.cache.wait_for_initial_list(service("orders")), 5)
     assert refused.value.code == "registry_unreachable"
     # With a connection, lookups wait again.
-    bench.client.connected = True
-    cached = await bench.know(service("orders"), instance())
+    harness.client.connected = True
+    cached = await harness.load_service(service("orders"), instance())
     assert cached.current_snapshot.instances == (instance(),)
 
 
-async def test_empty_list_from_the_registry_is_valid(bench, service):
-    cached = await bench.know(service("orders"))
+async def test_empty_list_from_the_registry_is_valid(harness, service):
+    cached = await harness.load_service(service("orders"))
     assert cached.current_snapshot.instances == ()
 
 
 async def test_least_recently_used_service_is_evicted(service):
-    bench = Bench(most=2)
+    harness = CacheHarness(max_services=2)
     a, b, c = service("a"), service("b"), service("c")
-    await bench.know(a)
-    await bench.know(b)
-    assert bench.cache.get_cached_service(a) is not None
-    await bench.know(c)
-    assert bench.client.unfollowed == ["b"]
-    assert bench.cache.get_cached_service(b) is None
-    assert bench.cache.get_cached_service(a) is not None
-    assert len(bench.cache) == 2
+    await harness.load_service(a)
+    await harness.load_service(b)
+    assert harness.cache.get_cached_service(a) is not None
+    await harness.load_service(c)
+    assert harness.client.unfollowed == ["b"]
+    assert harness.cache.get_cached_service(b) is None
+    assert harness.cache.get_cached_service(a) is not None
+    assert len(harness.cache) == 2
 
 
 async def test_pinned_and_awaited_services_are_not_evicted(service):
-    bench = Bench(most=2)
-    bench.cache.pin_services([service("pinned")])
-    waiting = asyncio.create_task(bench.cache.wait_for_initial_list(service("awaited")))
+    harness = CacheHarness(max_services=2)
+    harness.cache.pin_services([service("pinned")])
+    waiting = asyncio.create_task(harness.cache.wait_for_initial_list(service("awaited")))
     await asyncio.sleep(0)
     with pytest.raises(Problem) as refused:
-        await bench.cache.wait_for_initial_list(service("more"))
+        await harness.cache.wait_for_initial_list(service("more"))
     assert refused.value.code == "limit_reached"
     assert "--max-services" in refused.value.accepted
-    bench.client.snapshot(service("awaited"))
+    harness.client.snapshot(service("awaited"))
     await waiting
-    await bench.know(service("more"))
-    assert bench.client.unfollowed == ["awaited"]
+    await harness.load_service(service("more"))
+    assert harness.client.unfollowed == ["awaited"]
 
 
-async def test_revision_identifies_one_content(bench, service, instance):
+async def test_revision_changes_only_when_the_instances_change(harness, service, instance):
     orders = service("orders")
-    cached = await bench.know(orders, instance(), revision="r.1")
+    cached = await harness.load_service(orders, instance(), revision="r.1")
     first = cached.current_snapshot
-    # Only the registry's revision is new, not the list.
-    bench.client.snapshot(orders, instance(), revision="other.9")
+    # The registry's revision changes, but the instances do not.
+    harness.client.snapshot(orders, instance(), revision="other.9")
     assert cached.current_snapshot is first
-    bench.client.snapshot(orders, instance(), instance(81), revision="other.9")
+    harness.client.snapshot(orders, instance(), instance(81), revision="other.9")
     assert cached.current_snapshot.revision != first.revision
     assert first.instances == (instance(),)
 
 
-async def test_revision_changes_when_kept_instances_are_removed(bench, service, instance):
+async def test_revision_changes_when_kept_instances_are_removed(harness, service, instance):
     orders = service("orders")
-    cached = await bench.know(orders, instance())
-    bench.client.snapshot(orders, revision="young.1", settled=False)
+    cached = await harness.load_service(orders, instance())
+    harness.client.snapshot(orders, revision="young.1", settled=False)
     held = cached.current_snapshot
     assert held.instances == (instance(),)
     assert held.settled is False
     change = cached.view.drop_retained()
-    bench.cache.handle_client_event(events.ListChanged(orders, change, 0.0))
+    harness.cache.handle_client_event(events.ListChanged(orders, change, 0.0))
     assert cached.current_snapshot.instances == ()
     assert cached.current_snapshot.revision != held.revision
 
 
-async def test_end_of_initial_sync_is_noticed_at_the_next_lookup(bench, service, instance):
-    cached = await bench.know(service("orders"), instance(), settled=False)
+async def test_end_of_initial_sync_is_noticed_at_the_next_lookup(harness, service, instance):
+    cached = await harness.load_service(service("orders"), instance(), settled=False)
     before = cached.current_snapshot
     assert not cached.view.drop_retained()
-    assert bench.cache.get_cached_service(service("orders")) is cached
+    assert harness.cache.get_cached_service(service("orders")) is cached
     assert cached.current_snapshot.settled is True
     assert cached.current_snapshot.revision != before.revision
 
 
-async def test_evicted_service_never_gets_an_old_revision_again(service, instance):
-    bench = Bench(most=1)
+async def test_revisions_are_not_reused_after_eviction(service, instance):
+    harness = CacheHarness(max_services=1)
     revisions = set()
     for _ in range(3):
-        revisions.add((await bench.know(service("a"), instance())).current_snapshot.revision)
-        revisions.add((await bench.know(service("b"))).current_snapshot.revision)
+        revisions.add((await harness.load_service(service("a"), instance())).current_snapshot.revision)
+        revisions.add((await harness.load_service(service("b"))).current_snapshot.revision)
     assert len(revisions) == 6
 
 
-async def test_list_is_encoded_once_per_change(bench, service, instance):
+async def test_list_is_encoded_once_per_change(harness, service, instance):
     orders = service("orders")
-    cached = await bench.know(orders, instance())
+    cached = await harness.load_service(orders, instance())
     body = cached.current_snapshot.list_json()
     assert cached.current_snapshot.list_json() is body
-    bench.client.snapshot(orders, instance(81), revision="r.2")
+    harness.client.snapshot(orders, instance(81), revision="r.2")
     assert cached.current_snapshot.list_json() != body
 
 
-async def test_filters(bench, service, instance):
-    cached = await bench.know(
+async def test_filters(harness, service, instance):
+    cached = await harness.load_service(
         service("orders"),
         instance(1, cluster="a"),
         instance(2, cluster="b", healthy=False),
@@ -219,8 +223,8 @@ async def test_filters(bench, service, instance):
     assert ports(selector=selector.parse_selector("version=2")) == [3]
 
 
-async def test_cached_filters_are_bounded(bench, service, instance):
-    cached = await bench.know(service("orders"), instance())
+async def test_cached_filters_are_bounded(harness, service, instance):
+    cached = await harness.load_service(service("orders"), instance())
     for n in range(MAX_CACHED_FILTERS + 10):
         wanted = InstanceFilter(selector=selector.parse_selector(f"k={n}"))
         cached.current_snapshot.list_json(wanted)
@@ -233,66 +237,70 @@ async def test_cached_filters_are_bounded(bench, service, instance):
     )
 
 
-async def test_cache_age_is_the_time_since_the_last_contact(bench):
-    bench.client.last_heard = 40.0
-    assert bench.cache.cache_age == 0.0
-    bench.client.connected = False
-    assert bench.cache.cache_age == 60.0
-    bench.client.last_heard = 0.0
-    assert bench.cache.cache_age == 0.0
+async def test_cache_age_is_the_time_since_the_last_contact(harness):
+    harness.client.last_heard = 40.0
+    assert harness.cache.cache_age == 0.0
+    harness.client.connected = False
+    assert harness.cache.cache_age == 60.0
+    harness.client.last_heard = 0.0
+    assert harness.cache.cache_age == 0.0
 
 
-async def test_poll_returns_at_once_for_another_revision(bench, service):
-    cached = await bench.know(service("orders"))
-    assert await bench.cache.poll_snapshot(cached, "older", 3600.0) is cached.current_snapshot
+async def test_poll_with_an_outdated_revision_returns_immediately(harness, service):
+    cached = await harness.load_service(service("orders"))
+    assert await harness.cache.poll_snapshot(cached, "older", 3600.0) is cached.current_snapshot
 
 
-async def test_poll_waits_for_a_change(bench, service, instance):
+async def test_poll_waits_for_a_change(harness, service, instance):
     orders = service("orders")
-    cached = await bench.know(orders)
-    waiting = asyncio.create_task(bench.cache.poll_snapshot(cached, cached.current_snapshot.revision, 3600.0))
+    cached = await harness.load_service(orders)
+    waiting = asyncio.create_task(
+        harness.cache.poll_snapshot(cached, cached.current_snapshot.revision, 3600.0)
+    )
     await asyncio.sleep(0)
     assert not waiting.done()
-    bench.client.snapshot(orders, instance(), revision="r.2")
+    harness.client.snapshot(orders, instance(), revision="r.2")
     assert (await asyncio.wait_for(waiting, 5)).instances == (instance(),)
 
 
-async def test_poll_times_out_with_the_same_list(bench, service):
-    cached = await bench.know(service("orders"))
+async def test_poll_times_out_with_the_same_list(harness, service):
+    cached = await harness.load_service(service("orders"))
     assert (
-        await bench.cache.poll_snapshot(cached, cached.current_snapshot.revision, 0.01)
+        await harness.cache.poll_snapshot(cached, cached.current_snapshot.revision, 0.01)
         is cached.current_snapshot
     )
 
 
-async def test_closing_ends_all_waits(bench, service):
-    cached = await bench.know(service("orders"))
-    polling = asyncio.create_task(bench.cache.poll_snapshot(cached, cached.current_snapshot.revision, 3600.0))
-    asking = asyncio.create_task(bench.cache.wait_for_initial_list(service("other")))
+async def test_closing_ends_all_waits(harness, service):
+    cached = await harness.load_service(service("orders"))
+    polling = asyncio.create_task(
+        harness.cache.poll_snapshot(cached, cached.current_snapshot.revision, 3600.0)
+    )
+    lookup = asyncio.create_task(harness.cache.wait_for_initial_list(service("other")))
     await asyncio.sleep(0)
-    bench.cache.close()
+    harness.cache.close()
     assert await asyncio.wait_for(polling, 5) is cached.current_snapshot
     with pytest.raises(Problem):
-        await asyncio.wait_for(asking, 1)
+        await asyncio.wait_for(lookup, 1)
 
 
-async def test_refresh_compares_every_list(bench, service):
-    await bench.know(service("a"))
-    await bench.know(service("b"))
-    bench.cache.refresh_lists()
-    assert bench.client.refreshed == ["a", "b"]
+async def test_refresh_compares_every_list(harness, service):
+    await harness.load_service(service("a"))
+    await harness.load_service(service("b"))
+    harness.cache.refresh_lists()
+    assert harness.client.refreshed == ["a", "b"]
 
 
-async def test_events_of_other_services_are_ignored(bench, service):
-    bench.cache.handle_client_event(events.ListChanged(service("gone"), InstanceChanges([], []), 0.0))
-    assert len(bench.cache) == 0
+async def test_events_of_other_services_are_ignored(harness, service):
+    harness.cache.handle_client_event(events.ListChanged(service("gone"), InstanceChanges([], []), 0.0))
+    assert len(harness.cache) == 0
 
 
-async def test_restart_restores_lists_and_their_age(bench, service, instance):
-    await bench.know(service("a"), instance(80))
-    await bench.know(service("b"), instance(81))
-    saved = bench.cache.export_lists(5000.0)
-    later = Bench(most=1)
+async def test_restart_restores_lists_and_their_age(harness, service, instance):
+    await harness.load_service(service("a"), instance(80))
+    await harness.load_service(service("b"), instance(81))
+    saved = harness.cache.export_lists(5000.0)
+    later = CacheHarness(max_services=1)
     later.client.connected = False
     later.cache.restore_lists(
         [msgspec.structs.replace(each, heard=5000.0) for each in saved], last_contact=5000.0, now=5060.0
@@ -312,52 +320,52 @@ async def test_restart_restores_lists_and_their_age(bench, service, instance):
     assert later.cache.get_cached_service(service("b")).current_snapshot.instances == (instance(82),)
 
 
-async def test_registry_without_data_does_not_empty_a_restored_list(bench, service, instance):
-    await bench.know(service("a"), instance(80))
-    later = Bench()
-    later.cache.restore_lists(bench.cache.export_lists(0.0), last_contact=0.0, now=0.0)
+async def test_registry_without_data_does_not_empty_a_restored_list(harness, service, instance):
+    await harness.load_service(service("a"), instance(80))
+    later = CacheHarness()
+    later.cache.restore_lists(harness.cache.export_lists(0.0), last_contact=0.0, now=0.0)
     later.client.snapshot(service("a"), settled=False)
     assert later.cache.get_cached_service(service("a")).current_snapshot.instances == (instance(80),)
 
 
-async def test_staleness_survives_connections_without_confirmation(bench, service, instance):
+async def test_staleness_survives_connections_without_confirmation(harness, service, instance):
     orders = service("orders")
-    await bench.know(orders, instance())
-    bench.client.last_heard, bench.client.connected = 100.0, False
-    bench.cache.handle_client_event(events.Disconnected("ws://registry", "gone"))
-    bench.now = 130.0
-    assert bench.cache.list_staleness(orders) == 30.0
-    bench.client.followed[orders].reset_confirmation()
-    bench.client.last_heard, bench.client.connected = 130.0, True
-    bench.now = 140.0
-    assert bench.cache.list_staleness(orders) == 40.0
-    (saved,) = bench.cache.export_lists(1000.0)
+    await harness.load_service(orders, instance())
+    harness.client.last_heard, harness.client.connected = 100.0, False
+    harness.cache.handle_client_event(events.Disconnected("ws://registry", "gone"))
+    harness.now = 130.0
+    assert harness.cache.list_staleness(orders) == 30.0
+    harness.client.followed[orders].reset_confirmation()
+    harness.client.last_heard, harness.client.connected = 130.0, True
+    harness.now = 140.0
+    assert harness.cache.list_staleness(orders) == 40.0
+    (saved,) = harness.cache.export_lists(1000.0)
     assert saved.heard == 960.0
 
 
 async def test_empty_list_before_the_initial_sync_is_ignored(service, instance):
-    bench = Bench(patience=0.05)
+    harness = CacheHarness(timeout=0.05)
     orders = service("orders")
-    asking = asyncio.create_task(bench.cache.wait_for_initial_list(orders))
+    lookup = asyncio.create_task(harness.cache.wait_for_initial_list(orders))
     await asyncio.sleep(0)
-    bench.client.snapshot(orders, settled=False)
+    harness.client.snapshot(orders, settled=False)
     with pytest.raises(Problem) as refused:
-        await asking
+        await lookup
     assert refused.value.code == "not_ready"
-    # A returning instance counts, and so does an empty list after the initial sync.
-    bench.client.snapshot(orders, instance(), settled=False)
-    assert (await bench.cache.wait_for_initial_list(orders)).current_snapshot.instances == (instance(),)
-    await bench.know(service("nobody"))
+    # A non-empty list is accepted during the initial sync, and an empty list is accepted after it.
+    harness.client.snapshot(orders, instance(), settled=False)
+    assert (await harness.cache.wait_for_initial_list(orders)).current_snapshot.instances == (instance(),)
+    await harness.load_service(service("nobody"))
 
 
-async def test_refused_subscription_fails_at_once(bench, service, instance):
+async def test_rejected_subscription_fails_immediately(harness, service, instance):
     orders = service("orders")
-    asking = asyncio.create_task(bench.cache.wait_for_initial_list(orders))
+    lookup = asyncio.create_task(harness.cache.wait_for_initial_list(orders))
     await asyncio.sleep(0)
-    bench.cache.handle_client_event(events.NotListed(orders, Problem("limit_reached", "too many")))
-    for waiting in (asking, bench.cache.wait_for_initial_list(orders)):
+    harness.cache.handle_client_event(events.NotListed(orders, Problem("limit_reached", "too many")))
+    for waiting in (lookup, harness.cache.wait_for_initial_list(orders)):
         with pytest.raises(Problem) as refused:
             await asyncio.wait_for(waiting, 1)
         assert refused.value.code == "limit_reached"
-    bench.client.snapshot(orders, instance())
-    assert (await bench.cache.wait_for_initial_list(orders)).current_snapshot.instances == (instance(),)
+    harness.client.snapshot(orders, instance())
+    assert (await harness.cache.wait_for_initial_list(orders)).current_snapshot.instances == (instance(),)

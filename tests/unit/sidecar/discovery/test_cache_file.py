@@ -16,19 +16,19 @@ from rollbook_sidecar.discovery import cache_file
 from rollbook_sidecar.discovery.cache_file import CacheFile, CorruptCacheError
 
 
-class Bench:
+class CacheFileHarness:
     def __init__(self, path) -> None:
         self.now = 1000.0
         self.path = path
-        self.cache_file = self.another()
+        self.cache_file = self.reopen()
 
-    def another(self) -> CacheFile:
+    def reopen(self) -> CacheFile:
         return CacheFile(self.path, interval=5.0, unix_time=lambda: self.now, clock=lambda: self.now)
 
 
 @pytest.fixture
-def bench(tmp_path):
-    return Bench(tmp_path / "of" / "its" / "own" / "lists")
+def harness(tmp_path):
+    return CacheFileHarness(tmp_path / "of" / "its" / "own" / "lists")
 
 
 def test_written_file_can_be_read():
@@ -36,106 +36,106 @@ def test_written_file_can_be_read():
     assert cache_file.decode_cache_file(cache_file.encode_cache_file(lists)) == lists
 
 
-WHOLE = cache_file.encode_cache_file([a_list("a", 80, 81), a_list("b")])
+VALID_FILE = cache_file.encode_cache_file([a_list("a", 80, 81), a_list("b")])
 
 
-@given(st.integers(0, len(WHOLE) - 1), st.integers(1, 255))
+@given(st.integers(0, len(VALID_FILE) - 1), st.integers(1, 255))
 def test_changed_byte_is_detected(at, flipped):
-    damaged = bytearray(WHOLE)
+    damaged = bytearray(VALID_FILE)
     damaged[at] ^= flipped
     with pytest.raises(CorruptCacheError):
         cache_file.decode_cache_file(bytes(damaged))
 
 
-@given(st.integers(0, len(WHOLE) - 1))
+@given(st.integers(0, len(VALID_FILE) - 1))
 def test_truncation_is_detected(length):
     with pytest.raises(CorruptCacheError):
-        cache_file.decode_cache_file(WHOLE[:length])
+        cache_file.decode_cache_file(VALID_FILE[:length])
 
 
-async def test_restart_loads_lists_and_their_age(bench):
-    assert bench.cache_file.load_lists() is None
-    await bench.cache_file.save_lists(Lists(a_list("a"), a_list("b", heard=900.0)))
-    bench.now = 1060.0
-    kept = bench.another().load_lists()
+async def test_restart_loads_lists_and_their_age(harness):
+    assert harness.cache_file.load_lists() is None
+    await harness.cache_file.save_lists(Lists(a_list("a"), a_list("b", heard=900.0)))
+    harness.now = 1060.0
+    kept = harness.reopen().load_lists()
     assert kept.last_contact == 1000.0
     assert [(each.service.name, each.heard) for each in kept.lists] == [("a", 1000.0), ("b", 900.0)]
-    assert bench.path.stat().st_mode & 0o077 == 0
+    assert harness.path.stat().st_mode & 0o077 == 0
 
 
-async def test_unchanged_lists_only_update_the_modification_time(bench):
+async def test_unchanged_lists_only_update_the_modification_time(harness):
     lists = Lists(a_list())
-    await bench.cache_file.save_lists(lists)
-    before = bench.path.stat()
-    bench.now = 1300.0
-    await bench.cache_file.save_lists(lists)
-    after = bench.path.stat()
+    await harness.cache_file.save_lists(lists)
+    before = harness.path.stat()
+    harness.now = 1300.0
+    await harness.cache_file.save_lists(lists)
+    after = harness.path.stat()
     assert after.st_ino == before.st_ino
     assert after.st_mtime == 1300.0
-    # Without the registry the lists grow old.
-    bench.now, lists.cache_age = 1400.0, 100.0
-    await bench.cache_file.save_lists(lists)
-    assert bench.path.stat().st_mtime == 1300.0
+    # The modification time stops advancing while the registry is unreachable.
+    harness.now, lists.cache_age = 1400.0, 100.0
+    await harness.cache_file.save_lists(lists)
+    assert harness.path.stat().st_mtime == 1300.0
 
 
-async def test_no_file_is_written_without_lists(bench):
-    await bench.cache_file.save_lists(Lists())
-    assert not bench.path.exists()
+async def test_no_file_is_written_without_lists(harness):
+    await harness.cache_file.save_lists(Lists())
+    assert not harness.path.exists()
 
 
-@pytest.mark.parametrize("content", [b"", b"hello", WHOLE[:-1], WHOLE + b"x"])
-async def test_damaged_file_is_logged_and_replaced(bench, capsys, content):
-    bench.path.parent.mkdir(parents=True)
-    bench.path.write_bytes(content)
-    restarted = bench.another()
+@pytest.mark.parametrize("content", [b"", b"hello", VALID_FILE[:-1], VALID_FILE + b"x"])
+async def test_damaged_file_is_logged_and_replaced(harness, capsys, content):
+    harness.path.parent.mkdir(parents=True)
+    harness.path.write_bytes(content)
+    restarted = harness.reopen()
     assert restarted.load_lists() is None
     assert "cache_file_unusable" in capsys.readouterr().out
     await restarted.save_lists(Lists(a_list()))
-    assert bench.another().load_lists() is not None
+    assert harness.reopen().load_lists() is not None
 
 
-def test_endless_device_is_not_read(bench, capsys):
-    bench.path.parent.mkdir(parents=True)
-    bench.path.symlink_to("/dev/zero")
-    assert bench.another().load_lists() is None
+def test_endless_device_is_not_read(harness, capsys):
+    harness.path.parent.mkdir(parents=True)
+    harness.path.symlink_to("/dev/zero")
+    assert harness.reopen().load_lists() is None
     assert "cache_file_unusable" in capsys.readouterr().out
 
 
-async def test_failing_disk_is_logged_once_and_retried(bench, capsys):
-    bench.path.parent.parent.mkdir(parents=True)
-    bench.path.parent.write_text("a file where the directory should be")
+async def test_failing_disk_is_logged_once_and_retried(harness, capsys):
+    harness.path.parent.parent.mkdir(parents=True)
+    harness.path.parent.write_text("a file where the directory should be")
     lists = Lists(a_list())
     for _ in range(3):
-        await bench.cache_file.save_lists(lists)
+        await harness.cache_file.save_lists(lists)
     assert capsys.readouterr().out.count("cache_file_not_saved") == 1
-    bench.path.parent.unlink()
-    await bench.cache_file.save_lists(lists)
-    assert bench.another().load_lists() is not None
+    harness.path.parent.unlink()
+    await harness.cache_file.save_lists(lists)
+    assert harness.reopen().load_lists() is not None
 
 
-async def test_removed_file_is_written_again(bench):
+async def test_removed_file_is_written_again(harness):
     lists = Lists(a_list())
-    await bench.cache_file.save_lists(lists)
-    bench.path.unlink()
-    for bench.now in (1010.0, 1020.0):
-        await bench.cache_file.save_lists(lists)
-    assert bench.another().load_lists() is not None
+    await harness.cache_file.save_lists(lists)
+    harness.path.unlink()
+    for harness.now in (1010.0, 1020.0):
+        await harness.cache_file.save_lists(lists)
+    assert harness.reopen().load_lists() is not None
 
 
-async def test_saves_keep_the_interval(bench, monkeypatch):
-    lists, looks = Lists(a_list()), []
+async def test_saves_respect_the_minimum_interval(harness, monkeypatch):
+    lists, mtimes = Lists(a_list()), []
 
     async def sleep(seconds):
-        if len(looks) == 30:
+        if len(mtimes) == 30:
             raise asyncio.CancelledError
-        bench.now += seconds
-        lists.lists = [a_list("orders", len(looks) + 1)]
-        looks.append(bench.path.stat().st_mtime if bench.path.exists() else 0.0)
+        harness.now += seconds
+        lists.lists = [a_list("orders", len(mtimes) + 1)]
+        mtimes.append(harness.path.stat().st_mtime if harness.path.exists() else 0.0)
 
     monkeypatch.setattr("rollbook_sidecar.discovery.cache_file.asyncio.sleep", sleep)
     with pytest.raises(asyncio.CancelledError):
-        await bench.cache_file.save_lists_periodically(lists)
-    times = sorted(set(looks) - {0.0})
+        await harness.cache_file.save_lists_periodically(lists)
+    times = sorted(set(mtimes) - {0.0})
     assert len(times) >= 5
     assert all(b - a >= 5.0 for a, b in itertools.pairwise(times))
 

@@ -1,4 +1,4 @@
-"""Picks at the sidecar: balancing settings, reported requests, and its own zone."""
+"""Tests for the sidecar's instance picker: balancing settings, outcome reports, and zone preference."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from rollbook_sidecar.discovery.picker import InstancePicker, PendingReports
 
 
 @pytest.fixture
-def ask(registry, run):
+def count_picks(registry, run):
     """Pick from a running sidecar, and count the picks of each port."""
 
     async def picked(caller, query="", times=20):
@@ -37,83 +37,87 @@ async def report_outcome(caller, key, seconds=0.1, *, service="orders", **more):
     return await caller.get(f"/services/{service}/report", method="POST", data=body)
 
 
-async def test_every_strategy_can_be_requested(registry, run, ask, instance, service):
+async def test_every_strategy_can_be_requested(registry, run, count_picks, instance, service):
     registry.lists[service("orders")] = [instance(80), instance(81)]
     async with run(registry.address) as caller:
         for name in STRATEGIES:
-            assert set(await ask(caller, f"?strategy={name}", times=40)) == {80, 81}, name
+            assert set(await count_picks(caller, f"?strategy={name}", times=40)) == {80, 81}, name
 
 
-async def test_query_overrides_service_settings_and_those_the_sidecars(
-    registry, run, ask, instance, service, eventually
+async def test_query_overrides_service_settings_which_override_sidecar_defaults(
+    registry, run, count_picks, instance, service, eventually
 ):
     held = registry.lists[service("orders")] = [instance(80, weight=9.0), instance(81)]
     async with run(registry.address, strategy="round-robin") as caller:
-        assert await ask(caller) == {80: 10, 81: 10}
+        assert await count_picks(caller) == {80: 10, 81: 10}
         registry.balancing = Balancing(strategy="smooth-weighted-round-robin")
         await registry.push("orders", *held)
 
         async def by_weight():
-            return await ask(caller) == {80: 18, 81: 2}
+            return await count_picks(caller) == {80: 18, 81: 2}
 
         await eventually(by_weight)
-        assert await ask(caller, "?strategy=round-robin") == {80: 10, 81: 10}
+        assert await count_picks(caller, "?strategy=round-robin") == {80: 10, 81: 10}
         registry.balancing = Balancing(strategy="of-somebody-else")
         await registry.push("orders", *held)
 
-        async def as_set_here():
-            return await ask(caller) == {80: 10, 81: 10}
+        async def uses_sidecar_default():
+            return await count_picks(caller) == {80: 10, 81: 10}
 
-        await eventually(as_set_here)
+        await eventually(uses_sidecar_default)
 
 
-async def test_retries_do_not_change_the_rotation(registry, run, ask, instance, service):
-    """With one broken instance of two every first pick used to lead to the broken one."""
+async def test_retries_do_not_change_the_rotation(registry, run, count_picks, instance, service):
+    """If retries advanced the rotation, every first attempt would go to the broken instance."""
     registry.lists[service("orders")] = [instance(80), instance(81)]
     async with run(registry.address) as caller:
         first = collections.Counter()
         for _ in range(40):
-            (port,) = await ask(caller, times=1)
+            (port,) = await count_picks(caller, times=1)
             first[port] += 1
             if port == 81:
-                assert await ask(caller, f"?tried={instance(81).key}", times=1) == {80: 1}
+                assert await count_picks(caller, f"?tried={instance(81).key}", times=1) == {80: 1}
         assert first == {80: 20, 81: 20}
 
 
-async def test_same_key_gets_the_same_instance_and_a_retry_another(registry, run, ask, instance, service):
+async def test_key_maps_to_the_same_instance_except_on_retries(registry, run, count_picks, instance, service):
     registry.lists[service("orders")] = [instance(port) for port in range(80, 90)]
     async with run(registry.address) as caller:
         owners = {}
         for key in "abcdefghij":
-            (owners[key],) = await ask(caller, f"?strategy=consistent-hash&key={key}", times=3)
+            (owners[key],) = await count_picks(caller, f"?strategy=consistent-hash&key={key}", times=3)
         assert len(set(owners.values())) > 2
         tried = ",".join(instance(port).key for port in range(80, 89))
-        assert await ask(caller, f"?strategy=consistent-hash&key=a&tried={tried}") == {89: 20}
+        assert await count_picks(caller, f"?strategy=consistent-hash&key=a&tried={tried}") == {89: 20}
 
 
-async def test_picks_can_be_limited_to_a_cluster(registry, run, ask, instance, service):
+async def test_picks_can_be_limited_to_a_cluster(registry, run, count_picks, instance, service):
     registry.lists[service("orders")] = [instance(80, cluster="a"), instance(81, cluster="b")]
     async with run(registry.address) as caller:
-        assert await ask(caller, "?cluster=b") == {81: 20}
+        assert await count_picks(caller, "?cluster=b") == {81: 20}
 
 
-async def test_slow_instances_get_less_and_failing_ones_nothing(registry, run, ask, instance, service):
+async def test_slow_instances_are_avoided_and_failing_instances_are_ejected(
+    registry, run, count_picks, instance, service
+):
     registry.lists[service("orders")] = [instance(80), instance(81), instance(82)]
     async with run(registry.address) as caller:
-        await ask(caller)
+        await count_picks(caller)
         for port, seconds in ((80, 0.01), (81, 0.01), (82, 10)):
             response, _ = await report_outcome(caller, instance(port).key, seconds)
             assert response.status == 204
-        assert set(await ask(caller, "?strategy=power-of-two-choices")) == {80, 81}
+        assert set(await count_picks(caller, "?strategy=power-of-two-choices")) == {80, 81}
         for _ in range(5):
             await report_outcome(caller, instance(80).key, failed=True)
-        assert set(await ask(caller)) == {81, 82}, "with every strategy"
+        assert set(await count_picks(caller)) == {81, 82}, "ejection applies to every strategy"
 
 
-async def test_recovered_instance_is_picked_at_once(registry, run, ask, instance, service, eventually):
+async def test_recovered_instance_is_picked_immediately(
+    registry, run, count_picks, instance, service, eventually
+):
     both = registry.lists[service("orders")] = [instance(80), instance(81)]
     async with run(registry.address) as caller:
-        await ask(caller)
+        await count_picks(caller)
         for _ in range(5):
             await report_outcome(caller, instance(80).key, failed=True)
         await registry.push("orders", instance(80, healthy=False), instance(81))
@@ -124,23 +128,23 @@ async def test_recovered_instance_is_picked_at_once(registry, run, ask, instance
                 .healthy
             )
         )
-        assert set(await ask(caller)) == {81}
+        assert set(await count_picks(caller)) == {81}
         await registry.push("orders", *both)
 
-        async def back():
-            return 80 in await ask(caller, times=2)
+        async def is_picked_again():
+            return 80 in await count_picks(caller, times=2)
 
-        await eventually(back)
+        await eventually(is_picked_again)
 
 
-async def test_announced_requests_are_in_flight_until_reported(registry, run, ask, instance, service):
+async def test_announced_requests_are_in_flight_until_reported(registry, run, count_picks, instance, service):
     registry.lists[service("orders")] = [instance(80), instance(81)]
     async with run(registry.address) as caller:
         query = "?strategy=least-connections&report=true"
-        assert await ask(caller, query, times=6) == {80: 3, 81: 3}
+        assert await count_picks(caller, query, times=6) == {80: 3, 81: 3}
         for _ in range(3):
             await report_outcome(caller, instance(80).key)
-        assert await ask(caller, query, times=3) == {80: 3}
+        assert await count_picks(caller, query, times=3) == {80: 3}
 
 
 def test_requests_in_flight_count_without_new_reports(instance, service):
@@ -200,15 +204,17 @@ def test_missing_reports_expire_without_new_ones(instance, service):
         (b" " * 5000, 413, "too_large", ""),
     ],
 )
-async def test_invalid_report_is_refused(registry, run, ask, instance, service, body, status, code, field):
+async def test_invalid_report_is_rejected(
+    registry, run, count_picks, instance, service, body, status, code, field
+):
     registry.lists[service("orders")] = [instance(80)]
     async with run(registry.address) as caller:
-        await ask(caller, times=1)
+        await count_picks(caller, times=1)
         response, problem = await caller.get("/services/orders/report", method="POST", data=body)
         assert (response.status, problem["code"], problem.get("field", "")) == (status, code, field)
 
 
-async def test_report_on_an_unknown_service_is_refused(registry, run):
+async def test_report_on_an_unknown_service_is_rejected(registry, run):
     async with run(registry.address) as caller:
         response, problem = await report_outcome(caller, "10.0.0.1:80")
         assert (response.status, problem["code"]) == (404, "not_found")
@@ -216,15 +222,15 @@ async def test_report_on_an_unknown_service_is_refused(registry, run):
         assert response.status == 404
 
 
-async def test_picks_prefer_the_configured_cluster(registry, run, ask, instance, service):
+async def test_picks_prefer_the_configured_cluster(registry, run, count_picks, instance, service):
     registry.lists[service("orders")] = [instance(80, cluster="zone-a"), instance(81, cluster="zone-b")]
     async with run(registry.address, cluster="zone-b", prefer_zone=0.7) as caller:
-        assert await ask(caller) == {81: 20}
-        assert await ask(caller, "?prefer_zone=0") == {80: 10, 81: 10}
+        assert await count_picks(caller) == {81: 20}
+        assert await count_picks(caller, "?prefer_zone=0") == {80: 10, 81: 10}
 
 
-async def test_pod_finds_its_zone_in_the_registry(registry, run, ask, instance, service, eventually):
-    """Only the operator knows the zone, by the node."""
+async def test_pod_finds_its_zone_in_the_registry(registry, run, count_picks, instance, service, eventually):
+    """The operator derives the zone from the pod's node, so the sidecar has to look it up."""
     mine = instance(8080, cluster="zone-b")
     mine = msgspec.structs.replace(
         mine,
@@ -234,16 +240,18 @@ async def test_pod_finds_its_zone_in_the_registry(registry, run, ask, instance, 
     registry.lists[service("carts")] = [instance(8081, cluster="zone-a"), mine]
     registry.lists[service("orders")] = [instance(80, cluster="zone-a"), instance(81, cluster="zone-b")]
     async with run(registry.address, service="carts", ports="8080", ip="10.0.0.1", owner="uid-1") as caller:
-        assert await ask(caller) == {80: 10, 81: 10}
-        assert [f.service for f in registry.got(protocol.Subscribe)] == ["orders"]
+        assert await count_picks(caller) == {80: 10, 81: 10}
+        assert [f.service for f in registry.received(protocol.Subscribe)] == ["orders"]
 
-        async def stays():
-            return await ask(caller, "?prefer_zone=0.7") == {81: 20}
+        async def stays_in_zone():
+            return await count_picks(caller, "?prefer_zone=0.7") == {81: 20}
 
-        await eventually(stays)
+        await eventually(stays_in_zone)
 
 
-async def test_pod_finds_its_zone_after_a_late_operator(registry, run, ask, instance, service, eventually):
+async def test_pod_finds_its_zone_when_the_operator_reports_it_later(
+    registry, run, count_picks, instance, service, eventually
+):
     def mine(cluster):
         key = format_instance_key(ip="10.0.0.1", port=8080, cluster=cluster, owner="uid-1")
         return msgspec.structs.replace(instance(8080, cluster=cluster), owner="uid-1", key=key)
@@ -252,10 +260,10 @@ async def test_pod_finds_its_zone_after_a_late_operator(registry, run, ask, inst
     registry.lists[service("orders")] = [instance(80, cluster="zone-a"), instance(81, cluster="zone-b")]
     async with run(registry.address, service="carts", ports="8080", ip="10.0.0.1", owner="uid-1") as caller:
         await caller.get("/services/carts")
-        assert await ask(caller, "?prefer_zone=0.7") == {80: 10, 81: 10}
+        assert await count_picks(caller, "?prefer_zone=0.7") == {80: 10, 81: 10}
         await registry.push("carts", mine("zone-b"))
 
-        async def stays():
-            return await ask(caller, "?prefer_zone=0.7") == {81: 20}
+        async def stays_in_zone():
+            return await count_picks(caller, "?prefer_zone=0.7") == {81: 20}
 
-        await eventually(stays)
+        await eventually(stays_in_zone)

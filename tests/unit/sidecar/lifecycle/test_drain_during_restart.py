@@ -1,4 +1,4 @@
-"""Draining while the registry restarts, as when a node with both is drained."""
+"""Tests for draining a pod while the registry restarts, which happens when their shared node is drained."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CALLERS = 5
 
 @pytest.mark.parametrize(("hooks", "disk"), [(("wait",), "kept"), (("self", "wait"), "lost")])
 async def test_application_stops_after_its_callers_are_notified(run, tmp_path, hooks, disk):
-    """A registry stops, the pod is terminated, and the registry restarts, with its data or without."""
+    """Stop the registry, terminate the pod, and restart the registry with or without its data."""
     port = ports.free_port()
     address = f"127.0.0.1:{port}"
     sidecar = {"service": "orders", "ports": "8080", "ip": "10.0.0.1", "drain_timeout": 60.0}

@@ -15,7 +15,7 @@ from rollbook_sidecar.lifecycle import health_checks
 from rollbook_sidecar.settings import SidecarSettings
 
 
-def judged(outcomes, **options):
+def record_results(outcomes, **options):
     health_state = HealthState(**options)
     return [
         (health_state.record_result(healthy=ok), health_state.alive, health_state.next_check_delay)
@@ -26,21 +26,21 @@ def judged(outcomes, **options):
 def test_unhealthy_until_the_first_success_and_checked_every_second():
     assert HealthState().alive is False
     assert HealthState().next_check_delay == 1.0
-    assert judged([False, False]) == [(False, False, 1.0), (False, False, 1.0)]
+    assert record_results([False, False]) == [(False, False, 1.0), (False, False, 1.0)]
 
 
-def test_first_success_makes_healthy():
-    assert judged([True]) == [(True, True, 5.0)]
-    assert judged([False, False, False, True])[-1] == (True, True, 5.0)
+def test_first_success_marks_the_application_healthy():
+    assert record_results([True]) == [(True, True, 5.0)]
+    assert record_results([False, False, False, True])[-1] == (True, True, 5.0)
 
 
-def test_two_failures_in_a_row_make_unhealthy():
-    assert [alive for _, alive, _ in judged([True, False, True, False, True])] == [True] * 5
-    assert [alive for _, alive, _ in judged([True, False, False])] == [True, True, False]
+def test_two_consecutive_failures_mark_the_application_unhealthy():
+    assert [alive for _, alive, _ in record_results([True, False, True, False, True])] == [True] * 5
+    assert [alive for _, alive, _ in record_results([True, False, False])] == [True, True, False]
 
 
 def test_change_is_reported_once():
-    assert [changed for changed, _, _ in judged([True, True, False, False, False, True])] == [
+    assert [changed for changed, _, _ in record_results([True, True, False, False, False, True])] == [
         True,
         False,
         False,
@@ -51,22 +51,29 @@ def test_change_is_reported_once():
 
 
 def test_checks_are_frequent_after_a_failure():
-    assert [pause for _, _, pause in judged([True, False, True, False, False, True])] == [5, 1, 5, 1, 1, 5]
+    assert [pause for _, _, pause in record_results([True, False, True, False, False, True])] == [
+        5,
+        1,
+        5,
+        1,
+        1,
+        5,
+    ]
 
 
 def test_thresholds_and_interval_are_configurable():
-    assert [alive for _, alive, _ in judged([True, False], failures=1)] == [True, False]
-    assert judged([True], interval=0.5)[-1][2] == 0.5
-    assert judged([False], interval=0.5)[-1][2] == 0.5
+    assert [alive for _, alive, _ in record_results([True, False], failures=1)] == [True, False]
+    assert record_results([True], interval=0.5)[-1][2] == 0.5
+    assert record_results([False], interval=0.5)[-1][2] == 0.5
 
 
 def test_several_successes_can_be_required():
     outcomes = [True, False, True, True, False, False, True, True]
     alive = [False, False, False, True, True, False, False, True]
-    assert [alive for _, alive, _ in judged(outcomes, successes=2)] == alive
+    assert [alive for _, alive, _ in record_results(outcomes, successes=2)] == alive
 
 
-def doubted(outcomes, seconds=30.0):
+def record_results_after_restart(outcomes, seconds=30.0):
     health_state = HealthState()
     health_state.record_result(healthy=True)
     health_state.expect_restart(seconds)
@@ -76,19 +83,25 @@ def doubted(outcomes, seconds=30.0):
 
 
 def test_restarting_application_is_healthy_after_a_failure_and_a_success():
-    assert doubted([True, True, False, False, True]) == [False, False, False, False, True]
+    assert record_results_after_restart([True, True, False, False, True]) == [
+        False,
+        False,
+        False,
+        False,
+        True,
+    ]
 
 
-def test_application_that_never_ended_is_healthy_after_the_grace_period():
-    assert doubted([True, True, True], seconds=3.0) == [False, False, True]
+def test_application_that_never_exited_is_healthy_after_the_grace_period():
+    assert record_results_after_restart([True, True, True], seconds=3.0) == [False, False, True]
 
 
-class EnoughError(Exception):
+class StopMonitorError(Exception):
     pass
 
 
-async def watched(outcomes, *, timeout=1.0):
-    """Run a monitor through outcomes; return the changes that it reported and its pauses."""
+async def run_monitor(outcomes, *, timeout=1.0):
+    """Run a monitor with the given check results, and return its health changes and sleep durations."""
     changes, pauses = [], []
     left = iter(outcomes)
 
@@ -101,10 +114,10 @@ async def watched(outcomes, *, timeout=1.0):
     async def sleep(seconds):
         pauses.append(seconds)
         if len(pauses) == len(outcomes):
-            raise EnoughError
+            raise StopMonitorError
 
     target = health_checks.HealthCheckTarget(check, ("ref",), "a check")
-    with pytest.raises(EnoughError):
+    with pytest.raises(StopMonitorError):
         await health_checks.HealthMonitor(
             target, HealthState(), lambda refs, alive: changes.append((refs, alive)), timeout=timeout
         ).monitor_health(sleep)
@@ -112,14 +125,14 @@ async def watched(outcomes, *, timeout=1.0):
 
 
 async def test_monitor_reports_each_change_with_its_entries():
-    changes, pauses = await watched(["refused", "", "refused", "refused", ""])
+    changes, pauses = await run_monitor(["refused", "", "refused", "refused", ""])
     assert changes == [(("ref",), True), (("ref",), False), (("ref",), True)]
     assert pauses == [1.0, 5.0, 1.0, 1.0, 5.0]
 
 
 async def test_waiting_for_the_application_is_logged_once():
     with structlog.testing.capture_logs() as logs:
-        await watched(["refused", "refused", "", "refused", "refused"])
+        await run_monitor(["refused", "refused", "", "refused", "refused"])
     assert [(entry["event"], entry.get("reason")) for entry in logs] == [
         ("waiting_for_application", "refused"),
         ("application_up", None),
@@ -127,13 +140,13 @@ async def test_waiting_for_the_application_is_logged_once():
     ]
 
 
-async def test_restarting_application_is_unhealthy_and_checked_at_once():
+async def test_restarting_application_is_unhealthy_and_checked_immediately():
     """The next regular check is due in an hour, and would miss a quick restart."""
-    changes, looked = [], asyncio.Queue()
+    changes, checks = [], asyncio.Queue()
     outcomes = iter(["", "refused", ""])
 
     async def check():
-        looked.put_nowait(None)
+        checks.put_nowait(None)
         return next(outcomes, "")
 
     watch = health_checks.HealthMonitor(
@@ -143,19 +156,19 @@ async def test_restarting_application_is_unhealthy_and_checked_at_once():
         timeout=1.0,
     )
     running = asyncio.create_task(watch.monitor_health())
-    await looked.get()
+    await checks.get()
     await asyncio.sleep(0)
     watch.mark_restarting(30.0)
     assert changes == [True, False]
-    await looked.get()
-    await looked.get()
+    await checks.get()
+    await checks.get()
     await asyncio.sleep(0)
     running.cancel()
     assert changes == [True, False, True]
 
 
 async def test_hanging_check_fails():
-    changes, _ = await watched(["", "hangs", "hangs"], timeout=0.01)
+    changes, _ = await run_monitor(["", "hangs", "hangs"], timeout=0.01)
     assert changes == [(("ref",), True), (("ref",), False)]
 
 
@@ -251,13 +264,13 @@ def test_tcp_checks_each_port_at_the_registered_address():
     ]
 
 
-def test_http_checks_the_port_named_http_for_all():
+def test_http_check_of_the_port_named_http_applies_to_all_ports():
     assert targets(ports="grpc=81,http=80", ip="10.0.0.1", health_check="http:/ready") == [
         ("http://10.0.0.1:80/ready", [81, 80])
     ]
 
 
-def test_http_checks_the_first_port_if_none_is_named_so():
+def test_http_check_falls_back_to_the_first_port():
     assert targets(ports="81", ip="fd00::1", health_check="http:/ready") == [
         ("http://[fd00::1]:81/ready", [81])
     ]
@@ -267,22 +280,22 @@ def test_check_none_always_passes():
     assert targets(ports="a=80,b=81", ip="10.0.0.1", health_check="none") == [("none", [80, 81])]
 
 
-async def test_connection_to_itself_fails(free_port, monkeypatch):
+async def test_tcp_self_connection_fails_the_check(free_port, monkeypatch):
     connect = asyncio.open_connection
 
-    async def from_that_very_port(ip, port):
+    async def connect_to_self(ip, port):
         sock = socket.socket()
         sock.setblocking(False)
         sock.bind((ip, port))
         await asyncio.get_running_loop().sock_connect(sock, (ip, port))
         return await connect(sock=sock)
 
-    monkeypatch.setattr(asyncio, "open_connection", from_that_very_port)
+    monkeypatch.setattr(asyncio, "open_connection", connect_to_self)
     assert await check_tcp_health("127.0.0.1", free_port()) == "nothing is listening on this port"
 
 
-async def test_missing_descriptors_leave_the_application_healthy(application):
-    """A burst of proxied requests may use them all."""
+async def test_file_descriptor_exhaustion_leaves_the_application_healthy(application):
+    """A burst of proxied requests can exhaust the sidecar's file descriptors."""
     changes = []
     target = health_checks.HealthCheckTarget(
         lambda: check_http_health("127.0.0.1", application, "/ok"), (), "http"
@@ -307,8 +320,8 @@ async def test_missing_descriptors_leave_the_application_healthy(application):
     assert [line["event"] for line in logs] == ["application_up", "application_not_checked"]
 
 
-async def test_time_in_which_the_sidecar_was_stopped_does_not_count():
-    """As under a low processor limit."""
+async def test_sidecar_stall_does_not_count_toward_the_check_timeout():
+    """CPU throttling can cause such stalls."""
 
     async def check():
         time.sleep(0.2)

@@ -20,12 +20,12 @@ def resolve(monkeypatch, answers):
     monkeypatch.setattr(dns, "lookup_host", resolve)
 
 
-async def test_a_registry_on_loopback_gives_loopback():
+async def test_loopback_registry_yields_the_loopback_address():
     assert await find_address_facing_registry(["127.0.0.1:7848"]) == "127.0.0.1"
 
 
 async def test_address_follows_the_route_to_the_registry():
-    # Any address of 127.0.0.0/8 is reached from 127.0.0.1.
+    # The source address for any destination in 127.0.0.0/8 is 127.0.0.1.
     assert await find_address_facing_registry(["127.9.9.9"]) == "127.0.0.1"
 
 
@@ -39,7 +39,7 @@ async def test_next_registry_is_tried_if_one_is_unknown(monkeypatch):
     assert await find_address_facing_registry(["gone", "here"]) == "127.0.0.1"
 
 
-async def test_without_an_address_the_error_has_the_reason(monkeypatch):
+async def test_resolution_error_includes_the_reason(monkeypatch):
     resolve(monkeypatch, {"gone": socket.gaierror(-2, "unknown host")})
     with pytest.raises(OSError, match=r"gone: .*unknown host"):
         await find_address_facing_registry(["gone"])
@@ -52,14 +52,14 @@ async def test_preferred_network_needs_no_registry(monkeypatch):
         await choose_local_address(["gone"], ["203.0.113.0/24"])
 
 
-def test_local_addresses_are_recognised():
+def test_local_addresses_are_recognized():
     assert is_local_address("127.0.0.1")
     assert not is_local_address("203.0.113.7")
 
 
-def test_repeated_checks_of_the_address_need_no_more_memory():
+def test_repeated_address_checks_do_not_leak_memory():
     is_local_address("127.0.0.1")
-    # ctypes keeps every structure that it has made a pointer type for.
+    # ctypes never frees a Structure subclass once it has created a pointer type for it.
     before = len(ctypes.Structure.__subclasses__())
     is_local_address("127.0.0.1")
     assert len(ctypes.Structure.__subclasses__()) == before

@@ -61,7 +61,7 @@ def test_instance_id_template():
     assert entry.instance_id == "prod.p@n"
 
 
-def test_too_long_instance_id_is_refused():
+def test_overlong_instance_id_is_rejected():
     with pytest.raises(Problem) as refused:
         entries(instance_id="{service}" * 50)
     assert "instance_id" in refused.value.field

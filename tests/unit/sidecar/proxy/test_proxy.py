@@ -1,4 +1,4 @@
-"""The proxy of a sidecar in this process, between real sockets."""
+"""Tests for the proxy, using an in-process sidecar and real sockets."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from rollbook_sidecar.proxy import retries_and_hedging
 from rollbook_sidecar.proxy.core.request_target import parse_request_target
 
 LOOPS = ("uvloop",)
-"""The sidecar's event loop; the tests of framing use the other one."""
+"""The sidecar runs on uvloop. The framing tests cover the default asyncio loop."""
 
 
-def counted(caller, name, **labels):
+def read_metric(caller, name, **labels):
     return (
         caller.sidecar.metrics.collector_registry.get_sample_value(f"rollbook_sidecar_proxy_{name}", labels)
         or 0
@@ -68,8 +68,8 @@ async def test_root_paths(proxy, path, target):
 
 
 @pytest.mark.parametrize("coding", ["utf-8", "gbk"])
-async def test_unencoded_target_is_passed_on_unchanged(proxy, coding):
-    """As ``curl 'localhost:8849/proxy/orders/x?q=中'`` sends it."""
+async def test_non_ascii_target_is_percent_encoded_byte_for_byte(proxy, coding):
+    """``curl 'localhost:8849/proxy/orders/x?q=中'`` sends its target unencoded."""
     encoded = quote("中", encoding=coding)
     async with Backend() as backend, proxy(backend) as caller, connected(port_of(caller)) as client:
         for place in ("/proxy/orders", "http://orders.rollbook"):
@@ -135,8 +135,8 @@ async def test_namespace_and_group_in_path_and_host(proxy, registry):
         ("CONNECT", "127.0.0.1:22", 501, "not_supported"),
     ],
 )
-def test_targets_other_than_services_are_refused(method, target, status, code):
-    # Parsed only: no request is sent for addresses that are not this test's.
+def test_targets_other_than_services_are_rejected(method, target, status, code):
+    # Call the parser directly so that no request can reach an address that the test does not own.
     with pytest.raises(Problem) as caught:
         parse_request_target(method, target, "public")
     assert (caught.value.status, caught.value.code) == (status, code)
@@ -168,7 +168,7 @@ async def test_nothing_but_services_can_be_reached(proxy, request_line, status, 
         assert not backend.connections
 
 
-def test_this_pod_and_a_clouds_metadata_are_blocked():
+def test_loopback_and_cloud_metadata_addresses_are_blocked():
     class Settings:
         registry = ("rollbook.example:7848",)
 
@@ -177,8 +177,8 @@ def test_this_pod_and_a_clouds_metadata_are_blocked():
         assert address_filter.find_blocking_network(address)
 
 
-async def test_an_instance_at_a_blocked_address_is_not_connected_to(proxy, monkeypatch):
-    # As with a registry elsewhere; the blocked address is that of this test's own backend.
+async def test_proxy_does_not_connect_to_a_blocked_address(proxy, monkeypatch):
+    # Use the filter for a remote registry, which blocks loopback and therefore the test's own backend.
     monkeypatch.setattr(retries_and_hedging, "create_address_filter", lambda _: AddressFilter())
     async with Backend() as backend, proxy(backend) as caller, connected(port_of(caller)) as client:
         head, body = await client.ask(GET)
@@ -206,7 +206,7 @@ async def test_an_instance_at_a_blocked_address_is_not_connected_to(proxy, monke
         ({"Origin": "https://shop.example", "X-Forwarded-For": "192.0.2.1"}, 200),
     ],
 )
-async def test_pages_in_a_browser_reach_nothing(proxy, fields, status):
+async def test_cross_site_browser_requests_are_rejected(proxy, fields, status):
     async with Backend() as backend, proxy(backend, proxy_hosts=("gateway.example",)) as caller:
         async with connected(port_of(caller)) as client:
             fields = {"Host": "localhost", **fields}
@@ -233,7 +233,7 @@ async def test_hop_by_hop_headers_are_dropped_and_others_pass_unchanged(proxy):
         "Content-Encoding: gzip",
         "X-Latin: \xe9",
     ]
-    kept = [
+    dropped = [
         "Connection: keep-alive, X-Secret",
         "Connection: x-more",
         "X-Secret: 1",
@@ -248,7 +248,7 @@ async def test_hop_by_hop_headers_are_dropped_and_others_pass_unchanged(proxy):
         "X-Rollbook-Deadline: 5s",
     ]
     request = "\r\n".join(
-        ["POST /proxy/orders/ HTTP/1.1", "Host: localhost", *passed, *kept, "Content-Length: 2"]
+        ["POST /proxy/orders/ HTTP/1.1", "Host: localhost", *passed, *dropped, "Content-Length: 2"]
     )
     async with Backend() as backend, proxy(backend) as caller, connected(port_of(caller)) as client:
         _, body = await client.ask(request.encode("latin-1") + b"\r\n\r\nhi")
@@ -257,14 +257,14 @@ async def test_hop_by_hop_headers_are_dropped_and_others_pass_unchanged(proxy):
 
 
 async def test_header_size_limit(proxy):
-    def asking(size):
+    def request_with_cookie(size):
         return GET.replace(b"Host", b"Cookie: %b\r\nHost" % (b"a" * size))
 
     async with Backend() as backend, proxy(backend) as caller:
         async with connected(port_of(caller)) as client:
-            _, body = await client.ask(asking(32_000))
+            _, body = await client.ask(request_with_cookie(32_000))
             assert body == b"ok"
-        for too_large in (asking(33_000), GET.replace(b"Host", b"X: 1\r\n" * 200 + b"Host")):
+        for too_large in (request_with_cookie(33_000), GET.replace(b"Host", b"X: 1\r\n" * 200 + b"Host")):
             async with connected(port_of(caller)) as client:
                 head, body = await client.ask(too_large)
                 assert head.split()[1] == b"431"
@@ -274,8 +274,10 @@ async def test_header_size_limit(proxy):
 
 async def test_response_headers(proxy):
     passed = ["Set-Cookie: a=1", "Set-Cookie: b=2", "X-Latin: \xe9", "Server: x"]
-    kept = ["Connection: close, X-Own", "X-Own: 1", "Keep-Alive: timeout=1", "Proxy-Authenticate: Basic"]
-    response = "\r\n".join(["HTTP/1.1 299 Quite so", *passed, *kept, "Content-Length: 2"]).encode("latin-1")
+    dropped = ["Connection: close, X-Own", "X-Own: 1", "Keep-Alive: timeout=1", "Proxy-Authenticate: Basic"]
+    response = "\r\n".join(["HTTP/1.1 299 Quite so", *passed, *dropped, "Content-Length: 2"]).encode(
+        "latin-1"
+    )
     async with Backend(response + b"\r\n\r\nok") as backend, proxy(backend) as caller:
         async with connected(port_of(caller)) as client:
             for _ in range(2):
@@ -412,18 +414,18 @@ async def test_truncated_response_never_looks_complete(proxy):
         assert b"0\r\n\r\n" not in await client.rest()
 
 
-async def test_expect_continue_is_passed_on(proxy):
+async def test_expect_continue_is_forwarded(proxy):
     async def refuse(head, reader, writer):
         return answer(b"no", "Connection: close", status="417 Expectation Failed")
 
-    async def take(head, reader, writer):
+    async def accept(head, reader, writer):
         writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         assert await reader.readexactly(2) == b"hi"
         writer.write(b"HTTP/1.1 103 Early Hints\r\nLink: </x>\r\n\r\n")
         return OK
 
     ask = GET.replace(b"GET", b"POST")[:-2] + b"Expect: 100-continue\r\nContent-Length: 2\r\n\r\n"
-    async with Backend(refuse, take) as backend, proxy(backend) as caller:
+    async with Backend(refuse, accept) as backend, proxy(backend) as caller:
         async with connected(port_of(caller)) as client:
             head, _ = await client.ask(ask)
             assert head.startswith(b"HTTP/1.1 417")
@@ -472,8 +474,8 @@ async def test_failed_connection_is_retried_for_any_method(proxy, free_port):
             async with http.post(url, data=b"once") as response:
                 assert response.status == 200
         assert len(backend.heads) == 6
-        assert counted(caller, "retries_total", service="orders") >= 2
-        assert counted(caller, "requests_total", service="orders", answer="2xx") == 6
+        assert read_metric(caller, "retries_total", service="orders") >= 2
+        assert read_metric(caller, "requests_total", service="orders", answer="2xx") == 6
 
 
 @pytest.mark.parametrize("failure", [None, answer(b"", status="503 Service Unavailable"), b"garbage\r\n\r\n"])
@@ -488,7 +490,7 @@ async def test_failed_connection_is_retried_for_any_method(proxy, free_port):
     ],
 )
 async def test_only_idempotent_requests_are_retried(proxy, failure, method, marked, again):
-    async def take(head, reader, writer):
+    async def accept(head, reader, writer):
         assert await reader.readexactly(4) == b"body"
         return OK
 
@@ -498,7 +500,7 @@ async def test_only_idempotent_requests_are_retried(proxy, failure, method, mark
 
     mark = f"X-Rollbook-Idempotent: {marked}\r\n" if marked else ""
     ask = f"{method} /proxy/orders/ HTTP/1.1\r\nHost: localhost\r\n{mark}Content-Length: 4\r\n\r\nbody"
-    async with Backend(fail) as bad, Backend(take) as good, proxy(bad, good) as caller:
+    async with Backend(fail) as bad, Backend(accept) as good, proxy(bad, good) as caller:
         found = []
         for _ in range(2):
             async with connected(port_of(caller)) as client:
@@ -555,10 +557,10 @@ async def test_large_body_is_sent_once(proxy):
         assert len(a.heads) + len(b.heads) == 1
 
 
-async def test_connection_closed_while_idle_costs_no_request(proxy):
+async def test_closed_idle_connection_does_not_fail_a_request(proxy):
     async def once(head, reader, writer):
         writer.write(OK)
-        # The next request finds the connection open, but is never read.
+        # Keep the connection open until the next request arrives, and then abort it.
         await reader.readexactly(1)
         writer.transport.abort()
 
@@ -566,7 +568,7 @@ async def test_connection_closed_while_idle_costs_no_request(proxy):
         for _ in range(3):
             assert (await client.ask(GET))[1] == b"ok"
         assert backend.connections == 2
-        assert counted(caller, "retries_total", service="orders") == 0
+        assert read_metric(caller, "retries_total", service="orders") == 0
 
 
 async def test_non_idempotent_requests_avoid_old_connections(proxy, monkeypatch):
@@ -604,7 +606,7 @@ async def test_removed_instance_finishes_its_last_request(proxy, registry):
         assert len(leaving.heads) == 1
 
 
-async def test_rolling_update_costs_no_request(proxy, registry):
+async def test_no_request_fails_during_a_rolling_update(proxy, registry):
     async def start():
         async def work(request):
             await asyncio.sleep(0.01)
@@ -625,8 +627,8 @@ async def test_rolling_update_costs_no_request(proxy, registry):
             done[n] += 1
             await asyncio.sleep(done[n] % 7 / 200)
 
-    async def until_nobody_asks(old):
-        """Wait until the list is known, and all requests from before it have ended."""
+    async def wait_until_drained(old):
+        """Wait until the sidecar has removed the instance and all earlier requests have finished."""
         while old.port in {i["port"] for i in (await caller.get("/services/orders"))[1]["instances"]}:
             await asyncio.sleep(0.01)
         before = list(done)
@@ -643,15 +645,15 @@ async def test_rolling_update_costs_no_request(proxy, registry):
         for _ in range(6):
             running.append(await start())
             await registry.push("orders", *[instance for _, instance in running])
-            old, its = running.pop(0)
+            old, old_instance = running.pop(0)
             await registry.push("orders", *[instance for _, instance in running])
-            # The application gets TERM shortly after all subscribers have the list.
+            # A drained application receives SIGTERM shortly after all subscribers have seen its removal.
             async with asyncio.timeout(60):
-                await until_nobody_asks(its)
+                await wait_until_drained(old_instance)
             await old.cleanup()
         over.set()
         await asyncio.gather(*calls)
-        assert counted(caller, "requests_total", service="orders", answer="none") == 0
+        assert read_metric(caller, "requests_total", service="orders", answer="none") == 0
     for runner, _ in running:
         await runner.cleanup()
 
@@ -663,10 +665,10 @@ async def test_failing_instance_is_ejected(proxy):
             for _ in range(20):
                 assert (await client.ask(GET))[1] == b"ok"
         assert len(bad.heads) == 2
-        assert counted(caller, "ejections_total", service="orders") == 1
+        assert read_metric(caller, "ejections_total", service="orders") == 1
 
 
-async def test_missing_descriptors_eject_no_instance(proxy):
+async def test_file_descriptor_exhaustion_ejects_no_instance(proxy):
     async with Backend() as backend, proxy(backend) as caller, connected(port_of(caller)) as client:
         await client.ask(b"OPTIONS /proxy/orders HTTP/1.1\r\nHost: localhost\r\nMax-Forwards: 0\r\n\r\n")
         with no_descriptors():
@@ -674,20 +676,20 @@ async def test_missing_descriptors_eject_no_instance(proxy):
                 head, body = await client.ask(GET)
                 assert head.split()[1] == b"503"
                 assert b'"code":"sidecar_full"' in body
-        assert counted(caller, "ejections_total", service="orders") == 0
+        assert read_metric(caller, "ejections_total", service="orders") == 0
         assert (await client.ask(GET))[1] == b"ok"
 
 
 async def test_stall_of_the_sidecar_ejects_no_instance(proxy):
     async def stall(head, reader, writer):
-        time.sleep(0.8)  # the instance is on the sidecar's own loop
+        time.sleep(0.8)  # The backend shares the sidecar's event loop, so this stalls both.
         return OK
 
     async with Backend(stall) as one, Backend(stall) as two, proxy(one, two, outlier_failures=1) as caller:
         async with connected(port_of(caller)) as client:
             ask = GET.replace(b"GET", b"POST").replace(b"Host", b"X-Rollbook-Deadline: 100ms\r\nHost")
             await client.ask(ask)
-        assert counted(caller, "ejections_total", service="orders") == 0
+        assert read_metric(caller, "ejections_total", service="orders") == 0
 
 
 async def test_instance_with_truncated_responses_is_ejected(proxy):
@@ -715,7 +717,7 @@ async def test_disconnected_client_does_not_count_as_a_failure(proxy):
                 await client.reader.readuntil(b"half")
             await one.until(lambda: one.open == 0)
             await two.until(lambda: two.open == 0)
-        assert counted(caller, "ejections_total", service="orders") == 0
+        assert read_metric(caller, "ejections_total", service="orders") == 0
 
 
 async def test_request_can_select_instances(proxy):
@@ -799,7 +801,7 @@ async def test_slow_instance_may_still_respond(proxy):
             head, _ = await client.ask(GET.replace(b"Host", b"X-Rollbook-Deadline: 2s\r\nHost"))
             assert head.startswith(b"HTTP/1.1 200")
         assert len(a.heads) == len(b.heads) == 1
-        assert counted(caller, "ejections_total", service="orders") == 0
+        assert read_metric(caller, "ejections_total", service="orders") == 0
 
 
 async def test_instance_that_misses_deadlines_is_ejected(proxy):
@@ -840,13 +842,13 @@ async def test_stalled_request_body_does_not_count_as_a_failure(proxy):
         assert len(backend.heads) == 1
 
 
-BEGUN = GET.replace(b"GET", b"PUT")[:-2] + b"Transfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n"
+PARTIAL_UPLOAD = GET.replace(b"GET", b"PUT")[:-2] + b"Transfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n"
 
 
-async def test_malformed_body_is_refused_at_once(proxy):
+async def test_malformed_body_is_rejected_immediately(proxy):
     async with Backend(hang) as backend, proxy(backend) as caller:
         async with connected(port_of(caller)) as client:
-            client.writer.write(BEGUN)
+            client.writer.write(PARTIAL_UPLOAD)
             await backend.until(lambda: backend.heads)
             head, body = await client.ask(b"zz\r\n" + GET)
             assert head.startswith(b"HTTP/1.1 400")
@@ -855,12 +857,12 @@ async def test_malformed_body_is_refused_at_once(proxy):
             assert await client.rest() == b""
         await backend.until(lambda: not backend.open)
         assert len(backend.heads) == 1
-        assert counted(caller, "requests_total", service="orders", answer="none") == 1
+        assert read_metric(caller, "requests_total", service="orders", answer="none") == 1
 
 
 async def test_malformed_body_after_the_response_ends_the_connection(proxy, caplog):
     async with Backend() as backend, proxy(backend) as caller, connected(port_of(caller)) as client:
-        client.writer.write(BEGUN)
+        client.writer.write(PARTIAL_UPLOAD)
         assert (await client.head()).startswith(b"HTTP/1.1 200")
         client.writer.write(b"zz\r\n" + GET)
         assert await client.rest() == b"ok"
@@ -868,13 +870,13 @@ async def test_malformed_body_after_the_response_ends_the_connection(proxy, capl
     assert caplog.records == []
 
 
-async def test_complete_body_is_passed_on_despite_garbage_after_it(proxy):
+async def test_complete_body_is_forwarded_despite_garbage_after_it(proxy):
     async def whole(_, reader, __):
         await reader.readuntil(b"0\r\n\r\n")
         return OK
 
     async with Backend(whole) as backend, proxy(backend) as caller, connected(port_of(caller)) as client:
-        client.writer.write(BEGUN)
+        client.writer.write(PARTIAL_UPLOAD)
         await backend.until(lambda: backend.heads)
         head, body = await client.ask(b"2\r\nho\r\n0\r\n\r\n\x00")
         assert head.startswith(b"HTTP/1.1 200")
@@ -903,7 +905,7 @@ async def test_hanging_instance_is_ejected_after_a_client_timeout(proxy):
             for _ in range(10):
                 assert (await client.ask(GET))[1] == b"ok"
         assert len(hanging.heads) == 1
-        assert counted(caller, "ejections_total", service="orders") == 1
+        assert read_metric(caller, "ejections_total", service="orders") == 1
 
 
 async def test_slow_reader_pauses_the_instance_until_the_timeout(proxy, service):
@@ -934,7 +936,7 @@ async def test_slow_reader_pauses_the_instance_until_the_timeout(proxy, service)
 # --- unsupported requests ------------------------------------------------------------------------------
 
 
-async def test_grpc_is_refused_with_a_hint(proxy):
+async def test_grpc_is_rejected_with_a_hint(proxy):
     async with proxy() as caller:
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port_of(caller)}") as channel:
             with pytest.raises(grpc.aio.AioRpcError) as refused:
@@ -964,5 +966,5 @@ async def test_proxy_can_be_disabled(proxy):
         assert (await client.ask(GET))[0].startswith(b"HTTP/1.1 404")
 
 
-def test_proxykit_speaks_http():
+def test_response_helper_builds_valid_http():
     assert proxy_peers.answer(b"ok").endswith(b"Content-Length: 2\r\n\r\nok")

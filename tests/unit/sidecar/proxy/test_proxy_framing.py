@@ -8,7 +8,7 @@ import random
 import pytest
 from tests.support.sidecar.proxy_peers import GET, OK, Backend, answer, connected, port_of
 
-ODD = r"""
+UNUSUAL_HEADERS = r"""
 Content-Length: %d
 Content-Length:%d
 content-length: 0%d
@@ -71,8 +71,8 @@ def framing(head):
     ]
 
 
-async def swallow(head, reader, writer):
-    """Read a body as strictly as can be, so that what is left over is the next request."""
+async def consume_body(head, reader, writer):
+    """Read exactly the declared body, so that any remaining bytes are parsed as the next request."""
     match framing(head):
         case [(b"transfer-encoding", b"chunked")]:
             while size := int(await reader.readline(), 16):
@@ -86,8 +86,8 @@ async def swallow(head, reader, writer):
 @pytest.mark.parametrize("seed", range(4))
 async def test_body_never_becomes_a_request(proxy, seed):
     rng = random.Random(seed)
-    odd, bodies = unescaped(ODD), unescaped(BODIES)
-    async with Backend(swallow) as backend, proxy(backend, proxy_idle_timeout=0.1) as caller:
+    odd, bodies = unescaped(UNUSUAL_HEADERS), unescaped(BODIES)
+    async with Backend(consume_body) as backend, proxy(backend, proxy_idle_timeout=0.1) as caller:
 
         async def attack():
             body = rng.choice(bodies)
@@ -174,7 +174,7 @@ TRAILERS = b"0\r\nX-A: b\r\nSet-Cookie: of-another-caller\r\n\r\n"
 
 
 async def test_response_trailer_does_not_become_a_header(proxy):
-    """aiohttp's parser does that: one caller got another's cookie."""
+    """aiohttp's parser carries trailers into the next response, which would leak cookies between callers."""
     chunked = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n" + TRAILERS
     async with Backend(chunked, OK) as backend, proxy(backend) as caller:
         async with connected(port_of(caller)) as client:
@@ -184,7 +184,7 @@ async def test_response_trailer_does_not_become_a_header(proxy):
         async with connected(port_of(caller)) as client:
             head, body = await client.ask(GET)
         assert (b"Set-Cookie" in head, body) == (False, b"ok")
-        assert backend.connections == 1, "instances that answer in chunks keep their connections"
+        assert backend.connections == 1, "the connection is reused after a chunked response"
 
 
 @pytest.mark.parametrize(
@@ -193,8 +193,12 @@ async def test_response_trailer_does_not_become_a_header(proxy):
 @pytest.mark.parametrize("behind", [b"", GET, GET[:9], GET * 3])
 @pytest.mark.parametrize("path", [b"/proxy/orders/", b"/services/orders"])
 async def test_request_trailer_does_not_become_a_header(proxy, before, behind, path):
-    """No bytes after a chunked request are read, whether it was sent at once or not."""
-    async with Backend(swallow) as backend, proxy(backend) as caller, connected(port_of(caller)) as client:
+    """The proxy reads nothing after a chunked request, even if further requests are pipelined."""
+    async with (
+        Backend(consume_body) as backend,
+        proxy(backend) as caller,
+        connected(port_of(caller)) as client,
+    ):
         ask = b"PUT %b HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n" % path
         client.writer.write(before + ask + TRAILERS + behind)
         answers = await client.rest()

@@ -1,4 +1,4 @@
-"""Instances whose IPv6 address has a zone, which names an interface of another machine."""
+"""Tests for instances whose IPv6 zone ID refers to an interface on another machine."""
 
 from __future__ import annotations
 

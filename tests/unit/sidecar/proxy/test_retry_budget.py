@@ -5,13 +5,13 @@ import pytest
 from rollbook_sidecar.proxy.core.retry_budget import DECAY_TIME, RETRY_RESERVE, RetryBudget
 
 
-def spent(budget, now, most=1000):
+def exhaust_budget(budget, now, most=1000):
     return next(n for n in range(most) if not budget.take_retry(now))
 
 
 def test_rarely_used_service_has_a_reserve():
     budget = RetryBudget(0.2)
-    assert spent(budget, 0.0) == RETRY_RESERVE
+    assert exhaust_budget(budget, 0.0) == RETRY_RESERVE
     assert not budget.take_retry(1.0)
     assert budget.take_retry(DECAY_TIME)
 
@@ -20,14 +20,14 @@ def test_share_of_requests_may_be_retried():
     budget = RetryBudget(0.2, reserve=0)
     for _ in range(500):
         budget.count_request(0.0)
-    assert spent(budget, 0.0) == 100
+    assert exhaust_budget(budget, 0.0) == 100
 
 
 def test_old_requests_lose_weight():
     budget = RetryBudget(0.2, reserve=0)
     for _ in range(500):
         budget.count_request(0.0)
-    assert spent(budget, 3 * DECAY_TIME) < 6
+    assert exhaust_budget(budget, 3 * DECAY_TIME) < 6
 
 
 @pytest.mark.parametrize("rate", [1, 100])

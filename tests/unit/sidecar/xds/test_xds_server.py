@@ -52,7 +52,7 @@ def acknowledged(registry, service):
     """Return whether the sidecar has acknowledged the current revision of ``orders``."""
     return lambda: any(
         (ack.service, ack.revision) == ("orders", registry.revision(service("orders")))
-        for ack in registry.got(protocol.Ack)
+        for ack in registry.received(protocol.Ack)
     )
 
 
@@ -204,7 +204,7 @@ async def test_registry_is_acknowledged_after_every_client_has_answered(
                 await registry.push("orders", instance(1))
                 assert await fast.receive_endpoints() == ("orders", [1])
                 fast.acknowledge("orders")
-                slow.acknowledge("orders.rollbook")  # answers only the first list
+                slow.acknowledge("orders.rollbook")  # acknowledges only the first update
                 await slow.receive()
                 await fast.synchronize()
                 await slow.synchronize()
@@ -303,7 +303,7 @@ async def test_no_empty_list_is_sent_while_the_instances_are_unknown(xds, regist
     async with xds(first_lookup_timeout=0):
         with AdsStream(port) as stream:
             stream.request("orders")
-            await until(lambda: registry.got(protocol.Ack))
+            await until(lambda: registry.received(protocol.Ack))
             await stream.synchronize()
             await registry.push("orders", instance(1))
             assert await stream.receive_endpoints() == ("orders", [1])
@@ -358,7 +358,7 @@ async def test_streams_and_connections_are_limited(xds, port, monkeypatch):
         assert await reader.read(1)
         with AdsStream(port) as first:
             await first.synchronize()
-            await reader.read()  # the idle connection has made room
+            await reader.read()  # the idle connection was closed to make room
             writer.close()
             # grpcio uses one connection for both streams.
             with AdsStream(port) as second, pytest.raises(grpc.RpcError, match="streams: the limit is 1"):

@@ -1,4 +1,4 @@
-"""The members of the chart's own etcd: joining a cluster, certificates, configuration."""
+"""Tests for the chart's bundled etcd: cluster membership, certificates, and configuration."""
 
 from __future__ import annotations
 
@@ -27,29 +27,29 @@ from rollbook_registry.tools.etcd.joining import (
     plan_membership_steps,
 )
 
-THERE = make_member_addresses("etcd-{ordinal}.etcd", 3, client_port=2379, peer_port=2380)
-URLS = [place.peer_url for place in THERE]
+ADDRESSES = make_member_addresses("etcd-{ordinal}.etcd", 3, client_port=2379, peer_port=2380)
+URLS = [address.peer_url for address in ADDRESSES]
 
 
-def listed(ordinal, *, started=True, id_=0):
-    place = THERE[ordinal]
+def make_member(ordinal, *, started=True, id_=0):
+    address = ADDRESSES[ordinal]
     return EtcdMember(
         id=id_ or ordinal + 1,
-        name=place.host if started else "",
-        peer_urls=[place.peer_url],
-        client_urls=[place.client_url] if started else [],
+        name=address.host if started else "",
+        peer_urls=[address.peer_url],
+        client_urls=[address.client_url] if started else [],
     )
 
 
-UNSTARTED = [listed(n, started=False) for n in range(3)]
-RUNNING = [listed(0), listed(1), listed(2)]
+UNSTARTED = [make_member(n, started=False) for n in range(3)]
+RUNNING = [make_member(0), make_member(1), make_member(2)]
 
 
 def test_without_other_members_a_new_cluster_is_started():
     assert choose_bootstrap(MemberAnswers([], [])) == StartNewCluster()
 
 
-def test_a_starting_cluster_without_a_majority_is_joined_by_starting_too():
+def test_member_bootstraps_if_no_other_member_has_started():
     assert choose_bootstrap(MemberAnswers([UNSTARTED], [])) == StartNewCluster()
 
 
@@ -62,7 +62,7 @@ def test_no_new_cluster_is_started_while_a_member_is_unreachable():
 
 def test_a_running_cluster_is_joined_although_a_member_is_unreachable():
     found = choose_bootstrap(MemberAnswers([UNSTARTED, RUNNING], [URLS[2]]))
-    assert found == JoinExistingCluster(tuple(place.client_url for place in THERE))
+    assert found == JoinExistingCluster(tuple(address.client_url for address in ADDRESSES))
 
 
 def test_a_member_that_lost_its_data_is_removed_and_added_again():
@@ -70,7 +70,7 @@ def test_a_member_that_lost_its_data_is_removed_and_added_again():
 
 
 def test_a_member_that_was_added_but_never_started_just_starts():
-    assert plan_membership_steps(URLS[1], [listed(0), listed(1, started=False)]) == MembershipSteps(
+    assert plan_membership_steps(URLS[1], [make_member(0), make_member(1, started=False)]) == MembershipSteps(
         None, must_add=False
     )
 
@@ -80,55 +80,55 @@ def test_a_new_member_is_added():
 
 
 def test_no_member_is_added_while_another_one_has_not_started():
-    entering = [*RUNNING[:2], listed(2, started=False)]
+    entering = [*RUNNING[:2], make_member(2, started=False)]
     assert plan_membership_steps("https://etcd-3.etcd:2380", entering) == MembershipSteps(
         None, must_add=True, start_first=(URLS[2],)
     )
     assert plan_membership_steps(URLS[1], entering) == MembershipSteps(
         2, must_add=True, start_first=(URLS[2],)
     )
-    # Those who belong to it from its beginning need not wait for each other: nothing changes.
-    assert plan_membership_steps(URLS[1], [listed(0), *UNSTARTED[1:]]) == MembershipSteps(
+    # Initial members do not wait for each other, because starting them does not change the membership.
+    assert plan_membership_steps(URLS[1], [make_member(0), *UNSTARTED[1:]]) == MembershipSteps(
         None, must_add=False
     )
 
 
-def test_a_joining_member_knows_all_members():
-    assert make_initial_cluster(THERE, None) == {place.host: place.peer_url for place in THERE}
+def test_initial_cluster_includes_all_members():
+    assert make_initial_cluster(ADDRESSES, None) == {address.host: address.peer_url for address in ADDRESSES}
     stranger = EtcdMember(id=9, name="by-hand", peer_urls=["https://elsewhere:2380"])
-    assert make_initial_cluster(THERE, [listed(0), listed(2, started=False), stranger]) == {
+    assert make_initial_cluster(ADDRESSES, [make_member(0), make_member(2, started=False), stranger]) == {
         "etcd-0.etcd": URLS[0],
         "etcd-2.etcd": URLS[2],
         "by-hand": "https://elsewhere:2380",
     }
 
 
-def test_settings_of_the_user_take_precedence():
-    made = make_etcd_config(
-        THERE[0],
-        make_initial_cluster(THERE, None),
+def test_user_settings_take_precedence():
+    config = make_etcd_config(
+        ADDRESSES[0],
+        make_initial_cluster(ADDRESSES, None),
         is_new_cluster=True,
         listen={"peer": "https://0.0.0.0:2380"},
         data="/data",
         files={"cert-file": "/tls"},
         settings={"auto-compaction-retention": "2h", "quota-backend-bytes": 1},
     )
-    assert made["initial-cluster-state"] == "new"
-    assert (made["auto-compaction-retention"], made["quota-backend-bytes"]) == ("2h", 1)
-    assert made["peer-transport-security"] == {"cert-file": "/tls", "client-cert-auth": True}
+    assert config["initial-cluster-state"] == "new"
+    assert (config["auto-compaction-retention"], config["quota-backend-bytes"]) == ("2h", 1)
+    assert config["peer-transport-security"] == {"cert-file": "/tls", "client-cert-auth": True}
 
 
 def test_a_deprecated_setting_name_replaces_the_default_instead_of_conflicting_with_it():
-    made = make_etcd_config(
-        THERE[0],
-        make_initial_cluster(THERE, None),
+    config = make_etcd_config(
+        ADDRESSES[0],
+        make_initial_cluster(ADDRESSES, None),
         is_new_cluster=False,
         listen={},
         data="/data",
         files={},
         settings={"experimental-snapshot-catch-up-entries": 500, "snapshot-count": 1000},
     )
-    assert {name: value for name, value in made.items() if "snapshot" in name} == {
+    assert {name: value for name, value in config.items() if "snapshot" in name} == {
         "experimental-snapshot-catch-up-entries": 500,
         "snapshot-count": 1000,
     }
@@ -144,15 +144,15 @@ def test_the_same_secret_gives_the_same_authority(secret):
     assert one._name == other._name
 
 
-async def shaken(server, client):
-    """Say whether two connect, each holding the other's certificate against what it trusts."""
+async def handshake_succeeds(server, client):
+    """Return whether a mutual TLS handshake between the two SSL contexts succeeds."""
     listening = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0, ssl=server)
     port = listening.sockets[0].getsockname()[1]
     try:
         reader, writer = await asyncio.open_connection(
             "127.0.0.1", port, ssl=client, server_hostname="etcd-0.etcd"
         )
-        # With TLS 1.3 a server's refusal comes only after the handshake.
+        # With TLS 1.3, the client learns that its certificate was rejected only after the handshake.
         await reader.read()
         writer.close()
     except (ssl.SSLError, ConnectionError):
@@ -162,7 +162,7 @@ async def shaken(server, client):
     return True
 
 
-def written(directory, name, *, hosts, signs, trusts):
+def make_ssl_context(directory, name, *, hosts, signs, trusts):
     identity = DerivedAuthority(signs).issue_certificate(name, hosts)
     (directory / f"{name}.pem").write_bytes(identity.certificate + identity.key)
     (directory / f"{name}.ca").write_bytes(make_ca_bundle(trusts))
@@ -170,7 +170,7 @@ def written(directory, name, *, hosts, signs, trusts):
         ssl.Purpose.CLIENT_AUTH if hosts else ssl.Purpose.SERVER_AUTH, cafile=str(directory / f"{name}.ca")
     )
     context.verify_mode = ssl.CERT_REQUIRED
-    # What Python checks by default from 3.13 on.
+    # Python 3.13 and later set this flag by default.
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     context.load_cert_chain(directory / f"{name}.pem")
     return context
@@ -184,22 +184,24 @@ OLD, NEW, OTHER = b"the old secret of all", b"the new secret of all", b"somebody
     [
         ([OLD], [OLD], True),
         ([OLD], [OTHER], False),
-        # A new secret is rolled out: behind the old one, then before it, then alone.
+        # Secret rotation: append the new secret, move it to the front, and then remove the old one.
         ([OLD], [OLD, NEW], True),
         ([NEW, OLD], [OLD, NEW], True),
         ([NEW, OLD], [NEW], True),
     ],
 )
-async def test_certificates_are_trusted_by_everybody_with_the_secret(tmp_path, server, client, connected):
-    serving = written(tmp_path, "server", hosts=["etcd-0.etcd"], signs=server[0], trusts=server)
-    asking = written(tmp_path, "client", hosts=[], signs=client[0], trusts=client)
-    assert await shaken(serving, asking) is connected
+async def test_peers_that_share_a_secret_trust_each_other(tmp_path, server, client, connected):
+    server_context = make_ssl_context(
+        tmp_path, "server", hosts=["etcd-0.etcd"], signs=server[0], trusts=server
+    )
+    client_context = make_ssl_context(tmp_path, "client", hosts=[], signs=client[0], trusts=client)
+    assert await handshake_succeeds(server_context, client_context) is connected
 
 
 # --- the command -------------------------------------------------------------------------------------------
 
 
-def prepared(tmp_path, *more, status=0):
+def run_member_command(tmp_path, *more, status=0):
     (tmp_path / "secret").write_text("what they all know\n")
     arguments = [
         *("member", str(tmp_path / "out"), "--peer-secret-file", str(tmp_path / "secret")),
@@ -214,10 +216,12 @@ def prepared(tmp_path, *more, status=0):
 def test_a_member_with_data_sends_no_requests(tmp_path):
     (tmp_path / "data/member/wal").mkdir(parents=True)
     (tmp_path / "data/member/wal/0.wal").touch()
-    prepared(tmp_path, "--ordinal", "1")
-    made = json.loads((tmp_path / "out/etcd.json").read_text())
-    assert made["name"] == "etcd-1.etcd"
-    assert made["initial-cluster"] == ",".join(f"{place.host}={place.peer_url}" for place in THERE)
+    run_member_command(tmp_path, "--ordinal", "1")
+    config = json.loads((tmp_path / "out/etcd.json").read_text())
+    assert config["name"] == "etcd-1.etcd"
+    assert config["initial-cluster"] == ",".join(
+        f"{address.host}={address.peer_url}" for address in ADDRESSES
+    )
     for path in (tmp_path / "out").iterdir():
         assert path.stat().st_mode & 0o777 == 0o600, path
 
@@ -230,5 +234,5 @@ def test_a_member_with_data_sends_no_requests(tmp_path):
         (("--ordinal", "0", "--settings", "[]"), "must be a JSON object"),
     ],
 )
-def test_wrong_options_are_named(tmp_path, more, message):
-    assert message in prepared(tmp_path, *more, status=2).output
+def test_invalid_options_are_reported(tmp_path, more, message):
+    assert message in run_member_command(tmp_path, *more, status=2).output

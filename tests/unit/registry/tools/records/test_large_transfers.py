@@ -1,4 +1,4 @@
-"""``rollbook-records`` with more content than it may hold in memory."""
+"""Tests for ``rollbook-records`` with more data than fits in its memory budget."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ main()
 
 
 def make_records(count, *, edition=0, size=25_000):
-    """Yield records that hardly compress."""
+    """Yield records that compress poorly."""
     for number in range(count):
         yield (
             f"large/{number:05}",
@@ -66,7 +66,7 @@ def measure_command(*arguments, stdin=subprocess.DEVNULL, stdout=subprocess.DEVN
     return int(done.stderr.split()[-1]) / 1024
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_no_command_holds_the_content_in_memory(tmp_path):
     count = 1600  # 38 MiB
     first = write_backup(tmp_path / "first", make_records(count))

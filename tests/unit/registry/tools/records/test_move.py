@@ -145,7 +145,7 @@ async def test_a_move_that_cannot_reach_etcd_leaves_the_database_usable(site):
     assert await site.serve() == RECORDS
 
 
-# --- there and back --------------------------------------------------------------------------------------
+# --- round trips -----------------------------------------------------------------------------------------
 
 
 async def test_writes_and_deletions_survive_repeated_moves(site):
@@ -234,7 +234,7 @@ async def test_an_incomplete_local_copy_is_not_moved(site):
     assert "incomplete copy" in await site.run("move", file=site.copy, status=1)
 
 
-async def test_a_registry_can_be_told_to_start_without_the_records(site):
+async def test_move_back_none_lets_a_registry_start_without_the_records(site):
     await site.serve(RECORDS, etcd=True)
     await site.run("move-back", "none")
     assert await site.serve() == await site.serve(replicas=3) == {}
@@ -419,7 +419,7 @@ async def test_a_database_that_was_copied_to_etcd_does_not_stop_the_registry(sit
     assert await site.serve(etcd=True) == expected
 
 
-async def test_a_new_prefix_is_refused_until_it_has_the_records(site):
+async def test_a_new_prefix_is_rejected_until_it_has_the_records(site):
     await site.serve(RECORDS, etcd=True)
     with pytest.raises(StoreOpenError, match=r"\(prefix /rollbook/\).*has none under the prefix /new/"):
         await site.serve(etcd=True, etcd_prefix="/new/")
@@ -428,7 +428,7 @@ async def test_a_new_prefix_is_refused_until_it_has_the_records(site):
     assert await site.serve(etcd=True, etcd_prefix="/new/") == RECORDS
 
 
-async def test_a_different_etcd_without_records_is_refused(site):
+async def test_a_different_etcd_without_records_is_rejected(site):
     await site.serve(RECORDS, etcd=True)
     async with serve_scripted_etcd() as (other, url):
         other.commit({b"/another-application": b"1"})

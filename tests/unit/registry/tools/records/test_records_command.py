@@ -1,4 +1,4 @@
-"""The format of exported records, and the command `rollbook-records`."""
+"""Tests for the export format and the `rollbook-records` command."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ MIXED = {
     "quoted": '"é \\\\u00e9 \\" 𝄞 \\n \u2028"'.encode(),
     "escaped": b'"\\u00e9"',
 }
-"""Of no kind that a registry knows."""
+"""Arbitrary keys and values that a registry cannot parse as records."""
 
 GOOD = {
     "service/public/DEFAULT_GROUP/café-订单": '{"metadata":{"f\\\\ür":"alle 𝄞"}}'.encode(),
@@ -72,7 +72,7 @@ def test_each_record_is_a_line_with_unchanged_json():
     [
         lambda data: codecs.BOM_UTF8 + data,
         lambda data: data.replace(b"\n", b"\r\n"),
-        # PowerShell's `>`: it takes a program's output for text in the console's code page.
+        # PowerShell's `>` decodes a program's output with the console's code page and saves it as UTF-16.
         lambda data: data.decode("cp850").replace("\n", "\r\n").encode("utf-16"),
         lambda data: data.decode("cp1252").encode("utf-16-be"),
         lambda data: data + b"\n\n",
@@ -83,18 +83,18 @@ def test_an_export_is_read_in_any_encoding(saved):
     assert parse_export(saved(exported(GOOD))) == (GOOD, [])
 
 
-def released_version(found):
+def encode_legacy_export(found):
     """Write an export as version 1.0 did."""
     lines = [f'{{"key":"{key}","value":{value.decode()}}}\n' for key, value in sorted(found.items())]
     return "".join([*lines, f'{{"records":{len(found)}}}\n']).encode()
 
 
 def test_an_export_of_the_released_version_is_read():
-    assert parse_export(released_version(GOOD)) == (GOOD, [])
+    assert parse_export(encode_legacy_export(GOOD)) == (GOOD, [])
 
 
 class ReleasedLine(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
-    """What the released version reads a line as; it stops at the first one with a number of records."""
+    """The line schema of the released version, which stops reading at the first line with a record count."""
 
     key: str | None = None
     value: msgspec.Raw = msgspec.Raw()
@@ -184,7 +184,7 @@ INSTANCE = (
         ("namespace/a", "invalid record"),
     ],
 )  # fmt: skip
-def test_an_unreadable_record_is_refused_with_field_and_accepted_form(line, message):
+def test_invalid_record_error_names_the_field_and_accepted_values(line, message):
     with pytest.raises(Problem) as refused:
         parse_export(f'{{"key":"namespace/first","value":{{}}}}\n\n{line}\n'.encode())
     assert refused.value.detail.startswith("line 3: ")
@@ -192,7 +192,7 @@ def test_an_unreadable_record_is_refused_with_field_and_accepted_form(line, mess
     assert "hunter2" not in refused.value.detail
 
 
-def test_a_limited_number_of_wrong_lines_is_named():
+def test_number_of_reported_invalid_lines_is_limited():
     with pytest.raises(Problem) as refused:
         parse_export(b'{"key":"x","value":1}\n' * 12)
     assert refused.value.detail.count("\nline ") == 9
@@ -208,17 +208,17 @@ def test_a_limited_number_of_wrong_lines_is_named():
         ('{"key":"format","value":2,"records":0}', "the export uses format 2 from a newer version"),
     ],
 )
-def test_an_incomplete_export_is_refused(text, message):
+def test_an_incomplete_export_is_rejected(text, message):
     with pytest.raises(Problem, match=message):
         parse_export(text.encode())
 
 
 def test_a_code_page_is_named_as_the_cause():
     with pytest.raises(Problem, match=r"line 1 is not valid UTF-8.*Windows code page"):
-        parse_export(released_version(GOOD).decode().replace("订单𝄞", "").encode("cp1252", "ignore"))
+        parse_export(encode_legacy_export(GOOD).decode().replace("订单𝄞", "").encode("cp1252", "ignore"))
 
 
-def test_the_records_of_the_documentation_are_imported():
+def test_example_records_in_the_documentation_are_valid():
     page = (Path(__file__).parents[5] / "docs/reference/record-format.md").read_text()
     text = page.partition("## Handwritten records")[2].partition("```json\n")[2].partition("```")[0]
     found = parse_export(text.encode())
@@ -232,20 +232,20 @@ def test_the_records_of_the_documentation_are_imported():
     assert found.notes == []
 
 
-def test_a_record_in_a_later_format_is_refused_or_kept():
+def test_record_in_a_newer_format_requires_keep_unreadable():
     line = (SERVICE % '{"format":9}').encode()
     with pytest.raises(Problem, match=r"line 1: .* uses format 9.*--keep-unreadable"):
         parse_export(line)
     assert read(line) == {"service/public/DEFAULT_GROUP/orders": b'{"format":9}'}
 
 
-def test_another_unknown_field_makes_another_value():
+def test_values_that_differ_in_an_unknown_field_conflict():
     key = "service/public/DEFAULT_GROUP/orders"
     with pytest.raises(Problem, match="already exists with a different value"):
         plan_import({key: b'{"later":1}'}, {key: b"{}"})
 
 
-def test_fields_of_later_versions_are_kept_and_named():
+def test_unknown_fields_are_preserved_and_reported():
     value = '{"protect_treshold":0.3,"check":{"type":"tcp","colour":"red"}}'
     found = parse_export((SERVICE % value).encode())
     assert found.records == {"service/public/DEFAULT_GROUP/orders": value.encode()}
@@ -256,18 +256,18 @@ def test_fields_of_later_versions_are_kept_and_named():
 
 
 def test_an_existing_record_is_only_replaced_if_requested():
-    wanted, there = {"a": b"1", "b": b"1", "c": b"1"}, {"b": b"1", "c": b"2", "d": b"1"}
+    wanted, existing = {"a": b"1", "b": b"1", "c": b"1"}, {"b": b"1", "c": b"2", "d": b"1"}
     with pytest.raises(Problem, match="c already exists"):
-        plan_import(wanted, there)
-    assert plan_import(wanted, there, overwrite=True) == (
+        plan_import(wanted, existing)
+    assert plan_import(wanted, existing, overwrite=True) == (
         [KeyChange("a", b"1"), KeyChange("c", b"1")], 1,
     )  # fmt: skip
-    assert plan_import(wanted, there, replace=True).changes == [
+    assert plan_import(wanted, existing, replace=True).changes == [
         KeyChange("a", b"1"), KeyChange("c", b"1"), KeyChange("d", None),
     ]  # fmt: skip
 
 
-def test_an_equivalent_value_is_no_conflict():
+def test_equivalent_value_is_not_a_conflict():
     key = "instance/public/DEFAULT_GROUP/db/10.0.0.7:5432:DEFAULT"
     short = b'{"entry":{"service":"db","ip":"10.0.0.7","port":5432,"ephemeral":false}}'
     long = short.replace(b'"port"', b'"group":"DEFAULT_GROUP","port"')
@@ -281,7 +281,7 @@ def test_an_equivalent_value_is_no_conflict():
 
 
 class Server:
-    """A scripted etcd in a thread, since the command has a loop of its own."""
+    """A scripted etcd that runs in a thread, because the command runs its own event loop."""
 
     def __init__(self) -> None:
         self.etcd = ScriptedEtcd()
@@ -364,27 +364,27 @@ def test_a_backup_of_a_file_is_restored_into_another(tmp_path):
     assert run("export", tmp_path / "b.db").stdout_bytes == exported
 
 
-def test_a_file_with_a_wrong_line_is_not_imported_at_all(tmp_path):
-    text = released_version(GOOD).replace(b"0.3", b'"30%"')
+def test_file_with_an_invalid_line_imports_nothing(tmp_path):
+    text = encode_legacy_export(GOOD).replace(b"0.3", b'"30%"')
     output = run("import", tmp_path / "a.db", given=text, status=1).stderr
     assert 'line 2: service/public/DEFAULT_GROUP/orders: invalid protect_threshold "30%"' in output
     assert not (tmp_path / "a.db").exists()
 
 
 def test_a_dry_run_lists_the_changes_and_makes_none(tmp_path):
-    there = {**GOOD, "namespace/old": b"{}", "service/public/DEFAULT_GROUP/orders": b"{}"}
+    existing = {**GOOD, "namespace/old": b"{}", "service/public/DEFAULT_GROUP/orders": b"{}"}
     text = exported({**GOOD, "namespace/new": b"{}"})
     done = run("import", tmp_path / "a.db", "--dry-run", given=text)
     assert done.stdout.splitlines() == [f"add {key}" for key in sorted([*GOOD, "namespace/new"])]
     assert not (tmp_path / "a.db").exists()
-    fill(tmp_path / "a.db", there)
+    fill(tmp_path / "a.db", existing)
     run("import", tmp_path / "a.db", "--dry-run", given=text, status=1)
     done = run("import", tmp_path / "a.db", "--dry-run", "--replace", given=text)
     assert done.stdout.splitlines() == [
         "add namespace/new", "overwrite service/public/DEFAULT_GROUP/orders", "delete namespace/old",
     ]  # fmt: skip
     assert "dry run: 3 changes planned, 1 record unchanged" in done.stderr
-    assert read(run("export", tmp_path / "a.db").stdout_bytes) == there
+    assert read(run("export", tmp_path / "a.db").stdout_bytes) == existing
 
 
 def test_an_export_names_unreadable_records(tmp_path):
@@ -402,8 +402,8 @@ def test_records_are_moved_from_the_file_to_etcd_and_back(tmp_path, server):
     at = ("--etcd-endpoints", server.url)
     output = run("move", tmp_path / "rulings.db", "etcd", *at).stderr
     assert "300 records written" in output
-    there = {key.decode().removeprefix("/rollbook/"): one.value for key, one in server.etcd.at().items()}
-    assert there == many
+    existing = {key.decode().removeprefix("/rollbook/"): one.value for key, one in server.etcd.at().items()}
+    assert existing == many
     assert not (tmp_path / "rulings.db").exists()
     assert (tmp_path / "rulings.db.moved").exists()
     assert "nothing to move" in run("move", tmp_path / "rulings.db", "etcd", *at).stderr
@@ -412,7 +412,7 @@ def test_records_are_moved_from_the_file_to_etcd_and_back(tmp_path, server):
     assert run("export", tmp_path / "rulings.db").stdout_bytes == exported
 
 
-def test_a_move_does_not_replace_other_values_in_etcd(tmp_path, server):
+def test_move_does_not_overwrite_conflicting_values_in_etcd(tmp_path, server):
     fill(tmp_path / "rulings.db", {"a": b"1", "b": b"1"})
     server.etcd.commit({b"/rollbook/a": b"2"})
     output = run("move", tmp_path / "rulings.db", "etcd", "--etcd-endpoints", server.url, status=1).stderr
@@ -421,7 +421,7 @@ def test_a_move_does_not_replace_other_values_in_etcd(tmp_path, server):
     assert list(server.etcd.at()) == [b"/rollbook/a"]
 
 
-def test_an_unusable_place_is_named(tmp_path, server):
+def test_unusable_store_location_is_reported(tmp_path, server):
     assert "--etcd-endpoints" in run("export", "etcd", status=2).stderr
     assert "nothing.db does not exist" in run("export", tmp_path / "nothing.db", status=2).stderr
     gone = f"http://127.0.0.1:{free_port()}"
@@ -434,7 +434,7 @@ def test_an_unusable_place_is_named(tmp_path, server):
 def while_open(path, work, *, offer=True):
     """Run a function while a registry has its store open; return the received changes and the result."""
 
-    async def held():
+    async def run_with_open_store():
         store, changes = SqliteStore(path), []
         await store.open_store(changes.extend)
         async with serve_store_socket(store) if offer else contextlib.nullcontext():
@@ -443,7 +443,7 @@ def while_open(path, work, *, offer=True):
             finally:
                 await store.close()
 
-    return asyncio.run(held())
+    return asyncio.run(run_with_open_store())
 
 
 @pytest.fixture(params=["short", "long"])
@@ -467,7 +467,7 @@ def test_the_file_of_a_running_registry_is_backed_up_and_restored(data_dir):
     )
     assert "1 record written, 9 unchanged, 1 deleted" in result.stderr
     assert changes[-2:] == [KeyChange("odd", MIXED["odd"]), KeyChange("new", None)], (
-        "the registry knows it, too"
+        "the running registry receives the changes"
     )
     assert run("export", *at).stdout_bytes == exported
     assert not (data_dir / "rulings.db.sock").exists()
@@ -479,7 +479,7 @@ def test_only_the_owner_can_use_the_registrys_socket(data_dir):
     assert mode == 0o600
 
 
-def test_a_refusal_by_the_registry_is_reported(tmp_path):
+def test_a_rejection_by_the_registry_is_reported(tmp_path):
     path = tmp_path / "rulings.db"
     fill(path, {"a": b"1"})
 
