@@ -1,4 +1,4 @@
-"""Keeps the CLI's default addresses and its logs away from the rest of this machine."""
+"""Fixtures that capture the CLI's logs and keep it from contacting other servers on this machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The command ``rollbook`` with registries and sidecars: output, warnings and exit status."""
+"""Tests the output, warnings and exit codes of ``rollbook`` against real registries and sidecars."""
 
 from __future__ import annotations
 
@@ -25,29 +25,29 @@ from rollbook_sidecar.settings import SidecarSettings
 
 
 @pytest.fixture(autouse=True)
-def quiet():
-    """Keep the logs of registry and sidecar out of the output."""
+def capture_logs():
+    """Keep the registry and sidecar logs out of the output."""
     with structlog.testing.capture_logs():
         yield
 
 
 @pytest.fixture(autouse=True)
-def own_ports(monkeypatch):
-    """Keep to the ports of the test: after them the default one is tried, which may be somebody's."""
+def disable_port_fallback(monkeypatch):
+    """Disable the fallback to the default port, which another process on this machine may be using."""
     for module in (listing, server_choice):
         monkeypatch.setattr(module, "guess_http_urls", lambda url: guess_http_urls(url)[:1])
 
 
 async def rollbook(*arguments):
-    """Run the command line; returns its exit status, its output and what it warned of."""
+    """Run the CLI and return the exit code, stdout and stderr."""
     result = await asyncio.to_thread(CliRunner().invoke, main, arguments)
     assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
     return result.exit_code, result.stdout, result.stderr
 
 
 @pytest.fixture
-async def beside():
-    """Run a sidecar; returns the address of its lookups."""
+async def start_sidecar():
+    """Yield a function that starts a sidecar and returns its lookup address."""
     async with contextlib.AsyncExitStack() as stack:
 
         async def run(registry):
@@ -63,7 +63,7 @@ async def stop(registry):
 
 
 def address(registry):
-    """The registry's HTTP port, which takes sessions too."""
+    """Return the registry's HTTP address, which also accepts sessions."""
     return registry.url.removeprefix("http://")
 
 
@@ -95,35 +95,35 @@ async def test_service_without_instances_sets_the_exit_status(registry):
         assert (await rollbook("--at", registry.url, "get", "orders", "typo", "-o", "json"))[0] == 1
 
 
-async def test_new_sidecar_lists_the_services_of_its_registry(registry, beside):
+async def test_new_sidecar_lists_the_services_of_its_registry(registry, start_sidecar):
     client = await registry.client()
     async with client.register(an_entry(), an_entry(service="stock")):
         expected = await rollbook("get", "--at", registry.url)
         assert [line.split()[0] for line in expected[1].splitlines()] == ["SERVICE", "orders", "stock"]
-        assert await rollbook("get", "--at", await beside(address(registry))) == expected
+        assert await rollbook("get", "--at", await start_sidecar(address(registry))) == expected
 
 
-async def test_sidecar_without_registry_lists_its_own_services(registry, beside, monkeypatch):
+async def test_sidecar_without_registry_lists_its_own_services(registry, start_sidecar, monkeypatch):
     monkeypatch.setattr(listing, "guess_http_urls", lambda _: [f"http://127.0.0.1:{free_port()}"])
     client = await registry.client()
     async with client.register(an_entry(), an_entry(service="stock")):
-        at = await beside(address(registry))
+        at = await start_sidecar(address(registry))
         await rollbook("get", "stock", "--at", at)
-        status, output, warned = await rollbook("get", "--at", at)
+        status, output, warnings = await rollbook("get", "--at", at)
     assert status == 0
     assert [line.split()[0] for line in output.splitlines()] == ["SERVICE", "stock"]
-    assert warned == (
+    assert warnings == (
         "Warning: showing only the services that this sidecar subscribes to. "
         "To list all services, connect to a registry with --at HOST:8848.\n"
     )
 
 
-async def test_service_lists_show_offline_instances(registry, beside, monkeypatch):
+async def test_service_lists_show_offline_instances(registry, start_sidecar, monkeypatch):
     monkeypatch.setattr(listing, "guess_http_urls", lambda _: [f"http://127.0.0.1:{free_port()}"])
     client = await registry.client()
     entries = an_entry(), an_entry(port=1, enabled=False), an_entry(port=2, enabled=False, alive=False)
     async with client.register(*entries, an_entry(service="stock", enabled=False)):
-        at = await beside(address(registry))
+        at = await start_sidecar(address(registry))
         assert "2 of 3 healthy, 2 offline" in (await rollbook("describe", "orders", "stock", "--at", at))[1]
         for server in (at, registry.url):
             assert (await rollbook("get", "--at", server))[1].splitlines() == [
@@ -138,19 +138,19 @@ async def test_service_lists_show_offline_instances(registry, beside, monkeypatc
             )
 
 
-async def test_stale_list_is_shown_with_its_age(start, beside):
+async def test_stale_list_is_shown_with_its_age(start, start_sidecar):
     registry = await start()
     client = await registry.client()
     async with client.register(an_entry()):
-        at = await beside(address(registry))
+        at = await start_sidecar(address(registry))
         assert (await rollbook("get", "orders", "--at", at))[2] == ""
         await stop(registry)
-        status, output, warned = await rollbook("get", "orders", "--at", at)
+        status, output, warnings = await rollbook("get", "orders", "--at", at)
     assert (status, "10.0.0.1:8080" in output) == (0, True)
-    assert warned.startswith("Warning: the sidecar cannot reach a registry, so this list is ")
-    status, output, warned = await rollbook("get", "--at", at)
+    assert warnings.startswith("Warning: the sidecar cannot reach a registry, so this list is ")
+    status, output, warnings = await rollbook("get", "--at", at)
     assert (status, "orders" in output) == (0, True)
-    assert [re.split(r"[,.]", line)[0] for line in warned.splitlines()] == [
+    assert [re.split(r"[,.]", line)[0] for line in warnings.splitlines()] == [
         "Warning: the sidecar cannot reach a registry",
         "Warning: showing only the services that this sidecar subscribes to",
     ]
@@ -171,14 +171,14 @@ async def test_watch_continues_when_the_registry_returns(start, tmp_path):
             assert (await watching.stderr.readline()).endswith(b"; retrying\n")
             registry = await start(http_port=port, data_dir=tmp_path / "kept")
             await registry.request("POST", "/services/orders/instances", json={"ip": "10.0.0.2", "port": 2})
-            # The list that it had is not shown again.
+            # The unchanged instance list is not printed again after reconnecting.
             assert b"10.0.0.2:2 " in await watching.stdout.readuntil(b"\n\n")
     finally:
         watching.terminate()
         await watching.wait()
 
 
-async def test_watch_fails_if_nothing_ever_answered():
+async def test_watch_fails_if_the_first_connection_fails():
     status, _, errors = await rollbook("watch", "orders", "--at", f"127.0.0.1:{free_port()}")
     assert (status, "cannot reach http://127.0.0.1:" in errors) == (1, True)
 
@@ -195,7 +195,7 @@ async def test_watch_fails_if_nothing_ever_answered():
         (" registry: ", "http://registry:8848"),
     ],
 )
-def test_address_without_port_means_a_registry(at, url):
+def test_address_defaults_to_the_registry_port(at, url):
     assert api_client.parse_at_option(at) == url
 
 
@@ -203,7 +203,7 @@ def test_address_without_port_means_a_registry(at, url):
     "at",
     ["", ":8848", "registry:x", "rollbook://registry:7848", "registry:99999", "registry 1", "http//registry"],
 )
-async def test_invalid_address_is_refused_with_accepted_forms(at):
+async def test_invalid_address_error_lists_the_accepted_formats(at):
     status, _, errors = await rollbook("get", "--at", at)
     assert status == 2
     assert f"invalid --at {at!r}: must be HOST, HOST:PORT, or an http:// or https:// URL" in errors
@@ -217,13 +217,13 @@ async def test_invalid_address_is_refused_with_accepted_forms(at):
         ("wss://r:443/session", ["https://r:443", "https://r:8848"]),
     ],
 )
-def test_http_is_first_tried_at_the_port_of_the_session(session, urls):
+def test_http_urls_are_guessed_from_the_session_url(session, urls):
     assert guess_http_urls(session) == urls
 
 
 @pytest.fixture
-async def filled(registry):
-    """A registry with services in several namespaces and groups; returns its address."""
+async def populated_url(registry):
+    """Register services in several namespaces and groups, and return the registry's URL."""
     for query, instance in (
         ("orders", {"ip": "10.0.0.1", "port": 8080, "metadata": {"version": "1"}}),
         ("orders", {"ip": "10.0.0.2", "port": 8080, "metadata": {"version": "2"}, "alive": False}),
@@ -241,20 +241,20 @@ def cells(output):
     return [line.split() for line in output.splitlines()]
 
 
-async def test_lists_have_all_groups_and_with_an_option_all_namespaces(filled):
-    status, output, _ = await rollbook("get", "--at", filled)
+async def test_get_lists_all_groups_and_optionally_all_namespaces(populated_url):
+    status, output, _ = await rollbook("get", "--at", populated_url)
     assert (status, cells(output)[0]) == (0, ["GROUP", "SERVICE", "HEALTHY", "INSTANCES"])
     assert [line[1] for line in cells(output)[1:]] == ["orders", "orders-db", "stock"]
-    assert [line[0] for line in cells((await rollbook("get", "--group", "shop", "--at", filled))[1])[1:]] == [
-        "stock"
-    ]
-    # As version 0.1.0 did.
-    assert [line[0] for line in cells((await rollbook("services", "--at", filled))[1])] == [
+    assert [
+        line[0] for line in cells((await rollbook("get", "--group", "shop", "--at", populated_url))[1])[1:]
+    ] == ["stock"]
+    # For compatibility with 0.1.0, `rollbook services` lists only the default group.
+    assert [line[0] for line in cells((await rollbook("services", "--at", populated_url))[1])] == [
         "SERVICE",
         "orders",
         "orders-db",
     ]
-    output = (await rollbook("get", "-A", "--at", filled))[1]
+    output = (await rollbook("get", "-A", "--at", populated_url))[1]
     assert [line[:3] for line in cells(output)[1:]] == [
         ["public", "DEFAULT_GROUP", "orders"],
         ["public", "DEFAULT_GROUP", "orders-db"],
@@ -264,11 +264,13 @@ async def test_lists_have_all_groups_and_with_an_option_all_namespaces(filled):
 
 
 @pytest.mark.parametrize("single_requests", [50, 0], ids=["by service", "by namespace"])
-async def test_patterns_selectors_and_health_choose_instances(filled, monkeypatch, single_requests):
+async def test_instances_are_filtered_by_pattern_selector_and_health(
+    populated_url, monkeypatch, single_requests
+):
     monkeypatch.setattr(listing, "MAX_SINGLE_REQUESTS", single_requests)
 
     async def addresses(*arguments):
-        status, output, _ = await rollbook("get", *arguments, "--at", filled, "-o", "json")
+        status, output, _ = await rollbook("get", *arguments, "--at", populated_url, "-o", "json")
         return status, [i["ip"][-1] for each in json.loads(output) for i in each["instances"]]
 
     assert await addresses("orders*") == (0, ["1", "2", "3"])
@@ -280,19 +282,21 @@ async def test_patterns_selectors_and_health_choose_instances(filled, monkeypatc
     assert await addresses("orders-db", "--unhealthy") == (1, [])
 
 
-async def test_each_format_has_the_same_instances(filled):
-    output = (await rollbook("get", "orders", "--at", filled, "-o", "wide"))[1]
+async def test_all_output_formats_list_the_same_instances(populated_url):
+    output = (await rollbook("get", "orders", "--at", populated_url, "-o", "wide"))[1]
     assert [line[-1] for line in cells(output)] == ["METADATA", "version=1", "version=2"]
-    names = (await rollbook("get", "orders", "--at", filled, "-o", "name"))[1].splitlines()
+    names = (await rollbook("get", "orders", "--at", populated_url, "-o", "name"))[1].splitlines()
     assert names == ["10.0.0.1:8080:DEFAULT", "10.0.0.2:8080:DEFAULT"]
-    found = [(await rollbook("get", "orders", "--at", filled, "-o", kind))[1] for kind in ("json", "yaml")]
+    found = [
+        (await rollbook("get", "orders", "--at", populated_url, "-o", kind))[1] for kind in ("json", "yaml")
+    ]
     assert json.loads(found[0]) == yaml.safe_load(found[1])
-    assert (await rollbook("get", "--at", filled, "-o", "name"))[1] == "orders\norders-db\nstock\n"
+    assert (await rollbook("get", "--at", populated_url, "-o", "name"))[1] == "orders\norders-db\nstock\n"
 
 
-async def test_services_can_be_sorted_by_health_and_size(filled, registry):
+async def test_services_can_be_sorted_by_health_and_size(populated_url, registry):
     async def names(order):
-        return (await rollbook("get", "--sort", order, "--at", filled, "-o", "name"))[1].splitlines()
+        return (await rollbook("get", "--sort", order, "--at", populated_url, "-o", "name"))[1].splitlines()
 
     for port in (1, 2):
         instance = {"ip": "10.0.0.9", "port": port, "alive": False}
@@ -302,59 +306,61 @@ async def test_services_can_be_sorted_by_health_and_size(filled, registry):
     assert await names("instances") == ["stock", "orders", "orders-db"]
 
 
-async def test_empty_result_of_a_filter_is_not_mistaken_for_an_empty_service(filled):
-    result = await rollbook("get", "orders-db", "--unhealthy", "--at", filled)
+async def test_empty_result_of_a_filter_is_not_mistaken_for_an_empty_service(populated_url):
+    result = await rollbook("get", "orders-db", "--unhealthy", "--at", populated_url)
     assert result == (1, "Service orders-db has no matching instances\n", "")
 
 
-async def test_service_of_another_group_is_pointed_out(filled):
-    status, output, errors = await rollbook("get", "stock", "--at", filled)
+async def test_service_in_another_group_is_suggested(populated_url):
+    status, output, errors = await rollbook("get", "stock", "--at", populated_url)
     assert (status, output) == (1, "Service stock has no instances\n")
     assert errors == "Service stock exists in group shop; try --group shop\n"
 
 
 @pytest.fixture
-def this_machine(monkeypatch):
-    """Give the defaults of ``--at`` other ports: those of this machine may be somebody's."""
+def set_local_servers(monkeypatch):
+    """Override the default addresses for ``--at``, whose ports other processes may be using."""
 
-    def set_(sidecar, registry):
+    def set_addresses(sidecar, registry):
         monkeypatch.delenv("ROLLBOOK_AT", raising=False)
         monkeypatch.setattr(server_choice, "LOCAL_SIDECAR", sidecar)
         monkeypatch.setattr(server_choice, "LOCAL_REGISTRY", registry)
 
-    set_(f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}")
-    return set_
+    set_addresses(f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}")
+    return set_addresses
 
 
-async def test_without_an_address_the_sidecars_registry_is_asked(registry, beside, this_machine):
+async def test_default_server_is_the_registry_of_the_local_sidecar(
+    registry, start_sidecar, set_local_servers
+):
     await registry.request("POST", "/services/orders/instances", json={"ip": "10.0.0.1", "port": 1})
-    this_machine(await beside(address(registry)), f"127.0.0.1:{free_port()}")
+    set_local_servers(await start_sidecar(address(registry)), f"127.0.0.1:{free_port()}")
     assert (await rollbook("get", "orders"))[0] == 0
-    # A sidecar knows no events.
+    # Only a registry serves events, so this request cannot have gone to the sidecar.
     status, output, _ = await rollbook("events", "orders")
     assert (status, "registered" in output) == (0, True)
 
 
-async def test_without_a_sidecar_the_registry_of_this_machine_is_asked(registry, this_machine):
+async def test_default_server_falls_back_to_the_local_registry(registry, set_local_servers):
     await registry.request("POST", "/services/orders/instances", json={"ip": "10.0.0.1", "port": 1})
-    this_machine(f"127.0.0.1:{free_port()}", address(registry))
+    set_local_servers(f"127.0.0.1:{free_port()}", address(registry))
     assert (await rollbook("get"))[1].splitlines()[1].split() == ["orders", "1", "1"]
 
 
-async def test_without_a_registry_the_sidecar_answers_what_it_knows(start, beside, this_machine):
+async def test_sidecar_cache_is_used_if_the_registry_is_unreachable(start, start_sidecar, set_local_servers):
     registry = await start()
     client = await registry.client()
     async with client.register(an_entry()):
-        sidecar = await beside(address(registry))
+        sidecar = await start_sidecar(address(registry))
         await rollbook("get", "orders", "--at", sidecar)
         await stop(registry)
-        this_machine(sidecar, f"127.0.0.1:{free_port()}")
+        set_local_servers(sidecar, f"127.0.0.1:{free_port()}")
         status, output, errors = await rollbook("get", "orders")
     assert (status, "10.0.0.1:8080" in output) == (0, True)
     assert errors.startswith("Warning: the sidecar cannot reach a registry")
 
 
-async def test_machine_without_any_server_says_how_to_name_one(this_machine):
+async def test_error_suggests_the_at_option_if_no_local_server_is_running(set_local_servers):
     status, _, errors = await rollbook("get")
     assert (status, errors.count("\n")) == (1, 1)
     assert errors.endswith("specify an address with --at or ROLLBOOK_AT\n")
@@ -382,7 +388,7 @@ async def test_watch_prints_one_line_of_json_for_each_change(registry):
             await watching.wait()
 
 
-async def test_watch_shows_changes_with_times_on_a_terminal(registry):
+async def test_watch_shows_timestamps_on_a_terminal(registry):
     path = "/services/orders/instances"
     await registry.request("POST", path, json={"ip": "10.0.0.1", "port": 1})
     command = "-m", "rollbook_cli", "watch", "orders", "--at", registry.url

@@ -1,4 +1,4 @@
-"""Completion in a real Bash, with names from a real registry."""
+"""Tests for shell completion, with names from a real registry."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ printf '%s\n' "${COMPREPLY[@]}"
 
 
 async def complete(line, at):
-    """Return what Bash offers at the end of a line."""
+    """Return the completions that Bash offers with the cursor at the end of ``line``."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     process = await asyncio.create_subprocess_exec(
         *("bash", "--norc", "-c", SCRIPT, "bash", line),
@@ -37,7 +37,7 @@ async def complete(line, at):
     return output.decode().split()
 
 
-@pytest.mark.skipif(shutil.which("bash") is None, reason="there is no bash")
+@pytest.mark.skipif(shutil.which("bash") is None, reason="bash is not installed")
 async def test_bash_completes_commands_services_and_instances(registry):
     client = await registry.client()
     pod = an_entry(service="orders", owner="u1", instance_id="orders:8080:orders-7c9d")
@@ -49,14 +49,14 @@ async def test_bash_completes_commands_services_and_instances(registry):
         assert await complete("rollbook get -n a ", registry.url) == ["stock"]
         assert await complete("rollbook -n a explain st", registry.url) == ["stock"]
         assert await complete("rollbook explain orders ", registry.url) == ["orders-7c9d"]
-        # Bash replaces what is behind the last colon.
+        # Bash replaces only the text after the last colon.
         assert await complete("rollbook offline orders 10.0.0.1:80", registry.url) == ["8080"]
         assert await complete("rollbook get ", f"127.0.0.1:{free_port()}") == []
 
 
 @pytest.mark.parametrize("shell", ["zsh", "fish"])
-async def test_scripts_of_other_shells_get_names_too(registry, shell):
-    """Asks as their scripts do: with the line and the word in variables."""
+async def test_zsh_and_fish_complete_commands_and_names(registry, shell):
+    """Pass the command line and the current word in environment variables, as the shell scripts do."""
 
     async def complete(line):
         position = line.rpartition(" ")[2] if shell == "fish" else str(line.count(" "))
@@ -65,7 +65,7 @@ async def test_scripts_of_other_shells_get_names_too(registry, shell):
             CliRunner().invoke, main, [], prog_name="rollbook", env=variables | {"ROLLBOOK_AT": registry.url}
         )
         lines = result.output.splitlines()
-        # zsh reads the type, the name and its description in turn.
+        # For zsh, each completion takes three lines: type, name and description.
         return (
             lines[1::3] if shell == "zsh" else [each.partition(",")[2].partition("\t")[0] for each in lines]
         )
@@ -82,7 +82,7 @@ async def test_scripts_of_other_shells_get_names_too(registry, shell):
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_each_shell_gets_a_script(shell):
+def test_completion_script_is_printed_for_each_shell(shell):
     result = CliRunner().invoke(main, ["completion", shell])
     assert (result.exit_code, f"{shell}_complete" in result.output) == (0, True)
     assert f"_ROLLBOOK_COMPLETE={shell}_complete" in result.stdout

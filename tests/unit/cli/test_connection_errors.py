@@ -46,7 +46,7 @@ async def test_unknown_host(cli, monkeypatch):
     assert "the host name registry.invalid cannot be resolved. Check" in result.stderr
 
 
-async def test_tls_mistakes_and_wrong_ports(cli, start, tmp_path):
+async def test_tls_and_port_mistakes_are_explained(cli, start, tmp_path):
     authority = Authority(tmp_path)
     plain = (await start(nacos_grpc=True, grpc_port=free_port())).server
     secure = (await start(data_dir=tmp_path / "second", **authority.settings())).server
@@ -68,7 +68,7 @@ async def test_tls_mistakes_and_wrong_ports(cli, start, tmp_path):
         (b"HTTP/1.1 404 Not Found\r\nContent-Length: 2\r\n\r\nno", "not a Rollbook registry or sidecar"),
     ],
 )
-async def test_other_servers(cli, response, expected):
+async def test_responses_from_non_rollbook_servers_are_explained(cli, response, expected):
     async def respond(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
         if response is None:

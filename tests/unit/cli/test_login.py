@@ -38,7 +38,7 @@ async def log_in(cli, *arguments, password=PASSWORD, status=0):
     return await cli("login", *arguments, "--password-file", "-", input=f"{password}\r\n", status=status)
 
 
-def test_tests_do_not_use_the_real_file():
+def test_contexts_file_is_isolated_during_tests():
     assert get_contexts_path().parent.name.startswith("rollbook-contexts-")
 
 
@@ -70,7 +70,7 @@ async def test_login_prompts_on_a_terminal(secured):
     assert "correct" not in terminal.output
 
 
-async def test_saved_credentials_reach_no_other_address(cli, secured):
+async def test_saved_credentials_are_not_sent_to_other_addresses(cli, secured):
     seen = []
 
     async def record(request):
@@ -156,7 +156,7 @@ async def test_contexts_are_listed_selected_and_deleted(cli, start, tmp_path):
     assert (await cli(prog_name="rollbook", env=variables)).stdout == "plain,b\n"
 
 
-async def test_damaged_file_is_named_and_left_alone(cli, registry):
+async def test_corrupted_contexts_file_is_reported_and_not_overwritten(cli, registry):
     get_contexts_path().write_text("{")
     assert str(get_contexts_path()) in (await cli("login", registry.url, status=1)).stderr
     assert get_contexts_path().read_text() == "{"

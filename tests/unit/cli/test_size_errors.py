@@ -64,11 +64,11 @@ async def submit(registry, page, **fields):
 
 
 def assert_limit(errors, limit):
-    assert {door: text[:300] for door, text in errors.items() if f" {limit} " not in text} == {}
+    assert {interface: text[:300] for interface, text in errors.items() if f" {limit} " not in text} == {}
 
 
 @pytest.mark.parametrize("size", [MAX_CONFIG_BYTES + 1, LARGER_THAN_ANY_REQUEST])
-async def test_large_content_names_the_limit_of_content(registry, tmp_path, size):
+async def test_oversized_content_error_states_the_content_limit(registry, tmp_path, size):
     text, cli = "x" * size, Cli(registry)
     await registry.request("PUT", "/configs/a", data="x")
     (tmp_path / "in").mkdir()
@@ -96,7 +96,7 @@ async def test_large_content_names_the_limit_of_content(registry, tmp_path, size
         "ConfigMap": parse_config_map(config_map).problems[0],
     }
     assert_limit(errors, MAX_CONFIG_BYTES)
-    assert [door for door, error in errors.items() if "request body" in error] == []
+    assert [interface for interface, error in errors.items() if "request body" in error] == []
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ async def test_large_content_names_the_limit_of_content(registry, tmp_path, size
         (30_000, 5, MAX_METADATA_PAIRS),
     ],
 )
-async def test_large_metadata_names_the_limit_of_metadata(registry, pairs, length, limit):
+async def test_oversized_metadata_error_states_the_metadata_limit(registry, pairs, length, limit):
     instance = INSTANCE | {"metadata": {str(n): "x" * length for n in range(pairs)}}
     form = urlencode(instance | {"serviceName": "s", "metadata": json.dumps(instance["metadata"])})
     with pytest.raises(Problem) as from_operator:
@@ -138,7 +138,7 @@ async def test_large_metadata_names_the_limit_of_metadata(registry, pairs, lengt
 
 
 @pytest.mark.parametrize("length", [MAX_DESCRIPTION_LENGTH + 1, 2 * MAX_CONFIG_BYTES])
-async def test_a_long_description_names_the_limit_of_descriptions(registry, length):
+async def test_long_description_error_states_the_description_limit(registry, length):
     text, cli = "x" * length, Cli(registry)
     errors = {
         "put": (await cli.run("config", "put", "a", "--description", text, input="x", status=1)).stderr,
@@ -151,7 +151,7 @@ async def test_a_long_description_names_the_limit_of_descriptions(registry, leng
     assert_limit(errors, MAX_DESCRIPTION_LENGTH)
 
 
-async def test_a_write_that_does_not_fit_into_the_store_says_what_to_reduce(registry):
+async def test_oversized_store_write_error_explains_how_to_reduce_it(registry):
     batch = [{"data_id": name, "text": random.Random(name).randbytes(500_000).hex()} for name in "abc"]
     assert "content at a time" in await send(registry, "POST", "/configs", json.dumps({"configs": batch}))
     nacos = Nacos(registry)

@@ -24,7 +24,7 @@ from rollbook_operator.pods.controller import PodController
 
 
 class FakeRegistry:
-    """Answers the session protocol. ``refuse`` maps services to error codes."""
+    """Serves the session protocol. ``register_errors`` maps service names to error codes."""
 
     def __init__(self):
         self.entries = {}
@@ -33,8 +33,8 @@ class FakeRegistry:
         self.synced = 0
         self.received_frames = []
         self.attached = []
-        self.refuse = {}
-        self.refuse_attach = None
+        self.register_errors = {}
+        self.attach_error = None
         self.boot = "boot-1"
         self.sockets = []
 
@@ -50,7 +50,7 @@ class FakeRegistry:
         codec = protocol.FrameCodec(ws.ws_protocol)
         async for message in ws:
             if message.type is WSMsgType.BINARY:
-                for answer in self._on(codec.decode_client_frame(message.data), request):
+                for answer in self._handle_frame(codec.decode_client_frame(message.data), request):
                     await ws.send_bytes(codec.encode_frame(answer))
         self.sockets.remove(ws)
         return ws
@@ -59,13 +59,13 @@ class FakeRegistry:
         for ws in list(self.sockets):
             await ws.close()
 
-    def _on(self, frame, request):
+    def _handle_frame(self, frame, request):
         self.received_frames.append(frame)
         match frame:
             case protocol.Attach():
                 self.attached.append((frame, request.headers.get("Authorization")))
-                if self.refuse_attach:
-                    return [protocol.Refused(problem=self.refuse_attach.details())]
+                if self.attach_error:
+                    return [protocol.Refused(problem=self.attach_error.details())]
                 return [
                     protocol.Attached(
                         boot=self.boot,
@@ -79,7 +79,7 @@ class FakeRegistry:
                 ]
             case protocol.Register():
                 for entry in frame.entries:
-                    code = self.refuse.get(entry.service)
+                    code = self.register_errors.get(entry.service)
                     if code:
                         return [
                             protocol.Refused(id=frame.id, problem=Problem(code, "not that one").details())

@@ -1,4 +1,4 @@
-"""Pods that are in no service although their sidecar or SDK registers them."""
+"""Tests for pods that are excluded from all services even though their sidecar or SDK registers them."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ def with_sidecar(pod, annotations=REQUESTED, **more):
     return pod(annotations=dict(annotations), spec__initContainers=[container], **more)
 
 
-def copied(pod, by="kubectl", **more):
-    """As the API server has a pod that was sent without labels."""
+def debug_copy(pod, by="kubectl", **more):
+    """Return a pod whose managed fields show that it was created without labels, like a debug copy."""
     fields = {"f:metadata": {"f:annotations": {}}, "f:spec": {"f:containers": {}}}
     written = [{"manager": by, "operation": "Update", "fieldsV1": fields}]
     return pod(metadata__managedFields=written, **{"labels": MANAGED, **more})
 
 
-def why(entries):
-    """Return the reason why the entries are not listed; empty for listed ones."""
+def exclusion_reason(entries):
+    """Return the reason why the entries are excluded, or an empty string if they are not."""
     (reason,) = {entry.metadata.get(NOT_LISTED_KEY, "") for entry in entries}
     return reason
 
@@ -45,19 +45,19 @@ def why(entries):
         ({SERVICE: "orders"}, REASON_NOT_REQUESTED),
         ({}, REASON_NOT_REQUESTED),
         ({REGISTER: "false", WEIGHT: "heavy"}, REASON_NOT_REQUESTED),
-        # The label that named its service has been removed.
+        # The label that provided the service name has been removed.
         ({REGISTER: "true", "rollbook.io/port": "8080"}, REASON_NO_SERVICE),
     ],
 )
-def test_excluded_pod_with_a_sidecar_has_not_listed_entries(pod, annotations, reason):
+def test_excluded_pod_with_a_sidecar_has_entries_marked_as_not_listed(pod, annotations, reason):
     wanted = compute_desired_state(with_sidecar(pod, annotations), "zone-a")
     assert [(e.service, e.group, e.ip, e.port) for e in wanted.entries] == [
         ("orders", "blue", "10.1.0.1", 8080),
         ("orders", "blue", "10.1.0.1", 9090),
     ]
-    assert why(wanted.entries) == reason
+    assert exclusion_reason(wanted.entries) == reason
     assert wanted.uses_rollbook
-    # Older registries, which don't know the reason, use this field.
+    # Older registries do not understand the exclusion reason and rely on these fields instead.
     assert {(e.enabled, e.ready, e.beats_required) for e in wanted.entries} == {(False, False, True)}
 
 
@@ -71,35 +71,38 @@ def test_excluded_pod_is_terminated_and_fenced(pod):
 
 def test_register_false_excludes_a_pod_registered_by_its_sdk(pod):
     off = REQUESTED | {REGISTER: "false"}
-    assert why(compute_desired_state(pod(annotations=off), "").entries) == REASON_NOT_REQUESTED
-    # Only its own SDK may register it.
+    assert exclusion_reason(compute_desired_state(pod(annotations=off), "").entries) == REASON_NOT_REQUESTED
+    # The remaining pods get no exclusion entries, so their own SDK can still register them.
     assert compute_desired_state(pod(annotations=off, labels={}), "").entries == ()
     lookups = [{"name": "rollbook-sidecar", "env": [{"name": "ROLLBOOK_REGISTRY", "value": "r"}]}]
     assert compute_desired_state(pod(annotations=off, spec__initContainers=lookups), "").entries == ()
 
 
 @pytest.mark.parametrize("annotations", [REQUESTED, {}], ids=["legacy profile", "general profile"])
-def test_copy_of_kubectl_debug_is_excluded(pod, annotations):
-    copy = with_sidecar(lambda **more: copied(pod, **more), annotations)
-    assert why(compute_desired_state(copy, "").entries) == REASON_DEBUG_COPY
+def test_kubectl_debug_copy_is_excluded(pod, annotations):
+    copy = with_sidecar(lambda **more: debug_copy(pod, **more), annotations)
+    assert exclusion_reason(compute_desired_state(copy, "").entries) == REASON_DEBUG_COPY
 
 
 @pytest.mark.parametrize("by", ["kubectl.exe", "kubectl1.30", "kubectl-1.33.1", "oc"])
-def test_kubectl_may_have_another_name(pod, by):
-    assert compute_desired_state(copied(pod, by, annotations=REQUESTED), "").reason == "debug_copy"
+def test_debug_copy_is_detected_with_other_kubectl_binary_names(pod, by):
+    assert compute_desired_state(debug_copy(pod, by, annotations=REQUESTED), "").reason == "debug_copy"
 
 
-def test_copy_without_a_sidecar_is_excluded(pod):
-    assert why(compute_desired_state(copied(pod, annotations=REQUESTED), "").entries) == REASON_DEBUG_COPY
+def test_debug_copy_without_a_sidecar_is_excluded(pod):
+    assert (
+        exclusion_reason(compute_desired_state(debug_copy(pod, annotations=REQUESTED), "").entries)
+        == REASON_DEBUG_COPY
+    )
 
 
 @pytest.mark.parametrize("by", ["kubectl-create", "kubectl-client-side-apply", "kubectl-run", "my-tool"])
 def test_plain_pod_without_owner_and_labels_is_registered(pod, by):
-    assert compute_desired_state(copied(pod, by, annotations=REQUESTED), "").reason == "registered"
+    assert compute_desired_state(debug_copy(pod, by, annotations=REQUESTED), "").reason == "registered"
 
 
-def test_copy_with_a_label_is_registered(pod):
-    copy = copied(pod, annotations=REQUESTED)
+def test_debug_copy_with_a_label_is_registered(pod):
+    copy = debug_copy(pod, annotations=REQUESTED)
     labelled = {"f:metadata": {"f:labels": {"f:app": {}}}}
     copy["metadata"]["managedFields"].append(
         {"manager": "kubectl-label", "operation": "Update", "fieldsV1": labelled}
@@ -107,8 +110,8 @@ def test_copy_with_a_label_is_registered(pod):
     assert compute_desired_state(copy, "").reason == "registered"
 
 
-def test_ephemeral_container_does_not_make_a_copy(pod):
-    made = copied(pod, "kubectl-create", annotations=REQUESTED)
+def test_pod_with_an_ephemeral_container_is_not_a_debug_copy(pod):
+    made = debug_copy(pod, "kubectl-create", annotations=REQUESTED)
     debugged = {"f:spec": {"f:ephemeralContainers": {}}}
     made["metadata"]["managedFields"].append(
         {
@@ -135,8 +138,8 @@ async def test_excluding_and_including_a_pod_replaces_its_entries(rig, pod):
     rig.registry.take()
     for version, requested in enumerate([{}, REQUESTED, REQUESTED | {REGISTER: "false"}, REQUESTED], 2):
         entries = await evaluate(rig, with_sidecar(pod, requested), version)
-        assert (why(entries) == REASON_NOT_REQUESTED) is (requested != REQUESTED)
-        # The pod has entries at any time.
+        assert (exclusion_reason(entries) == REASON_NOT_REQUESTED) is (requested != REQUESTED)
+        # The new entries are written first, so the pod is never left without entries.
         assert rig.registry.take()[0] == ("put", [("uid-orders-1", 8080), ("uid-orders-1", 9090)])
 
 
@@ -152,8 +155,8 @@ async def test_pod_is_not_excluded_before_all_registrations_are_read(rig, pod):
 
 @pytest.mark.parametrize("bad", [{WEIGHT: "heavy"}, {REGISTER: "ja"}, {"rollbook.io/port": "web"}])
 async def test_invalid_annotation_keeps_entries_but_updates_readiness(rig, pod, bad):
-    entered = await evaluate(rig, with_sidecar(pod, REQUESTED | {WEIGHT: "3"}), 1)
-    assert await evaluate(rig, with_sidecar(pod, REQUESTED | bad), 2) == entered
+    registered = await evaluate(rig, with_sidecar(pod, REQUESTED | {WEIGHT: "3"}), 1)
+    assert await evaluate(rig, with_sidecar(pod, REQUESTED | bad), 2) == registered
     ((_, reason, note),) = rig.events.notes
     assert reason == "BadAnnotation"
     assert note.endswith("; the pod keeps its current registration until this is fixed")
@@ -168,15 +171,15 @@ async def test_restarted_operator_uses_defaults_for_invalid_annotations(rig, pod
 
 
 @pytest.mark.parametrize("bad", [{REGISTER: "ja"}, {SERVICE: "a b"}, {"rollbook.io/port": "web"}])
-def test_location_annotations_have_no_default_when_invalid(pod, bad):
+def test_invalid_register_service_or_port_annotation_has_no_fallback(pod, bad):
     assert compute_desired_state(pod(annotations=REQUESTED | bad), "").entries == ()
 
 
-async def test_invalid_annotation_does_not_include_an_excluded_pod(rig, pod):
+async def test_excluded_pod_stays_excluded_with_an_invalid_annotation(rig, pod):
     off = REQUESTED | {REGISTER: "false"}
     await evaluate(rig, with_sidecar(pod, off), 1)
     for version, bad in enumerate([off | {WEIGHT: "heavy"}, off | {REGISTER: "no"}], 2):
-        assert why(await evaluate(rig, with_sidecar(pod, bad), version)) == REASON_NOT_REQUESTED
+        assert exclusion_reason(await evaluate(rig, with_sidecar(pod, bad), version)) == REASON_NOT_REQUESTED
     assert rig.events.notes[0][2].endswith("; the pod is excluded from all services")
 
 
@@ -187,6 +190,6 @@ async def test_gate_of_an_excluded_pod_opens(rig, pod):
     }
     off = REQUESTED | {REGISTER: "false"}
     entries = await evaluate(rig, pod(annotations=off, **gated), 1)
-    assert why(entries) == REASON_NOT_REQUESTED
+    assert exclusion_reason(entries) == REASON_NOT_REQUESTED
     rig.controller.handle_entry_event(Confirmed(tuple(entry.ref for entry in entries)))
     assert rig.gates.opened == [("shop", "orders-1", "uid-orders-1")]

@@ -67,7 +67,7 @@ class Rig:
         await until(lambda: self.ports(name) == set(ports), 30)
 
     async def wait_for_watch(self, plural):
-        """Wait until kopf watches a kind, and the list that its start triggers has been requested."""
+        """Wait until kopf is watching a kind and the resulting list request has been sent."""
         await until(lambda: self.custom.watches[plural], 30)
         await asyncio.sleep(WATCH_PAUSE)
 
@@ -235,7 +235,7 @@ async def test_periodic_list_finds_changes_that_a_watch_never_reports(rig):
         await rig.wait_for_ports(1)
 
 
-async def test_ended_watches_are_followed_by_a_pause(rig):
+async def test_closed_watch_is_reopened_after_a_pause(rig):
     rig.custom.install(EXTERNAL)
     async with rig.operator():
         await rig.wait_for_watch(EXTERNAL)

@@ -1,4 +1,4 @@
-"""The whole operator with an emulated API server and registry."""
+"""Tests for the complete operator, run against a fake API server and a fake registry."""
 
 import asyncio
 import contextlib
@@ -46,7 +46,7 @@ async def running(kube, kube_server, registry, tmp_path, *, interval=60.0, **mor
     task = operator.task = asyncio.create_task(operator.run_until_stopped())
     started = asyncio.create_task(operator.started.wait())
     await asyncio.wait([task, started], return_when=asyncio.FIRST_COMPLETED)
-    # Both watches see all changes from now on.
+    # Wait until both pod watches are open, so that they see every change that the test makes.
     await kube_server.until(lambda: task.done() or operator._stop.is_set() or len(kube_server.watchers) == 2)
     try:
         yield operator
@@ -89,7 +89,7 @@ async def test_namespace_comes_from_the_rules_without_an_annotation(
         assert found == {"uid-quiet": ("shop", "shop"), "uid-named": ("test", "shop")}
 
 
-async def test_changes_are_registered_at_once_and_measured(
+async def test_changes_are_registered_immediately_and_latency_is_recorded(
     kube, kube_server, registry, tmp_path, pod, eventually
 ):
     async with running(kube, kube_server, registry, tmp_path) as operator:
@@ -197,7 +197,7 @@ async def test_initial_sync_is_reported_after_the_last_page(
         assert names.index("Synced") > max(i for i, n in enumerate(names) if n == "Register")
 
 
-async def test_failed_list_is_repeated(kube, kube_server, registry, tmp_path, pod, eventually):
+async def test_failed_list_is_retried(kube, kube_server, registry, tmp_path, pod, eventually):
     kube_server.failures["GET", "/api/v1/nodes"] = [500, 503]
     kube_server.put(pod("a-1"))
     async with running(kube, kube_server, registry, tmp_path) as operator:
@@ -249,20 +249,22 @@ async def test_pod_that_bypassed_the_webhook_gets_an_event(
         assert "recreate the pod" in event["note"]
 
 
-async def test_refused_entry_creates_an_event_and_is_sent_again(
+async def test_rejected_entry_creates_an_event_and_is_retried(
     kube, kube_server, registry, tmp_path, pod, eventually
 ):
-    registry.refuse["orders"] = "limit_reached"
+    registry.register_errors["orders"] = "limit_reached"
     kube_server.put(pod("a-1"))
     async with running(kube, kube_server, registry, tmp_path, interval=1.0):
         await eventually(lambda: kube_server.events)
         assert kube_server.events[0]["reason"] == "RegistrationRefused"
         assert "not that one" in kube_server.events[0]["note"]
-        registry.refuse.clear()
+        registry.register_errors.clear()
         await eventually(lambda: registry.services() == ["orders"])
 
 
-async def test_restarted_registry_gets_all_entries(kube, kube_server, registry, tmp_path, pod, eventually):
+async def test_all_entries_are_resent_after_a_registry_restart(
+    kube, kube_server, registry, tmp_path, pod, eventually
+):
     kube_server.put(pod("a-1"))
     async with running(kube, kube_server, registry, tmp_path):
         await eventually(lambda: registry.synced == 1)
@@ -281,7 +283,7 @@ async def test_each_start_has_a_higher_epoch(kube, kube_server, registry, tmp_pa
     assert kube_server.objects[LEASE]["spec"]["leaseTransitions"] == 2
 
 
-async def test_waiting_operator_answers_probes_and_can_be_stopped(
+async def test_standby_responds_to_probes_and_can_be_stopped(
     kube, kube_server, registry, tmp_path, monkeypatch, eventually
 ):
     async with running(kube, kube_server, registry, tmp_path):
@@ -317,8 +319,8 @@ async def test_operator_stopped_while_taking_the_lease_releases_it(kube, kube_se
 
 
 @pytest.fixture
-def withheld(kube_server, monkeypatch):
-    """The custom resources are there, and may not be read."""
+def forbidden_kinds(kube_server, monkeypatch):
+    """Install the CRDs, but deny the operator access to the custom resources."""
     monkeypatch.setattr(tracker, "MISSING_KIND_DELAY", 0.1)
     path = "/apis/rollbook.io/v1alpha1"
     kube_server.custom.install(*(kind.value for kind in ResourceKind))
@@ -326,9 +328,9 @@ def withheld(kube_server, monkeypatch):
 
 
 async def test_forbidden_kinds_are_reported_and_block_nothing(
-    kube, kube_server, registry, tmp_path, pod, withheld, eventually
+    kube, kube_server, registry, tmp_path, pod, forbidden_kinds, eventually
 ):
-    """The permissions of a chart version without custom resources."""
+    """Simulate the RBAC rules of a chart version that predates custom resources."""
     kube_server.put(pod("a-1"))
     async with running(kube, kube_server, registry, tmp_path, interval=1.0) as operator:
         await eventually(
@@ -338,7 +340,8 @@ async def test_forbidden_kinds_are_reported_and_block_nothing(
         value = operator.metrics.collector.get_sample_value
         metric = ("rollbook_operator_resources_withheld", {"kind": "ServiceRegistration"})
         assert value(*metric) == 1
-        # Entries that the previous operator made for a registration must stay.
+        # Reporting a complete sync would remove the entries that the previous operator created for
+        # ServiceRegistrations.
         assert registry.synced == 0
         kube_server.forbidden.clear()
         await eventually(lambda: registry.synced == 1)
@@ -346,7 +349,7 @@ async def test_forbidden_kinds_are_reported_and_block_nothing(
 
 
 async def test_gate_opens_when_registrations_can_be_read(
-    kube, kube_server, registry, tmp_path, pod, withheld, eventually
+    kube, kube_server, registry, tmp_path, pod, forbidden_kinds, eventually
 ):
     waits = {"spec__readinessGates": [{"conditionType": "rollbook.io/registered"}]}
     waits["status__conditions"] = [{"type": "ContainersReady", "status": "True"}]
@@ -379,7 +382,7 @@ async def test_kinds_that_are_not_installed_are_not_reported(
 
 
 @pytest.mark.parametrize("status", [401, 403])
-async def test_watches_survive_refusals_with_short_pauses(
+async def test_watches_retry_auth_errors_with_bounded_backoff(
     kube, kube_server, registry, tmp_path, pod, monkeypatch, eventually, status
 ):
     kube_server.refusal = status
@@ -392,23 +395,23 @@ async def test_watches_survive_refusals_with_short_pauses(
         operator._components.reconciler.request_reconcile()
         kube_server.delete("shop", "goes", silently=True)
         kube_server.put(pod("new"))
-        # Two watches and the reconcile: by then all of them pause for as long as they ever do.
+        # After this many failures, both watches and the reconciler have reached their maximum backoff.
         await eventually(lambda: kube_server.count("REFUSED", "/api/v1/nodes") > 9)
         await eventually(lambda: kube_server.count("REFUSED", "/api/v1/pods") > 18)
         assert {e.owner for e in registry.entries.values()} == {"uid-goes"}, (
-            "a refused request does not confirm a deletion"
+            "a rejected request does not confirm a deletion"
         )
         assert kube_server.count("REFUSED", "/api/v1/pods") < 100, "requests are throttled"
         kube_server.forbidden.clear()
         await eventually(lambda: {e.owner for e in registry.entries.values()} == {"uid-new"}, 30)
-        # The next reconcile is a minute away, so the watches have found these changes.
+        # The next reconcile is a minute away, so only the watches can detect the following changes.
         await eventually(lambda: len(kube_server.watchers) == 2, 2)
         kube_server.put(pod("labelled"))
         kube_server.put(pod("plain", labels={}))
         await eventually(lambda: len(registry.entries) == 3)
 
 
-async def test_healthz_has_the_age_of_watch_and_comparison(
+async def test_healthz_reports_time_since_the_last_watch_and_reconcile(
     kube, kube_server, registry, tmp_path, pod, eventually
 ):
     ages = ("seconds_since_watch", "seconds_since_reconcile")
@@ -429,7 +432,7 @@ async def test_healthz_has_the_age_of_watch_and_comparison(
                 await asyncio.sleep(0.02)
 
 
-async def test_comparison_removes_a_limited_share_of_pods(
+async def test_reconcile_removes_only_a_limited_fraction_of_pods(
     kube, kube_server, registry, tmp_path, pod, eventually
 ):
     """An API server that has lost its data confirms the deletion of every pod."""
@@ -445,7 +448,7 @@ async def test_comparison_removes_a_limited_share_of_pods(
         await eventually(lambda: len(registry.entries) == 3)
 
 
-async def test_much_shorter_list_is_complete_after_repeated_comparisons(
+async def test_much_shorter_pod_list_is_trusted_only_after_another_reconcile(
     kube, kube_server, registry, tmp_path, pod, eventually
 ):
     for n in range(8):
@@ -456,14 +459,14 @@ async def test_much_shorter_list_is_complete_after_repeated_comparisons(
     async with running(kube, kube_server, registry, tmp_path) as operator:
         await eventually(lambda: operator._components.reconciler.complete)
         kube_server.put(pod("new"))
-        # Sent after all requests of the first reconcile.
+        # This entry is sent after every request from the first reconcile.
         await eventually(lambda: "uid-new" in {entry.owner for entry in registry.entries.values()})
         assert registry.synced == 1
         operator._components.reconciler.request_reconcile()
         await eventually(lambda: registry.synced == 2)
 
 
-async def test_changes_missed_by_an_expired_watch_are_found_at_once(
+async def test_changes_missed_by_an_expired_watch_are_found_immediately(
     kube, kube_server, registry, tmp_path, pod, eventually
 ):
     kube_server.put(pod("a-1"))
@@ -479,7 +482,7 @@ async def test_changes_missed_by_an_expired_watch_are_found_at_once(
 async def test_finalizers_and_annotations_of_kopf_operators_are_left_alone(
     kube, kube_server, registry, tmp_path, pod, eventually
 ):
-    """Its finalizer is kopf's default, and its annotations may have any form."""
+    """Another operator may use kopf's default finalizer and store anything in kopf's annotations."""
     theirs = pod("a-1", metadata__finalizers=["kopf.zalando.org/KopfFinalizerMarker"])
     theirs["metadata"]["annotations"]["kopf.zalando.org/last-handled-configuration"] = "{"
     kube_server.put(theirs)
@@ -492,11 +495,12 @@ async def test_finalizers_and_annotations_of_kopf_operators_are_left_alone(
 
 
 @pytest.mark.parametrize("labels", [{"rollbook.io/managed": "true"}, {}], ids=["managed", "other"])
-async def test_silent_watch_is_replaced(
+async def test_stalled_watch_is_replaced(
     kube, kube_server, registry, tmp_path, pod, monkeypatch, eventually, labels
 ):
     monkeypatch.setattr(kube_module, "WATCH_READ_TIMEOUT", 0.5)
-    monkeypatch.setattr(reconciler, "SECOND_RECONCILE_DELAY", 3600.0)  # which would find it, too
+    # Postpone the second reconcile, which would also detect the changes.
+    monkeypatch.setattr(reconciler, "SECOND_RECONCILE_DELAY", 3600.0)
     kube_server.put(pod("goes", labels=labels))
     async with running(kube, kube_server, registry, tmp_path, interval=3600.0) as operator:
         await eventually(lambda: registry.synced)
@@ -509,7 +513,7 @@ async def test_silent_watch_is_replaced(
         assert value("rollbook_operator_reconcile_seconds_count") == 1
 
 
-async def test_quiet_watch_ends_before_its_read_timeout(
+async def test_idle_watch_is_renewed_before_its_read_timeout(
     kube, kube_server, registry, tmp_path, monkeypatch, eventually
 ):
     """Some versions of Kubernetes send no bookmarks while nothing changes."""
@@ -522,11 +526,11 @@ async def test_quiet_watch_ends_before_its_read_timeout(
         assert not value("rollbook_operator_api_retries_total", {"request": "watch"})
 
 
-async def test_operator_ends_when_the_api_servers_data_was_restored(
+async def test_operator_exits_when_the_api_server_is_restored_from_a_backup(
     kube, kube_server, registry, tmp_path, pod, eventually
 ):
     kube_server.put(pod("a-1"))
-    with pytest.raises(RuntimeError, match="exited unexpectedly") as ended:  # noqa: PT012  # the block is what ends
+    with pytest.raises(RuntimeError, match="exited unexpectedly") as ended:  # noqa: PT012  # raised on leaving the block
         async with running(kube, kube_server, registry, tmp_path) as operator:
             await eventually(lambda: registry.synced)
             kube_server.restore(50)
@@ -540,7 +544,9 @@ async def test_operator_ends_when_the_api_servers_data_was_restored(
         await eventually(lambda: [e.weight for e in registry.entries.values()] == [7.0])
 
 
-async def test_copy_with_only_a_sidecar_is_found(kube, kube_server, registry, tmp_path, pod, eventually):
+async def test_debug_copy_without_labels_or_annotations_is_found(
+    kube, kube_server, registry, tmp_path, pod, eventually
+):
     env = {"ROLLBOOK_SERVICE": "orders", "ROLLBOOK_PORTS": "8080"}
     sidecar = {"name": "rollbook-sidecar", "env": [{"name": n, "value": v} for n, v in env.items()]}
     written = {"manager": "kubectl", "operation": "Update", "fieldsV1": {"f:spec": {}}}
@@ -555,7 +561,7 @@ async def test_copy_with_only_a_sidecar_is_found(kube, kube_server, registry, tm
         await eventually(lambda: set(registry.fenced) == {"uid-late"})
 
 
-async def test_requests_of_kopf_are_recorded_behind_a_path_too(monkeypatch):
+async def test_kopf_requests_are_recognized_behind_a_path_prefix(monkeypatch):
     gaps = []
     watch = runner.KopfRunner(None, {}, crd_retry_interval=60.0, on_pod_gap=lambda: gaps.append(1))
     started = watch.last_request_at
@@ -569,19 +575,19 @@ async def test_requests_of_kopf_are_recorded_behind_a_path_too(monkeypatch):
     assert gaps == [1]
 
 
-async def test_operator_ends_when_kopf_has_stopped_watching(
+async def test_operator_exits_when_kopf_stops_watching(
     kube, kube_server, registry, tmp_path, monkeypatch, eventually
 ):
     monkeypatch.setattr(runner, "KOPF_TIMEOUT", 1.0)
-    with pytest.raises(RuntimeError, match="'kopf' exited unexpectedly") as ended:  # noqa: PT012  # the block is what ends
+    with pytest.raises(RuntimeError, match="'kopf' exited unexpectedly") as ended:  # noqa: PT012  # raised on leaving the block
         async with running(kube, kube_server, registry, tmp_path) as operator:
             await eventually(lambda: registry.synced)
-            kube_server.expire_watches(code=500)  # kopf only logs it
+            kube_server.expire_watches(code=500)  # kopf logs this error instead of raising it
             await eventually(operator.task.done)
     assert isinstance(ended.value.__cause__, runner.KopfStoppedError)
 
 
-async def test_signal_ends_the_operator_and_all_tasks_of_kopf(
+async def test_sigterm_stops_the_operator_and_all_kopf_tasks(
     kube, kube_server, registry, tmp_path, eventually
 ):
     async with running(kube, kube_server, registry, tmp_path) as operator:
@@ -589,11 +595,12 @@ async def test_signal_ends_the_operator_and_all_tasks_of_kopf(
         os.kill(os.getpid(), signal.SIGTERM)
         await eventually(operator.task.done)
     left = asyncio.all_tasks() - {asyncio.current_task()}
-    assert {task.get_coro().__qualname__ for task in left} <= {"RequestHandler.start"}  # the test's servers
+    # Only the request handlers of the fake servers may still be running.
+    assert {task.get_coro().__qualname__ for task in left} <= {"RequestHandler.start"}
 
 
-async def test_superseded_operator_ends_with_the_reason(kube, kube_server, registry, tmp_path, eventually):
-    registry.refuse_attach = Problem("epoch_superseded", "epoch 9 has spoken")
+async def test_superseded_operator_exits_with_the_reason(kube, kube_server, registry, tmp_path, eventually):
+    registry.attach_error = Problem("epoch_superseded", "epoch 9 has spoken")
     with pytest.raises(OperatorSuperseded, match="epoch 9 has spoken"):
         async with running(kube, kube_server, registry, tmp_path) as operator:
             await eventually(operator._stop.is_set)
@@ -602,14 +609,14 @@ async def test_superseded_operator_ends_with_the_reason(kube, kube_server, regis
 @pytest.mark.parametrize(
     "fields", [{"accepted": "above 8", "limit": 9}, {"accepted": "at least 9"}], ids=["reworded", "older"]
 )
-async def test_deleted_lease_continues_from_the_registrys_epoch(
+async def test_epoch_is_recovered_from_the_registry_after_the_lease_is_deleted(
     kube, kube_server, registry, tmp_path, eventually, fields
 ):
-    registry.refuse_attach = Problem("epoch_superseded", "epoch is 1", **fields)
+    registry.attach_error = Problem("epoch_superseded", "epoch is 1", **fields)
     with pytest.raises(OperatorSuperseded):
         async with running(kube, kube_server, registry, tmp_path) as operator:
             await eventually(operator._stop.is_set)
-    registry.refuse_attach = None
+    registry.attach_error = None
     async with running(kube, kube_server, registry, tmp_path):
         await eventually(lambda: registry.synced)
     assert registry.attached[-1][0].epoch == 10

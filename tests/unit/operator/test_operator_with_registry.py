@@ -1,4 +1,4 @@
-"""The operator with a real registry, and a sidecar that continues to register its pod."""
+"""Tests for pod exclusion and ConfigMap publishing, run against a real registry."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from rollbook_registry.configs.core.write_request import Author
 
 
 @contextlib.asynccontextmanager
-async def operating(kube, registry, directory, **more):
+async def running_operator(kube, registry, directory, **more):
     token = directory / "token"
     token.write_text("anybody")
     chosen = OperatorSettings(
@@ -43,11 +43,11 @@ async def test_excluded_pod_stays_excluded_after_restarts(kube, kube_server, pod
     env = {"ROLLBOOK_SERVICE": "orders", "ROLLBOOK_PORTS": "8080"}
     sidecar = {"name": "rollbook-sidecar", "env": [{"name": n, "value": v} for n, v in env.items()]}
 
-    def annotated(register):
+    def set_register_annotation(register):
         annotations = {"rollbook.io/service": "orders", "rollbook.io/register": register}
         kube_server.put(pod("blue", annotations=annotations, spec__initContainers=[sidecar]))
 
-    def listed(registry):
+    def instance_health(registry):
         service = registry.catalog.get_service(ORDERS)
         return [i.healthy for i in service.instances.values()] if service else []
 
@@ -57,33 +57,33 @@ async def test_excluded_pod_stays_excluded_after_restarts(kube, kube_server, pod
         speaker = await registry.speaker()
         await speaker.attach("sidecar")
         await speaker.register(own)
-        annotated("true")
-        async with operating(kube, registry, tmp_path):
+        set_register_annotation("true")
+        async with running_operator(kube, registry, tmp_path):
             await eventually(lambda: registry.catalog.groups.get("uid-blue").entries[1:])
-            assert listed(registry) == [True]
-            annotated("false")
-            await eventually(lambda: listed(registry) == [])
-            annotated("true")
-            await eventually(lambda: listed(registry) == [True])
-            annotated("false")
-            await eventually(lambda: listed(registry) == [])
+            assert instance_health(registry) == [True]
+            set_register_annotation("false")
+            await eventually(lambda: instance_health(registry) == [])
+            set_register_annotation("true")
+            await eventually(lambda: instance_health(registry) == [True])
+            set_register_annotation("false")
+            await eventually(lambda: instance_health(registry) == [])
         await speaker.register(own)
-        async with operating(kube, registry, tmp_path) as second:
+        async with running_operator(kube, registry, tmp_path) as second:
             await eventually(lambda: second._components and second._components.reconciler.complete)
             await speaker.register(own)
-            assert listed(registry) == []
+            assert instance_health(registry) == []
         await registry.server.__aexit__(None, None, None)
         registry = await start(auth="none")
         speaker = await registry.speaker()
         await speaker.attach("sidecar", term=1)
         await speaker.register(own)
-        assert listed(registry) == []
-        annotated("true")
-        async with operating(kube, registry, tmp_path):
-            await eventually(lambda: listed(registry) == [True])
+        assert instance_health(registry) == []
+        set_register_annotation("true")
+        async with running_operator(kube, registry, tmp_path):
+            await eventually(lambda: instance_health(registry) == [True])
 
 
-async def test_config_maps_are_configurations(kube, kube_server, tmp_path, eventually):
+async def test_config_maps_are_published_as_configurations(kube, kube_server, tmp_path, eventually):
     def put(**data):
         metadata = {
             "name": "orders",
@@ -93,24 +93,24 @@ async def test_config_maps_are_configurations(kube, kube_server, tmp_path, event
         }
         kube_server.put_config_map({"metadata": metadata, "data": data})
 
-    def texts():
+    def contents():
         return {config.key.config.data_id: config.content.decode() for config in catalog.iter_configs()}
 
     async with starter(tmp_path / "registry") as start:
         registry = await start(auth="none")
         configs, catalog = registry.server.configs, registry.server.configs.catalog
         put(**{"app.yaml": "a: 1\r\n", "b": "é"})
-        async with operating(kube, registry, tmp_path, configs=True):
-            await eventually(lambda: texts() == {"app.yaml": "a: 1\r\n", "b": "é"})
+        async with running_operator(kube, registry, tmp_path, configs=True):
+            await eventually(lambda: contents() == {"app.yaml": "a: 1\r\n", "b": "é"})
             put(**{"app.yaml": "a: 2"})
-            await eventually(lambda: texts() == {"app.yaml": "a: 2"})
+            await eventually(lambda: contents() == {"app.yaml": "a: 2"})
             key = ConfigKey("public", "DEFAULT_GROUP", "app.yaml")
             with pytest.raises(Problem, match="configmap shop/orders; make the change there"):
                 await configs.writer.publish(key, b"mine", author=Author("me"))
         version = catalog.find_config(key).record.version
-        async with operating(kube, registry, tmp_path, configs=True):
+        async with running_operator(kube, registry, tmp_path, configs=True):
             put(**{"app.yaml": "a: 2", "last": "1"})
-            await eventually(lambda: "last" in texts())
+            await eventually(lambda: "last" in contents())
             assert catalog.find_config(key).record.version == version
             kube_server.delete_config_map("shop", "orders")
-            await eventually(lambda: texts() == {})
+            await eventually(lambda: contents() == {})

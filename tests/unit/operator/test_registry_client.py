@@ -1,4 +1,4 @@
-"""Requests of the operator to the registry's HTTP API, with a token and TLS."""
+"""Tests for the operator's client for the registry HTTP API, using TLS and token authentication."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from rollbook_registry.naming.leases import LeaseKind
 
 
 @pytest.fixture
-async def guarded(tmp_path):
+async def secured_registry(tmp_path):
     """A registry with TLS that requires tokens, and a function that connects to it."""
     key, authority = Key("k1"), Authority(tmp_path)
     async with ApiServer(key).server as server, starter(tmp_path, authority) as start:
@@ -53,8 +53,8 @@ async def guarded(tmp_path):
         yield registry, connect
 
 
-async def test_silent_pods_are_read(guarded):
-    registry, connect = guarded
+async def test_silent_pods_are_read(secured_registry):
+    registry, connect = secured_registry
     entry = Entry(service="orders", ip="10.0.0.1", port=80, owner="u", ready=True, beats_required=True)
     registry.core.apply(
         lambda c, now: c.registrations.attach_lease(
@@ -72,8 +72,8 @@ ENTRY = {"ip": "fd00::1", "port": 5432, "cluster": "eu", "weight": 2.5, "enabled
 
 
 @pytest.mark.parametrize("name", ["db", "providers:com.acme.Orders:1.0:", "a#b?c%2Fd&e=f", "订单", "a+b"])
-async def test_written_records_are_read_back_for_any_service_name(guarded, name):
-    _, connect = guarded
+async def test_written_records_are_read_back_for_any_service_name(secured_registry, name):
+    _, connect = secured_registry
     definition = PersistentInstance(
         entry=Entry(service=name, namespace="n", group="g", metadata={"a": "ü"}, instance_id="x", **ENTRY),
         check=Check(type="none"),
@@ -86,20 +86,20 @@ async def test_written_records_are_read_back_for_any_service_name(guarded, name)
         records = await client.read_records()
         assert records.persistent_instances == {definition.entry.ref: definition}
         assert records.settings == {key: settings}
-        for _ in range(2):  # deleting a missing record is no error
+        for _ in range(2):  # deleting a missing record is not an error
             await client.discard_persistent_instance(definition.entry.ref)
             await client.save_service_settings(key, None)
         records = await client.read_records()
         assert (records.persistent_instances, records.settings) == ({}, {})
 
 
-async def test_policy_keeps_the_ephemeral_setting_of_nacos_clients(guarded):
-    registry, connect = guarded
+async def test_policy_keeps_the_ephemeral_setting_of_nacos_clients(secured_registry):
+    registry, connect = secured_registry
     key = ServiceKey("public", "DEFAULT_GROUP", "db")
     known = registry.catalog.durable_records.service_settings
     async with connect() as client:
         assert (await client.read_records()).settings == {}
-        # The operator has read the records, and reads them again after a minute.
+        # A Nacos client changes the settings after the operator has read them.
         given = "?serviceName=db&ephemeral=true&protectThreshold=0.1"
         status, _, _ = await registry.request("POST", f"/nacos/v2/ns/service{given}")
         assert (status, known[key].ephemeral) == (200, True)
@@ -109,8 +109,8 @@ async def test_policy_keeps_the_ephemeral_setting_of_nacos_clients(guarded):
         assert known[key] == ServiceSettings(ephemeral=True)
 
 
-async def test_resources_follow_the_namespace_rules(guarded):
-    _, connect = guarded
+async def test_resources_follow_the_namespace_rules(secured_registry):
+    _, connect = secured_registry
 
     def definition(service, **metadata):
         return PersistentInstance(
@@ -141,8 +141,8 @@ async def test_resources_follow_the_namespace_rules(guarded):
         )
 
 
-async def test_registrys_problems_are_raised(guarded):
-    registry, connect = guarded
+async def test_registry_errors_are_raised(secured_registry):
+    registry, connect = secured_registry
     registry.core.apply(
         lambda c, now: c.registrations.attach_lease(
             "o", kind=LeaseKind.OPERATOR, term=0, holder=registry, now=now, epoch=5
@@ -184,7 +184,7 @@ NEWER_RESPONSES = {
 }
 
 
-async def test_records_of_a_newer_registry_are_read():
+async def test_unknown_fields_from_a_newer_registry_are_ignored():
     application = web.Application()
     for path, answer in NEWER_RESPONSES.items():
 
@@ -203,8 +203,8 @@ async def test_records_of_a_newer_registry_are_read():
     assert records.settings == {ServiceKey("public", "g", "db"): ServiceSettings(check=check)}
 
 
-async def test_config_maps_are_bound_by_the_rules_of_their_namespace(guarded):
-    _, connect = guarded
+async def test_config_maps_are_bound_by_the_rules_of_their_namespace(secured_registry):
+    _, connect = secured_registry
     allowed, other = (ConfigKey("public", "DEFAULT_GROUP", name) for name in ("orders-1.yaml", "app.yaml"))
     config = PublishedConfig("configmap shop/a", compute_md5(b"1"), "json", ("x", "y"))
     async with connect() as client:

@@ -69,7 +69,7 @@ async def test_set_replaces_a_role_in_scripts_and_reports_what_it_removed(roles)
     [("\n", "", 1, ("root",)), ("y\n", "", 0, ("ann",)), ("y\n", "add team --read b", 1, ("root",))],
     ids=["declined", "confirmed", "outdated"],
 )
-async def test_set_asks_on_a_terminal(roles, answer, meanwhile, status, users):
+async def test_set_prompts_for_confirmation_on_a_terminal(roles, answer, meanwhile, status, users):
     async with roles.run_in_terminal("set team --user ann") as terminal:
         await terminal.shows("user root", "rollbook roles add", "Replace role team? [y/N]")
         if meanwhile:
@@ -79,7 +79,7 @@ async def test_set_asks_on_a_terminal(roles, answer, meanwhile, status, users):
     assert roles.stored["team"].users == users
 
 
-async def test_yes_skips_the_question(roles):
+async def test_yes_option_skips_the_confirmation(roles):
     async with roles.run_in_terminal("set team --user ann --yes") as terminal:
         await terminal.shows("Removed from role team", "Role team saved")
 

@@ -19,7 +19,7 @@ PASSWORD = "correct horse"
 
 @pytest.fixture
 async def run(start, tmp_path):
-    """Run ``rollbook roles`` as a user; returns its exit status and its output."""
+    """Return a function that runs ``rollbook roles`` as a user and returns the exit code and output."""
     with structlog.testing.capture_logs():
         registry = await start(auth="users")
         logins = registry.server.logins
@@ -91,5 +91,5 @@ async def test_commands_warn_that_service_permissions_are_not_enforced(run):
         assert "--service-roles" in warning
 
 
-async def test_only_administrators_may(run):
+async def test_only_administrators_can_manage_roles(run):
     assert "is not allowed to manage roles" in (await run("list", user="ann"))[1]

@@ -1,4 +1,4 @@
-"""``rollbook config`` with real registries: exact texts, editors, races, exit statuses."""
+"""Tests for ``rollbook config``, run against a real registry."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from rollbook_sidecar.settings import SidecarSettings
 
 
 @pytest.fixture(autouse=True)
-def quiet():
+def capture_logs():
     """Keep the registry's logs out of the output."""
     with structlog.testing.capture_logs():
         yield
@@ -36,9 +36,9 @@ def quiet():
 
 @pytest.fixture
 def run(registry):
-    """Run ``rollbook config``; returns its exit status, its output and what it warned of."""
+    """Return a function that runs ``rollbook config`` and returns the exit code, stdout and stderr."""
 
-    async def run(*arguments, input=None):  # noqa: A002  # as click names it
+    async def run(*arguments, input=None):  # noqa: A002  # matches click's parameter name
         arguments = ("--at", registry.url, "config", *arguments)
         result = await asyncio.to_thread(CliRunner().invoke, main, arguments, input=input)
         assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
@@ -49,7 +49,7 @@ def run(registry):
 
 @pytest.fixture
 def editor(tmp_path, monkeypatch):
-    """Set the user's editor to a shell script, which gets the file as $1."""
+    """Set the user's editor to a shell script, which receives the file path as $1."""
 
     def use(script):
         program = tmp_path / "editor"
@@ -62,7 +62,7 @@ def editor(tmp_path, monkeypatch):
     return use
 
 
-def left_files(tmp_path):
+def leftover_files(tmp_path):
     return list(tmp_path.glob("rollbook-*/*"))
 
 
@@ -70,28 +70,28 @@ async def publish(registry, text):
     await registry.server.configs.writer.publish(KEY, text, author=ALICE)
 
 
-def present(registry):
+def current_content(registry):
     return registry.server.configs.catalog.find_config(KEY).content
 
 
-async def test_texts_are_kept_byte_for_byte(registry, run, tmp_path):
+async def test_put_and_get_preserve_content_byte_for_byte(registry, run, tmp_path):
     text = "\ufeffa: 1\r\nb: 😀\r\n\r\n".encode()
     file = tmp_path / "x"
     file.write_bytes(text)
     assert await run("put", "app.yaml", str(file)) == (0, b"app.yaml published (version 1)\n", "")
     assert await run("get", "app.yaml") == (0, text, "")
     assert (await run("put", "app.yaml", input=b"a: 2"))[:2] == (0, b"app.yaml published (version 2)\n")
-    assert present(registry) == b"a: 2"
+    assert current_content(registry) == b"a: 2"
     status, output, _ = await run("get", "app.yaml", "-o", "json")
     assert (status, compute_md5(b"a: 2").encode() in output) == (0, True)
 
 
-async def test_put_names_what_is_wrong(registry, run, tmp_path):
+async def test_put_reports_invalid_input(registry, run, tmp_path):
     assert (await run("put", "app.yaml", input="a: 1".encode("utf-16")))[::2] == (
         0,
         "Converted standard input from UTF-16-LE to UTF-8\n",
     )
-    assert present(registry) == b"a: 1"
+    assert current_content(registry) == b"a: 1"
     status, _, errors = await run("put", "app.yaml", input=b"a: [hunter2")
     assert (status, errors.startswith("Warning: app.yaml: line 1")) == (0, True)
     assert "hunter2" not in errors
@@ -105,27 +105,27 @@ async def test_put_names_what_is_wrong(registry, run, tmp_path):
     ):
         found, _, errors = await run("put", *arguments, input=text)
         assert (found, reason in errors) == (status, True), errors
-    assert present(registry) == b"a: [hunter2"
+    assert current_content(registry) == b"a: [hunter2"
 
 
-async def test_a_server_without_configurations_has_no_empty_ones(registry, run, tmp_path, editor):
+async def test_missing_endpoint_is_not_mistaken_for_an_empty_configuration(registry, run, tmp_path, editor):
     editor("exit 3")
     (tmp_path / "app.yaml").write_text("a: 1")
-    # As a registry of an earlier version, it has nothing at this path.
+    # Simulate an older registry by using a path prefix that has no configuration endpoints.
     at = ("--at", f"{registry.url}/earlier")
     status, output, errors = await run("diff", "app.yaml", str(tmp_path / "app.yaml"), *at)
     assert (status, output, "no endpoint exists at" in errors) == (2, b"", True), errors
     assert "no endpoint exists at" in (await run("edit", "app.yaml", *at))[2]
 
 
-async def test_a_missing_configuration_and_deletion(registry, run):
+async def test_get_and_delete_fail_for_a_missing_configuration(registry, run):
     assert (await run("get", "app.yaml"))[0] == 1
     await publish(registry, b"a: 1")
     assert (await run("delete", "app.yaml"))[:2] == (0, b"app.yaml deleted\n")
     assert (await run("delete", "app.yaml"))[0] == 1
 
 
-async def test_edit_shows_the_difference_and_publishes(registry, run, editor, tmp_path):
+async def test_edit_shows_the_diff_and_publishes(registry, run, editor, tmp_path):
     await publish(registry, b"a: 1\r\n")
     editor(
         'stat -c %a "$(dirname "$1")" > mode; printf "a: 2\\r\\n" > "$1"'.replace("mode", f"{tmp_path}/mode")
@@ -134,18 +134,18 @@ async def test_edit_shows_the_difference_and_publishes(registry, run, editor, tm
     assert status == 0
     assert b"-a: 1\r\n+a: 2\r\n" in output
     assert output.endswith(b"app.yaml published (version 2)\n")
-    assert present(registry) == b"a: 2\r\n"
+    assert current_content(registry) == b"a: 2\r\n"
     assert (tmp_path / "mode").read_text() == "700\n"
-    assert left_files(tmp_path) == []
+    assert leftover_files(tmp_path) == []
     assert (await run("edit", "app.yaml", "--yes"))[1] == b"Edit canceled, app.yaml was not changed\n"
     editor('echo "a: 3" > "$1"')
     assert (await run("edit", "app.yaml", input="n\n"))[1].endswith(
         b"Edit canceled, app.yaml was not changed\n"
     )
-    assert (present(registry), left_files(tmp_path)) == (b"a: 2\r\n", [])
+    assert (current_content(registry), leftover_files(tmp_path)) == (b"a: 2\r\n", [])
 
 
-async def test_who_gets_a_gray_version_edits_the_formal_one(registry, run, editor):
+async def test_edit_opens_the_formal_version_even_if_a_gray_release_matches(registry, run, editor):
     await publish(registry, b"a: 1")
     await registry.server.configs.writer.publish(
         KEY, b"beta", author=ALICE, gray="beta", rule=GrayRule(ips=("127.0.0.1",))
@@ -154,29 +154,29 @@ async def test_who_gets_a_gray_version_edits_the_formal_one(registry, run, edito
     editor("sed -i s/1/2/ $1")
     status, output, _ = await run("edit", "--yes", "app.yaml")
     assert status == 0, output
-    assert present(registry) == b"a: 2"
+    assert current_content(registry) == b"a: 2"
 
 
 async def test_edit_creates_a_configuration(registry, run, editor):
     editor('echo "a: 3" >> "$1"')
     assert (await run("edit", "app.yaml", "--yes"))[0] == 0
-    assert present(registry) == b"a: 3\n"
+    assert current_content(registry) == b"a: 3\n"
 
 
-async def test_names_that_files_can_not_have_are_edited(registry, run, editor, tmp_path):
+async def test_edit_supports_data_ids_that_are_invalid_file_names(registry, run, editor, tmp_path):
     editor(f'echo "${{1##*/}}" > {tmp_path}/name; echo 1 > "$1"')
     for data_id, name in (("shop:app.yaml", "shop_app.yaml"), ("x" * 251 + ".yaml", "x" * 95 + ".yaml")):
         assert (await run("edit", data_id, "--yes"))[0] == 0
         assert (tmp_path / "name").read_text() == f"{name}\n"
 
 
-async def test_edit_again(registry, run, editor):
+async def test_editor_can_be_reopened_from_the_prompt(registry, run, editor):
     editor('echo "a: 3" >> "$1"')
     assert (await run("edit", "app.yaml", input="e\ny\n"))[0] == 0
-    assert present(registry) == b"a: 3\na: 3\n"
+    assert current_content(registry) == b"a: 3\na: 3\n"
 
 
-async def test_of_two_editors_the_slower_keeps_the_text_in_a_file(registry, run, editor, tmp_path):
+async def test_conflicting_edit_is_saved_to_a_file(registry, run, editor, tmp_path):
     await publish(registry, b"a: 1\n")
     editor(f'echo "a: mine" > "$1"; touch {tmp_path}/open; while [ -e {tmp_path}/open ]; do sleep 0.01; done')
     editing = asyncio.create_task(run("edit", "app.yaml", "--yes"))
@@ -185,20 +185,20 @@ async def test_of_two_editors_the_slower_keeps_the_text_in_a_file(registry, run,
     await publish(registry, b"a: theirs\n")
     (tmp_path / "open").unlink()
     status, _, errors = await editing
-    (file,) = left_files(tmp_path)
-    assert (status, file.read_bytes(), present(registry)) == (1, b"a: mine\n", b"a: theirs\n")
+    (file,) = leftover_files(tmp_path)
+    assert (status, file.read_bytes(), current_content(registry)) == (1, b"a: mine\n", b"a: theirs\n")
     assert f"`rollbook config diff app.yaml {file}`" in errors
     assert f"Your edits have been saved to {file}" in errors
 
 
-async def test_a_text_that_can_not_be_published_is_kept(registry, run, editor, tmp_path):
+async def test_edit_that_cannot_be_published_is_saved_to_a_file(registry, run, editor, tmp_path):
     await publish(registry, b"a: 1\n")
     editor('printf "a: \\374" > "$1"')
     status, _, errors = await run("edit", "app.yaml", "--yes")
-    assert (status, "not valid UTF-8" in errors, len(left_files(tmp_path))) == (1, True, 1)
+    assert (status, "not valid UTF-8" in errors, len(leftover_files(tmp_path))) == (1, True, 1)
     editor("exit 3")
     assert (await run("edit", "app.yaml", "--yes"))[0] == 1
-    assert len(left_files(tmp_path)) == 1
+    assert len(leftover_files(tmp_path)) == 1
 
 
 async def test_diff_with_a_file(registry, run, tmp_path):
@@ -212,14 +212,14 @@ async def test_diff_with_a_file(registry, run, tmp_path):
     assert (await run("diff", "app.yaml", "/none"))[0] == 2
 
 
-async def test_a_difference_is_written_to_files_byte_for_byte(registry):
+async def test_redirected_diff_ignores_the_stdout_encoding(registry):
     await publish(registry, b"a: 1\r\n")
     await publish(registry, "a: 😀\r\n".encode())
     process = await asyncio.create_subprocess_exec(
         Path(sys.executable).parent / "rollbook",
         *("config", "diff", "app.yaml", "--at", registry.url),
         stdout=asyncio.subprocess.PIPE,
-        env={**os.environ, "PYTHONIOENCODING": "cp1252"},  # as on Windows
+        env={**os.environ, "PYTHONIOENCODING": "cp1252"},  # a common default on Windows
     )
     output, _ = await process.communicate()
     assert (process.returncode, output.endswith("-a: 1\r\n+a: 😀\r\n".encode())) == (1, True), output
@@ -239,11 +239,11 @@ async def test_history_versions_and_rollback(registry, run):
     assert (await run("diff", "app.yaml", "--from-namespace", "test"))[0] == 2
     message = b"app.yaml rolled back to version 1 (now version 4)\n"
     assert (await run("rollback", "app.yaml", "1"))[:2] == (0, message)
-    assert present(registry) == b"a: 1\n"
+    assert current_content(registry) == b"a: 1\n"
     await run("delete", "app.yaml")
     assert b"deleted" in (await run("history", "app.yaml"))[1]
     assert (await run("rollback", "app.yaml"))[0] == 0
-    assert present(registry) == b"a: 1\n"
+    assert current_content(registry) == b"a: 1\n"
 
 
 async def test_all_configurations_are_listed(registry, run):
@@ -261,7 +261,7 @@ def test_invisible_differences_are_visible_on_terminals(monkeypatch):
     assert sanitize(diff).endswith("-a\n+<FEFF>a<0D>\n")
 
 
-async def test_clients_are_listed_with_what_they_have(registry, run):
+async def test_clients_command_shows_which_clients_are_up_to_date(registry, run):
     await publish(registry, b"a: 1")
     assert (await run("clients", "app.yaml"))[:2] == (0, b"No clients are watching app.yaml.\n")
     speaker = await registry.speaker()
@@ -307,7 +307,7 @@ async def test_export_and_import(registry, run, tmp_path, target):
 
 
 @pytest.mark.parametrize("target", ["all.zip", "all"])
-async def test_an_export_over_readable_files_is_private(registry, run, tmp_path, target):
+async def test_export_replaces_world_readable_files_with_private_files(registry, run, tmp_path, target):
     await publish(registry, b"password: x")
     target = tmp_path / target
     file = target if target.suffix else target / "DEFAULT_GROUP" / "app.yaml"
@@ -320,9 +320,9 @@ async def test_an_export_over_readable_files_is_private(registry, run, tmp_path,
     assert (tmp_path / "linked").read_text() == "old"
 
 
-async def test_the_formal_text_is_exported_by_who_gets_a_gray_one(registry, run, tmp_path):
+async def test_export_uses_the_formal_version_even_if_a_gray_release_matches(registry, run, tmp_path):
     await publish(registry, b"a: 1")
-    for data_id in ("app.yaml", "beta.yaml"):  # one of them has no formal version
+    for data_id in ("app.yaml", "beta.yaml"):  # beta.yaml has no formal version
         await registry.server.configs.writer.publish(
             make_config_key(data_id), b"beta", author=ALICE, gray="beta", rule=GrayRule(ips=("127.0.0.1",))
         )
@@ -332,7 +332,7 @@ async def test_the_formal_text_is_exported_by_who_gets_a_gray_one(registry, run,
     }
 
 
-async def test_configurations_with_hidden_names_are_imported(registry, run, tmp_path):
+async def test_exported_dotfiles_are_imported(registry, run, tmp_path):
     await run("put", ".env", input=b"A=1")
     await run("export", str(tmp_path / "all"))
     (tmp_path / "all" / "DEFAULT_GROUP" / ".env.swp").write_text("x")
@@ -341,7 +341,7 @@ async def test_configurations_with_hidden_names_are_imported(registry, run, tmp_
     assert (await run("get", ".env", "-n", "copy"))[1] == b"A=1"
 
 
-async def test_files_without_a_group_and_bad_ones(registry, run, tmp_path):
+async def test_import_of_a_flat_directory_reports_invalid_files(registry, run, tmp_path):
     directory = tmp_path / "files"
     directory.mkdir()
     (directory / "app.yaml").write_text("a: 1", encoding="utf-16")
@@ -356,7 +356,7 @@ async def test_files_without_a_group_and_bad_ones(registry, run, tmp_path):
     assert (await run("import", str(tmp_path / "bad.zip")))[0] == 1
 
 
-async def test_files_that_are_too_large_are_named_and_left_out_on_request(registry, run, tmp_path):
+async def test_oversized_files_fail_the_import_unless_skipped(registry, run, tmp_path):
     source = tmp_path / "files"
     source.mkdir()
     for name, size in (("a.txt", 2**20 + 1), ("b.txt", 1), ("c.txt", 2**21)):
@@ -369,7 +369,7 @@ async def test_files_that_are_too_large_are_named_and_left_out_on_request(regist
     assert all(text in errors for text in ("a.txt is", "c.txt is"))
 
 
-async def test_a_sidecar_only_reads(registry, run, editor):
+async def test_configurations_are_read_only_through_a_sidecar(registry, run, editor):
     await publish(registry, b"a: 1")
     settings = SidecarSettings(registry=(registry.address,), lookup_port=0, hooks_port=0)
     sidecar = Sidecar(settings)
@@ -382,8 +382,8 @@ async def test_a_sidecar_only_reads(registry, run, editor):
             assert (status, "--at HOST:8848" in errors) == (1, True), errors
 
 
-async def test_an_interrupt_in_the_editor_does_not_end_the_command(registry, editor):
-    # As Ctrl-C on a terminal, which reaches all its processes.
+async def test_interrupt_in_the_editor_does_not_abort_the_command(registry, editor):
+    # Simulate Ctrl-C, which sends SIGINT to the whole process group.
     editor("""trap '' INT; kill -INT 0; kill -INT 0; echo "a: 3" > "$1" """)
     process = await asyncio.create_subprocess_exec(
         Path(sys.executable).parent / "rollbook",
@@ -391,10 +391,10 @@ async def test_an_interrupt_in_the_editor_does_not_end_the_command(registry, edi
         start_new_session=True,
     )
     assert await process.wait() == 0
-    assert present(registry) == b"a: 3\n"
+    assert current_content(registry) == b"a: 3\n"
 
 
-async def test_an_interrupt_at_a_question_ends_the_command_and_keeps_the_text(registry, editor, tmp_path):
+async def test_interrupt_at_the_prompt_aborts_and_saves_the_edits(registry, editor, tmp_path):
     await publish(registry, b"a: 1\n")
     editor("""echo "a: 3" > "$1" """)
     process = await asyncio.create_subprocess_exec(
@@ -405,7 +405,8 @@ async def test_an_interrupt_at_a_question_ends_the_command_and_keeps_the_text(re
     )
     try:
         await process.stdout.readuntil(b"[n]: ")
-        # Python sees a signal late that comes just before it begins to wait for input.
+        # Wait until the process is blocked on stdin. If a signal arrives just before the read, Python does
+        # not handle it until the read returns.
         state = Path(f"/proc/{process.pid}/stat")
         await until(lambda: state.read_text().rpartition(")")[2].split()[0] == "S")
         process.send_signal(signal.SIGINT)
@@ -414,17 +415,17 @@ async def test_an_interrupt_at_a_question_ends_the_command_and_keeps_the_text(re
         if process.returncode is None:
             process.kill()
             await process.wait()
-    (left,) = left_files(tmp_path)
+    (left,) = leftover_files(tmp_path)
     assert left.read_bytes() == b"a: 3\n"
 
 
-async def test_a_long_edit_survives_the_end_of_the_connection(registry, run, editor, tmp_path):
+async def test_long_edit_survives_a_closed_connection(registry, run, editor, tmp_path):
     await publish(registry, b"a: 1\n")
     editor(f'echo "a: 2" > "$1"; touch {tmp_path}/open; while [ -e {tmp_path}/open ]; do sleep 0.01; done')
     editing = asyncio.create_task(run("edit", "app.yaml", "--yes"))
     while not (tmp_path / "open").exists():
         await asyncio.sleep(0.01)
-    # As the registry does with connections that have no requests for a while.
+    # Simulate the registry's idle timeout.
     connections = list(registry.server.connection_monitor.limiter)
     assert connections
     for connection in connections:
@@ -432,10 +433,10 @@ async def test_a_long_edit_survives_the_end_of_the_connection(registry, run, edi
     await until(lambda: not list(registry.server.connection_monitor.limiter))
     (tmp_path / "open").unlink()
     assert (await editing)[0] == 0
-    assert present(registry) == b"a: 2\n"
+    assert current_content(registry) == b"a: 2\n"
 
 
-async def test_all_that_match_a_pattern_are_deleted_after_a_question(registry, run):
+async def test_delete_by_pattern_requires_confirmation(registry, run):
     for name, group in (("a-1", "g"), ("a-2", "h"), ("b-1", "g")):
         await run("put", name, "--group", group, input=b"1")
     every = ("--group", "*")

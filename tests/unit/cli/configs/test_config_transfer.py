@@ -1,4 +1,4 @@
-"""``rollbook config import`` and ``export`` transfer everything, or name what they leave out and fail."""
+"""Tests that ``rollbook config import`` and ``export`` never omit anything silently."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ async def test_a_readme_beside_the_exported_folders_is_skipped(registry, run, tm
     assert (status, list(stored(registry)), f"skipping {readme}: " in errors) == (1, ["G/a.yaml"], True)
 
 
-async def test_every_file_in_a_directory_is_imported_or_named(registry, run, tmp_path):
+async def test_every_file_in_a_directory_is_imported_or_reported(registry, run, tmp_path):
     source, elsewhere = tmp_path / "source", tmp_path / "elsewhere"
     for folder in (source / "G", source / ".git", elsewhere):
         folder.mkdir(parents=True)
@@ -124,7 +124,7 @@ async def test_every_file_in_a_directory_is_imported_or_named(registry, run, tmp
     assert named == {"G/.env", "G/empty", "G/broken", "G/loop", "G/pipe", r"G/\xb6\xa9"}
 
 
-async def test_an_export_names_the_gray_releases_that_it_leaves_out(registry, run, tmp_path):
+async def test_export_warns_about_omitted_gray_releases(registry, run, tmp_path):
     await publish(registry, "G/both")
     await publish(registry, "G/plain")
     for name in ("G/both", "G/only-gray"):
@@ -173,7 +173,7 @@ async def test_a_name_that_is_too_long_for_a_file_needs_a_zip_file(registry, run
     assert stored(registry, "copy") == stored(registry)
 
 
-def test_names_that_a_file_system_does_not_distinguish_are_not_overwritten(tmp_path):
+def test_case_insensitive_name_collisions_do_not_overwrite_files(tmp_path):
     class CaseInsensitivePath(pathlib.PosixPath):
         def __truediv__(self, name):
             return super().__truediv__(name.lower())

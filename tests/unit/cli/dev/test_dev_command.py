@@ -1,4 +1,4 @@
-"""``rollbook dev`` with real processes: what the application gets, and that nothing is left behind."""
+"""Tests for ``rollbook dev`` with real processes, covering the application's environment and cleanup."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SERVER = (
 
 @contextlib.asynccontextmanager
 async def rollbook_dev(tmp_path, *arguments):
-    """Run ``rollbook dev`` with a directory for temporary files that must be empty in the end."""
+    """Run ``rollbook dev``, and check afterward that it has removed its temporary files."""
     temporary = tmp_path / "temporary"
     temporary.mkdir()
     process = await asyncio.create_subprocess_exec(
@@ -43,12 +43,12 @@ async def rollbook_dev(tmp_path, *arguments):
         await process.communicate()
 
 
-async def read_until(process, *ends):
-    """Read its messages until each of ``ends`` has come; returns the lines' second words by their first."""
-    missing, found = {*ends}, {}
+async def read_until(process, *expected):
+    """Read stderr until all expected lines have appeared, and map each line's first word to its second."""
+    missing, found = {*expected}, {}
     while missing:
         line = (await process.stderr.readline()).decode().strip()
-        assert line, f"it ended without {missing}"
+        assert line, f"the process exited without printing {missing}"
         missing.discard(line)
         found[line.split()[0]] = line.split()[1]
     return found
@@ -66,7 +66,7 @@ async def wait_for_instances(url, count):
     return instances
 
 
-async def test_instances_are_registered_and_all_ends_even_after_sigkill(tmp_path):
+async def test_instances_are_registered_and_all_processes_exit_after_sigkill(tmp_path):
     http_port, port = free_port(), free_port()
     configs = tmp_path / "configs"
     configs.mkdir()
@@ -97,7 +97,7 @@ async def test_instances_are_registered_and_all_ends_even_after_sigkill(tmp_path
             await asyncio.sleep(0.05)
 
 
-async def test_application_gets_addresses_and_its_output_and_status_are_untouched(tmp_path):
+async def test_application_receives_addresses_and_keeps_its_output_and_exit_code(tmp_path):
     program = (
         "import json, os, sys; print(json.dumps({n: v for n, v in os.environ.items() if n == 'PORT' or "
         "n.startswith('ROLLBOOK_')}), end=''); sys.exit(3)"
@@ -113,7 +113,7 @@ async def test_application_gets_addresses_and_its_output_and_status_are_untouche
         assert f"127.0.0.1:{variables['PORT']}/" in messages.decode()
 
 
-async def test_ctrl_c_ends_an_application_that_has_joined_a_registry(tmp_path, registry):
+async def test_ctrl_c_stops_an_application_that_uses_an_existing_registry(tmp_path, registry):
     async with rollbook_dev(
         tmp_path,
         "--at",
@@ -140,7 +140,7 @@ async def test_unreachable_registry_is_reported(tmp_path):
         process.terminate()
 
 
-def test_bad_options_are_refused_before_anything_starts(monkeypatch):
+def test_invalid_options_are_rejected_before_startup(monkeypatch):
     def run(*arguments):
         result = CliRunner().invoke(main, ["dev", *arguments])
         return result.exit_code, result.stderr

@@ -1,4 +1,4 @@
-"""``rollbook doctor`` with working servers, and with those that have a fault."""
+"""Tests for ``rollbook doctor`` against healthy and faulty servers."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ from rollbook_sidecar.settings import SidecarSettings
 
 
 @pytest.fixture(autouse=True)
-def quiet():
+def capture_logs():
     """Keep the registry's log out of the output."""
     with structlog.testing.capture_logs():
         yield
 
 
 async def doctor(*arguments):
-    """Return the exit status, and the findings by their subjects' first words."""
+    """Return the exit code and the findings, keyed by their subject up to the first comma."""
     result = await asyncio.to_thread(CliRunner().invoke, main, ["doctor", "-o", "json", *arguments])
     assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
     return result.exit_code, {f["subject"].split(",")[0]: f for f in json.loads(result.stdout)}
 
 
-async def test_working_registry_has_no_findings(start):
+async def test_healthy_registry_passes_all_checks(start):
     registry = await start(nacos_grpc=True, grpc_port=free_port())
     ports = (
         "--session-port",
@@ -68,7 +68,7 @@ async def test_working_registry_has_no_findings(start):
     } == found.keys()
 
 
-async def test_closed_ports_are_found_with_an_advice(registry, caplog):
+async def test_closed_ports_are_reported_with_advice(registry, caplog):
     caplog.set_level("WARNING", "rollbook.client")
     status, found = await doctor(
         "--at", registry.url, "--session-port", str(free_port()), "--grpc-port", str(free_port())
@@ -92,10 +92,10 @@ async def test_certificates_and_tokens_are_checked(start, tmp_path):
         "--grpc-port",
         str(free_port()),
     )
-    trusting = "--registry-ca", str(authority.file)
+    ca_option = "--registry-ca", str(authority.file)
     status, found = await doctor(*at)
     assert (status, "--registry-ca" in next(iter(found.values()))["advice"]) == (1, True)
-    status, found = await doctor(*at, *trusting)
+    status, found = await doctor(*at, *ca_option)
     assert (status, found["sessions"]["level"]) == (0, "ok")
     assert (found["certificate"]["level"], "expires in 10 days" in found["certificate"]["detail"]) == (
         "warning",
@@ -103,14 +103,14 @@ async def test_certificates_and_tokens_are_checked(start, tmp_path):
     )
     token = tmp_path / "token"
     token.write_text(jwt.encode({"exp": int(time.time()) - 60}, "k" * 32))
-    status, found = await doctor(*at, *trusting, "--token-file", str(token))
+    status, found = await doctor(*at, *ca_option, "--token-file", str(token))
     assert (status, "expired" in found["token"]["detail"]) == (1, True)
 
 
 @pytest.mark.parametrize(
     ("remote", "level"), [(100, "ok"), (99, "ok"), (104, "ok"), (110, "warning"), (90, "warning")]
 )
-def test_clocks_may_differ_by_seconds(remote, level):
+def test_small_clock_skew_is_tolerated(remote, level):
     assert _check_clock(remote, 100.2, 100.4).level == level
 
 
@@ -133,7 +133,7 @@ def workload(component, *, ready=1, version="0.1.0"):
 
 @pytest.fixture
 async def cluster(tmp_path):
-    """An emulated API server; returns what it has, and the arguments to check it."""
+    """Run a fake API server, and yield its objects and the arguments that point ``doctor`` at it."""
     objects = {"deployments": [], "statefulsets": [], "mutatingwebhookconfigurations": [], "denied": []}
     objects["pods"] = []
 
@@ -182,7 +182,7 @@ async def cluster(tmp_path):
         yield objects, ("--cluster", "--kubeconfig", str(file))
 
 
-async def test_cluster_is_checked_if_asked_for(registry, cluster):
+async def test_cluster_option_checks_workloads_webhooks_and_permissions(registry, cluster):
     objects, arguments = cluster
     at = "--at", registry.url, "--session-port", str(registry.server.session_port)
     at += "--grpc-port", str(free_port())
@@ -256,7 +256,7 @@ async def test_expiring_webhook_certificates_and_old_sidecars_are_found(cluster,
     assert found["sidecars"]["advice"].endswith("shop/b")
 
 
-async def test_pods_without_their_configuration_files_are_named(cluster):
+async def test_pods_with_missing_configuration_files_are_reported(cluster):
     objects, arguments = cluster
     objects["deployments"] = [workload("operator")]
     command = "--at", f"127.0.0.1:{free_port()}", *arguments

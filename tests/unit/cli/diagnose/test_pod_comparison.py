@@ -1,4 +1,4 @@
-"""``rollbook diff``: differences between pods and registered instances, and their table."""
+"""Tests how ``rollbook diff`` detects and displays drift between pods and registered instances."""
 
 from __future__ import annotations
 
@@ -12,10 +12,12 @@ from rollbook_cli.diagnose.pod_comparison import (
 )
 from rollbook_common.program.tables import format_table
 
-ASKS = {"rollbook.io/register": "true", "rollbook.io/service": "orders", "rollbook.io/port": "8080"}
+ANNOTATIONS = {"rollbook.io/register": "true", "rollbook.io/service": "orders", "rollbook.io/port": "8080"}
 
 
-def a_pod(name="orders-1", *, ready="True", annotations=ASKS, phase="Running", ips=("10.0.0.1",), **more):
+def a_pod(
+    name="orders-1", *, ready="True", annotations=ANNOTATIONS, phase="Running", ips=("10.0.0.1",), **more
+):
     conditions = [{"type": kind, "status": ready} for kind in ("Ready", "ContainersReady")]
     return summarize_pod(
         {
@@ -32,8 +34,10 @@ def a_pod(name="orders-1", *, ready="True", annotations=ASKS, phase="Running", i
     )
 
 
-def asking(**annotations):
-    return a_pod(annotations=ASKS | {f"rollbook.io/{key}": value for key, value in annotations.items()})
+def annotated_pod(**annotations):
+    return a_pod(
+        annotations=ANNOTATIONS | {f"rollbook.io/{key}": value for key, value in annotations.items()}
+    )
 
 
 def an_instance(pod="orders-1", *, address="10.0.0.1:8080", ready=True):
@@ -60,14 +64,18 @@ def an_instance(pod="orders-1", *, address="10.0.0.1:8080", ready=True):
         ([a_pod()], [an_instance(address="10.0.0.2:8080")], ["address"]),
         ([a_pod(ips=("10.0.0.1", "fd00::1"))], [an_instance(address="[fd00::1]:8080")], []),
         ([a_pod()], [an_instance(ready=False)], ["readiness"]),
-        ([asking(service="new", port="http=8080,grpc=9090")], [an_instance()], ["place"]),
-        ([asking(service="new")], [an_instance()], ["place"]),
-        ([asking(port="http=8080,grpc=9090")], [an_instance()], ["place"]),
-        ([asking(port="http=8080,grpc=9090")], [an_instance(), an_instance(address="10.0.0.1:9090")], []),
-        ([asking(port="nonsense")], [an_instance()], ["place"]),
-        ([asking(group="other")], [an_instance()], ["place"]),
-        ([asking(namespace="other")], [an_instance()], ["place"]),
-        ([asking(namespace="public")], [an_instance()], []),
+        ([annotated_pod(service="new", port="http=8080,grpc=9090")], [an_instance()], ["place"]),
+        ([annotated_pod(service="new")], [an_instance()], ["place"]),
+        ([annotated_pod(port="http=8080,grpc=9090")], [an_instance()], ["place"]),
+        (
+            [annotated_pod(port="http=8080,grpc=9090")],
+            [an_instance(), an_instance(address="10.0.0.1:9090")],
+            [],
+        ),
+        ([annotated_pod(port="nonsense")], [an_instance()], ["place"]),
+        ([annotated_pod(group="other")], [an_instance()], ["place"]),
+        ([annotated_pod(namespace="other")], [an_instance()], ["place"]),
+        ([annotated_pod(namespace="public")], [an_instance()], []),
         (
             [a_pod(), a_pod("b")],
             [an_instance("c"), an_instance("b", ready=False)],
@@ -79,7 +87,7 @@ def test_drift_is_found_by_pod(pods, catalog, kinds):
     assert [difference.kind for difference in find_drift(pods, catalog)] == kinds
 
 
-def test_readiness_ignores_the_registrys_own_gate():
+def test_readiness_ignores_the_rollbook_readiness_gate():
     gated = {"spec": {"readinessGates": [{"conditionType": "rollbook.io/registered"}]}}
     assert a_pod(**gated).state == "ready"
     assert a_pod(ready="False", **gated).state == "not ready"
@@ -92,7 +100,7 @@ def test_readiness_ignores_the_registrys_own_gate():
 def test_drift_table_fits_narrow_terminals():
     name = "orders-with-a-very-long-name-7c9d8b6f4-abcde"
     found = find_drift([a_pod(name)], [an_instance("gone", address="[fd00:1234:5678:9abc::1]:8080")])
-    (moved,) = find_drift([asking(service="new", port="http=8080,grpc=9090")], [an_instance()])
+    (moved,) = find_drift([annotated_pod(service="new", port="http=8080,grpc=9090")], [an_instance()])
     assert "ready 10.0.0.1, expects new:8080,9090  orders 10.0.0.1:8080 ready" in format_drift_table([moved])
     lines = format_drift_table(found, width=80).splitlines()
     assert max(map(len, lines)) <= 80
@@ -103,7 +111,7 @@ def test_drift_table_fits_narrow_terminals():
     assert f"shop/{name}" in format_drift_table(found)
 
 
-def test_table_cuts_the_widest_column():
+def test_table_truncates_the_widest_column():
     rows = [("A", "B"), ("short", "x" * 50)]
     assert format_table(rows, width=30).splitlines()[1] == f"short  {'x' * 11}…{'x' * 11}"
     assert max(map(len, format_table(rows, width=5).splitlines())) == len("short  ") + 12

@@ -1,4 +1,4 @@
-"""``rollbook top`` in a terminal, and without one."""
+"""Tests for ``rollbook top``, with and without a terminal."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def services(screen):
     return [line.split()[1] for line in screen[4:] if len(line.split()) > 3 and line.split()[2].isdigit()]
 
 
-async def test_terminal_shows_changes_and_obeys_keys(registry):
+async def test_top_shows_changes_and_responds_to_keys(registry):
     client = await registry.client()
     async with (
         client.register(an_entry(), an_entry(service="stock"), an_entry(service="stock", port=1)),
@@ -46,7 +46,7 @@ async def test_terminal_shows_changes_and_obeys_keys(registry):
         terminal.type("q")
         async with asyncio.timeout(30):
             assert await terminal.process.wait() == 0
-        assert terminal.output.endswith("\x1b[?1049l"), "the first screen is back"
+        assert terminal.output.endswith("\x1b[?1049l"), "the original screen must be restored"
 
 
 async def test_terminal_keeps_the_list_while_the_registry_restarts(start, tmp_path):
@@ -63,7 +63,7 @@ async def test_terminal_keeps_the_list_while_the_registry_restarts(start, tmp_pa
         assert "Refresh failed, retrying" not in "\n".join(terminal.screen)
 
 
-async def test_without_a_terminal_it_prints_the_list_once(registry):
+async def test_top_prints_the_list_once_without_a_terminal(registry):
     client = await registry.client()
     async with client.register(an_entry()):
         result = await asyncio.to_thread(CliRunner().invoke, main, ["top", "--at", registry.url])
@@ -98,7 +98,7 @@ def test_a_service_without_online_instances_is_shown_as_offline():
     assert (head.split()[-1], row.split()) == ("STATE", ["public", "orders", "1", "1", "offline"])
 
 
-def test_a_long_list_begins_with_services_that_are_down_and_says_where_it_is():
+def test_long_list_sorts_by_health_and_shows_the_scroll_position():
     services = [
         ServiceCount(namespace="public", group="g", service=f"s{n:04}", instances=5, healthy=5)
         for n in range(2000)
@@ -124,5 +124,5 @@ def test_a_long_list_begins_with_services_that_are_down_and_says_where_it_is():
     assert show("home")[0] == "Showing 1 to 10 of 2,000 services"
 
 
-def test_metrics_of_a_sidecar_are_recognized():
+def test_sidecar_metrics_yield_no_totals():
     assert parse_totals("rollbook_sidecar_connected 1.0\n") is None

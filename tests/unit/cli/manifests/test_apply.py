@@ -56,14 +56,14 @@ spec: {{dataId: db.yaml, namespace: test, text: "pool: 5"}}
 
 
 @pytest.fixture(autouse=True)
-def quiet():
+def capture_logs():
     with structlog.testing.capture_logs():
         yield
 
 
 @pytest.fixture
 def run(registry):
-    """Run ``rollbook``; returns its exit status and its output."""
+    """Return a function that runs ``rollbook`` and returns the exit code and output."""
 
     async def run(*arguments, **options):
         arguments = (*arguments, "--at", registry.url)
@@ -94,7 +94,7 @@ async def test_a_second_apply_writes_nothing(run, registry):
     assert (status, output.splitlines()[-1]) == (0, "1 record changed (5 in the manifests)")
 
 
-async def test_an_export_is_what_apply_accepts_without_changes(run, tmp_path):
+async def test_applying_an_export_changes_nothing(run, tmp_path):
     await apply(run, ALL)
     status, output = await run("export", "-A", "--configs")
     assert status == 0, output
@@ -115,7 +115,7 @@ async def test_an_export_is_what_apply_accepts_without_changes(run, tmp_path):
     ]
 
 
-async def test_pruning_deletes_only_what_the_same_files_had(run):
+async def test_prune_deletes_only_records_of_the_same_set(run):
     await run("register", "other", "127.0.0.1:1", "--check", "none")
     await apply(run, DATABASE.replace("5432", "1111"), "--prune", "others")
     await apply(run, ALL, "--prune", "shop")
@@ -160,7 +160,7 @@ async def test_diff_shows_what_apply_would_change(run, tmp_path):
     ],
     ids=["byte-order mark", "CRLF", "UTF-16", "list"],
 )
-async def test_a_file_works_however_it_was_saved(run, tmp_path, data):
+async def test_apply_accepts_common_encodings_and_list_manifests(run, tmp_path, data):
     (tmp_path / "DB.YAML").write_bytes(data)
     status, output = await run("apply", "-f", str(tmp_path))
     assert (status, output.splitlines()[-1]) == (0, "1 record changed (1 in the manifests)")
@@ -247,7 +247,7 @@ async def test_an_empty_file_is_ignored_if_another_file_contains_manifests(run, 
     assert (status, output.splitlines()[-1]) == (0, "1 record changed (1 in the manifests)")
 
 
-async def test_a_configurations_text_may_be_a_file_of_its_own(run, tmp_path):
+async def test_configuration_content_can_come_from_a_separate_file(run, tmp_path):
     (tmp_path / "shop.yaml").write_text("greeting: hello\n", encoding="utf-16")
     manifest = f"{HEAD}Configuration\nspec: {{dataId: shop.yaml, file: shop.yaml}}\n"
     (tmp_path / "configs.yaml").write_text(manifest)
@@ -259,7 +259,7 @@ async def test_a_configurations_text_may_be_a_file_of_its_own(run, tmp_path):
     assert (status, "configs.yaml:3: missing.yaml: No such file" in output) == (1, True), output
 
 
-async def test_records_of_custom_resources_are_left_to_kubernetes(run, registry):
+async def test_records_managed_by_custom_resources_are_not_applied_or_exported(run, registry):
     body = {
         "ip": "127.0.0.1",
         "port": 5432,
@@ -273,7 +273,7 @@ async def test_records_of_custom_resources_are_left_to_kubernetes(run, registry)
     assert await run("export") == (0, "")
 
 
-async def test_the_global_namespace_is_that_of_specs_without_one(run):
+async def test_namespace_option_is_the_default_for_manifests(run):
     await apply(run, DATABASE, "--namespace", "test")
     (found,) = json.loads((await run("get", "db", "-n", "test", "-o", "json"))[1])
     assert len(found["instances"]) == 1
@@ -287,7 +287,7 @@ async def test_an_ipv6_address_may_be_written_in_any_form(run):
     assert (status, len(re.findall(r"^\S+ deleted$", output, re.MULTILINE))) == (0, 1)
 
 
-async def test_roles_are_records_of_files_too(start, tmp_path):
+async def test_roles_can_be_applied_and_exported(start, tmp_path):
     registry = await start(auth="users")
     logins = registry.server.logins
     logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
@@ -314,14 +314,14 @@ async def test_roles_are_records_of_files_too(start, tmp_path):
     assert (status, "cannot apply Role/team: " in output) == (1, True)
 
 
-def instances_in_full(*services):
+def instance_manifests(*services):
     spec = "spec: {{service: {}, namespace: full, ip: 127.0.0.1, port: 1, check: {{type: none}}}}\n"
     return "---\n".join(f"{HEAD}ExternalInstance\n{spec.format(name)}" for name in services)
 
 
-async def test_if_one_record_is_refused_nothing_is_written(run, registry):
+async def test_one_rejected_record_prevents_all_writes(run, registry):
     await registry.request("PUT", "/namespaces/full", json={"max_services": 0})
-    files = f"{ALL}---\n{instances_in_full('a')}---\n{HEAD}Configuration\nspec: {{dataId: '?', text: a}}\n"
+    files = f"{ALL}---\n{instance_manifests('a')}---\n{HEAD}Configuration\nspec: {{dataId: '?', text: a}}\n"
     for option in ((), ("--dry-run",)):
         status, output = await apply(run, files, *option)
         assert status == 1
@@ -334,32 +334,32 @@ async def test_if_one_record_is_refused_nothing_is_written(run, registry):
     assert [each["kind"] for each in yaml.safe_load_all((await run("export", "-A", "--configs"))[1])] == [
         "Namespace"
     ]
-    # The same files may raise the limit.
+    # A quota increase applies to the other manifests in the same run.
     more = f"{HEAD}Namespace\nmetadata: {{name: full}}\nspec: {{maxServices: 1}}\n"
-    assert (await apply(run, f"{instances_in_full('a')}---\n{more}"))[0] == 0
+    assert (await apply(run, f"{instance_manifests('a')}---\n{more}"))[0] == 0
 
 
 async def test_records_that_exceed_a_quota_only_together_are_not_written(run, registry):
     quota = f"{HEAD}Namespace\nmetadata: {{name: full}}\nspec: {{maxServices: %d}}\n---\n"
     policy = f"---\n{HEAD}ServicePolicy\nspec: {{namespace: full, service: b, protectThreshold: 0.5}}\n"
-    files = instances_in_full("a") + policy
+    files = instance_manifests("a") + policy
     for option in ((), ("--dry-run",)):
         status, output = await apply(run, quota % 1 + files, *option)
         assert (status, "would exceed a quota: limit_reached: " in output) == (1, True), output
         assert (await run("export", "-A"))[1] == ""
     assert (await apply(run, quota % 2 + files))[0] == 0
-    status, output = await apply(run, instances_in_full("a", "b", "c"))
+    status, output = await apply(run, instance_manifests("a", "b", "c"))
     reason = "cannot apply ExternalInstance/full/DEFAULT_GROUP/c/127.0.0.1:1:DEFAULT: limit_reached: "
     assert (status, reason in output) == (1, True), output
 
 
-async def test_after_an_error_in_the_middle_the_same_command_goes_on(run, registry, monkeypatch):
+async def test_rerunning_apply_resumes_after_a_partial_failure(run, registry, monkeypatch):
     async def check_nothing(*_):
-        """As if another writer took the room after the check."""
+        """Simulate another writer using up the quota after the check has passed."""
 
     monkeypatch.setattr("rollbook_cli.manifests.changes._check_quotas", check_nothing)
     await registry.request("PUT", "/namespaces/full", json={"max_services": 2})
-    files = f"{instances_in_full('a', 'b', 'c')}---\n{HEAD}Configuration\nspec: {{dataId: d, text: a}}\n"
+    files = f"{instance_manifests('a', 'b', 'c')}---\n{HEAD}Configuration\nspec: {{dataId: d, text: a}}\n"
     status, output = await apply(run, files)
     name = "ExternalInstance/full/DEFAULT_GROUP/{}/127.0.0.1:1:DEFAULT {}"
     assert (status, output.splitlines()[:-1]) == (

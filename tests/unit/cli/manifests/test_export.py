@@ -89,9 +89,7 @@ async def test_an_export_fails_if_a_stored_configuration_is_corrupted(registry):
     assert (result.stdout, "public/DEFAULT_GROUP/broken" in result.stderr) == ("", True)
 
 
-async def test_an_export_says_if_the_registry_is_too_old_to_list_gray_releases(
-    registry, tmp_path, monkeypatch
-):
+async def test_export_warns_if_the_registry_is_too_old_to_list_gray_releases(registry, tmp_path, monkeypatch):
     list_configs = ApiClient.list_configs
 
     async def list_with_unknown_parameter(api, filters):

@@ -1,4 +1,4 @@
-"""Whatever a file contains, ``rollbook apply`` either reads it or says where and why it cannot."""
+"""Tests that ``rollbook apply`` either parses a file or reports the location and cause of the error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tables of the command line: widths, colours, and characters that could change a terminal."""
+"""Tests for column widths, colors and control characters in CLI tables."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_control_characters_become_visible():
 @pytest.mark.parametrize(
     ("variables", "colored"), [({}, True), ({"NO_COLOR": "1"}, False), ({"TERM": "dumb"}, False)]
 )
-def test_terminals_get_colors_unless_the_user_wants_none(monkeypatch, variables, colored):
+def test_terminal_output_is_colored_unless_disabled(monkeypatch, variables, colored):
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True, raising=False)
     monkeypatch.delenv("NO_COLOR", raising=False)
     monkeypatch.setenv("TERM", "xterm")

@@ -21,7 +21,7 @@ VALUES = st.recursive(
 @example({"a": "b: 1\nc: 2\n", "d": ["x\ny", [], {}, [["z\n\n\n"]]]})
 @example(["\n a", "\n\n", "\na\n b"])
 @example(["yes", "1.10", "0x1f", "2026-01-01", "12:30:45", "null", "~", "", "é\u2028", "\U0001f600\x85"])
-def test_each_value_is_read_as_it_was(value):
+def test_any_value_survives_a_round_trip(value):
     assert yaml.safe_load(format_yaml(value)) == value
 
 
@@ -37,7 +37,7 @@ def test_each_value_is_read_as_it_was(value):
         ([[1]] * 2, "- - 1\n- - 1\n"),
     ],
 )  # fmt: skip
-def test_it_looks_as_people_write_it(value, text):
+def test_output_uses_conventional_yaml_style(value, text):
     assert format_yaml(value) == text
 
 

@@ -19,14 +19,14 @@ KEY = "127.0.0.1:5432:DEFAULT"
 
 
 @pytest.fixture(autouse=True)
-def quiet():
+def capture_logs():
     with structlog.testing.capture_logs():
         yield
 
 
 @pytest.fixture
 def run(registry):
-    """Run ``rollbook``; returns its exit status and its output."""
+    """Return a function that runs ``rollbook`` and returns the exit code and output."""
 
     async def run(*arguments, **options):
         arguments = (*arguments, "--at", registry.url)
@@ -37,16 +37,16 @@ def run(registry):
     return run
 
 
-async def shown(run, *arguments):
+async def run_json(run, *arguments):
     status, output = await run(*arguments, "-o", "json")
     assert status == 0, output
     return json.loads(output)
 
 
-async def test_an_instance_without_heartbeats_is_registered_and_deregistered(run):
+async def test_persistent_instance_is_registered_and_deregistered(run):
     registered = await run("register", "db", "127.0.0.1:5432", "--check", "none", "-m", "role=primary")
     assert registered == (0, f"Instance {KEY} of service db registered\n")
-    ((instance,),) = [each["instances"] for each in await shown(run, "get", "db")]
+    ((instance,),) = [each["instances"] for each in await run_json(run, "get", "db")]
     assert (instance["ephemeral"], instance["metadata"]) == (False, {"role": "primary"})
     status, output = await run("deregister", "db", "127.0.0.1:5433")
     assert (status, f"Did you mean {KEY}?" in output) == (1, True)
@@ -67,16 +67,16 @@ async def test_an_instance_without_heartbeats_is_registered_and_deregistered(run
         (("override", "set", "db", "127.0.0.1:1"), "nothing to override: specify --weight"),
     ],
 )
-async def test_wrong_arguments_are_named_with_what_is_accepted(run, arguments, reason):
+async def test_invalid_arguments_are_reported_with_the_expected_format(run, arguments, reason):
     status, output = await run(*arguments)
     assert (status, reason in output) == (2, True), output
 
 
-async def test_settings_change_one_by_one(run):
+async def test_settings_can_be_updated_individually(run):
     assert await run("settings", "get") == (0, "No service settings found\n")
     assert (await run("settings", "set", "orders", "--strategy", "least-connections", "-m", "team=a"))[0] == 0
     await run("settings", "set", "orders", "--slow-start", "1m", "--check", "http", "--check-path", "/up")
-    (found,) = await shown(run, "settings", "get", "orders")
+    (found,) = await run_json(run, "settings", "get", "orders")
     assert found["settings"]["balancing"] == {"strategy": "least-connections", "slow_start": 60.0}
     assert found["settings"]["check"] == {"type": "http", "path": "/up"}
     table = (await run("settings", "get"))[1].splitlines()
@@ -84,13 +84,13 @@ async def test_settings_change_one_by_one(run):
         "DEFAULT_GROUP", "orders", "least-connections", "60s", "http", "/up", "every", "5s", "team=a",
     ]  # fmt: skip
     await run("settings", "set", "orders", "--protect-threshold", "0.3", "--replace")
-    (found,) = await shown(run, "settings", "get", "orders")
+    (found,) = await run_json(run, "settings", "get", "orders")
     assert {**found["settings"], "made_by": ""} == {"protect_threshold": 0.3, "made_by": ""}
     assert (await run("settings", "delete", "orders"))[0] == 0
     assert await run("settings", "get", "orders") == (1, "No settings found for service orders\n")
 
 
-async def test_proxy_settings_change_one_by_one(run):
+async def test_proxy_settings_can_be_updated_individually(run):
     await run("settings", "set", "orders", "--proxy-timeout", "2m")
     await run("settings", "set", "orders", "--proxy-attempts", "2")
     await run("settings", "set", "orders", "--strategy", "random")
@@ -100,7 +100,7 @@ async def test_proxy_settings_change_one_by_one(run):
     assert table[1].split() == ["DEFAULT_GROUP", "orders", "random", "120s", "2"]
 
 
-async def test_an_override_keeps_what_is_not_changed(run):
+async def test_override_update_preserves_other_fields(run):
     await run("register", "db", "127.0.0.1:5432", "--check", "none")
     assert await run("override", "set", "db", "127.0.0.1:5432", "--weight", "0.5", "-m", "a=b") == (
         0,
@@ -110,7 +110,7 @@ async def test_an_override_keeps_what_is_not_changed(run):
     assert (await run("override", "set", "db", KEY, "-m", "a-"))[
         1
     ] == f"Override set for instance {KEY} of service db: offline, weight 0.5\n"
-    (found,) = await shown(run, "override", "get", "db")
+    (found,) = await run_json(run, "override", "get", "db")
     assert found["override"]["reason"] == "disk swap"
     assert await run("override", "get", "orders") == (0, "No overrides found\n")
     assert (await run("override", "delete", "db", "127.0.0.1:5432"))[0] == 0

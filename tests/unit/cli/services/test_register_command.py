@@ -1,4 +1,4 @@
-"""``rollbook register --port``: an instance that lives as long as a command."""
+"""Tests for ``rollbook register --port``, which keeps an instance registered while a command runs."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ server.serve_forever()
 
 @pytest.fixture
 async def start_command():
-    """Start ``rollbook`` with arguments; a process that still runs after the test is ended."""
+    """Yield a function that starts ``rollbook``, and kill any remaining processes after the test."""
     processes = []
 
     async def start_command(*arguments):
@@ -59,7 +59,7 @@ async def finish(process):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-async def test_instance_is_removed_before_its_command_is_ended(registry, start_command, number):
+async def test_instance_is_deregistered_before_the_command_is_terminated(registry, start_command, number):
     port = free_port()
     process = await start_command(
         "register", "orders", "--port", str(port), "-m", "version=2", "--at", registry.url,
@@ -76,7 +76,7 @@ async def test_instance_is_removed_before_its_command_is_ended(registry, start_c
     assert await finish(process) == (128 + number, "0 listed\n", "")
 
 
-async def test_status_and_output_are_those_of_the_command(registry, start_command):
+async def test_exit_code_and_output_are_passed_through(registry, start_command):
     program = "import sys; print(sys.argv[1]); sys.exit(3)"
     process = await start_command(
         "register", "orders", "--port", "1", "--at", registry.url, "--", sys.executable, "-c", program, "--x"
@@ -86,7 +86,7 @@ async def test_status_and_output_are_those_of_the_command(registry, start_comman
     assert (await registry.request("GET", "/services/orders"))[1]["instances"] == []
 
 
-async def test_refused_instance_starts_no_command(registry, start_command):
+async def test_command_is_not_started_if_registration_is_rejected(registry, start_command):
     await registry.request("PUT", "/namespaces/full", json={"max_instances": 0})
     process = await start_command(
         "register", "orders", "--port", "1", "-n", "full", "--at", registry.url, "--", "echo", "started"
@@ -118,7 +118,7 @@ async def test_a_rejection_after_the_command_has_started_is_reported_and_retried
         await running
 
 
-async def test_without_a_login_no_command_is_started(start, start_command):
+async def test_command_is_not_started_without_credentials(start, start_command):
     registry = await start(auth="users")
     process = await start_command(
         "register", "orders", "--port", "1", "--at", registry.url, "--", "echo", "a"

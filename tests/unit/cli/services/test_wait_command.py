@@ -31,7 +31,7 @@ async def finish(process):
     return process.returncode, output.decode()
 
 
-async def test_wait_ends_when_enough_instances_are_healthy(start):
+async def test_wait_exits_when_enough_instances_are_healthy(start):
     port = free_port()
     waiting = await start_waiting("orders", "--healthy", "2", "-l", "version=2", "--at", f"127.0.0.1:{port}")
     registry = await start(http_port=port)
@@ -43,7 +43,7 @@ async def test_wait_ends_when_enough_instances_are_healthy(start):
         assert await finish(waiting) == (0, "orders has 2 healthy instances\n")
 
 
-async def test_wait_says_what_is_missing_after_its_time(start):
+async def test_wait_reports_unmet_conditions_on_timeout(start):
     registry = await start(heartbeat_interval=0.5, unhealthy_after=4, remove_after=5)
     at = ("--at", registry.url)
     client = await registry.client()
@@ -58,7 +58,7 @@ async def test_wait_says_what_is_missing_after_its_time(start):
 
 
 class VanishingRegistry:
-    """Answers once, and refuses connections from then on."""
+    """Responds to the first request and is unreachable afterward."""
 
     url = "http://registry"
     is_stale = False
@@ -81,7 +81,7 @@ class VanishingRegistry:
         )
 
 
-async def test_wait_pauses_between_attempts_to_reach_a_registry_that_has_gone():
+async def test_wait_pauses_between_retries_if_the_registry_is_unreachable():
     registry, missing = VanishingRegistry(), {}
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(1):

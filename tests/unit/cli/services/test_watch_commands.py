@@ -1,4 +1,4 @@
-"""Commands that run at each change of a service or a configuration."""
+"""Tests for running a command whenever a watched service or configuration changes."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ PRINT = "import json, sys; print(json.dumps(sys.stdin.read()), flush=True)"
 
 @contextlib.asynccontextmanager
 async def running(registry, *arguments):
-    """Run ``rollbook`` with a command; yields a function that reads the next input of that command, and
-    ``rollbook``'s errors."""
+    """Run ``rollbook`` with a child command that echoes its input.
+
+    Yields a function that returns the child's next input, and the stderr stream of ``rollbook``.
+    """
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "rollbook_cli", *arguments, "--at", registry.url,
         "--", sys.executable, "-c", PRINT,
@@ -34,7 +36,7 @@ async def running(registry, *arguments):
         await process.wait()
 
 
-async def test_command_runs_with_each_list_after_the_registrys_start(start):
+async def test_command_runs_on_each_change_once_the_registry_has_settled(start):
     registry = await start(heartbeat_interval=0.5, unhealthy_after=4, remove_after=5)
     client = await registry.client()
     async with running(registry, "watch", "orders") as (read, _):
@@ -45,7 +47,7 @@ async def test_command_runs_with_each_list_after_the_registrys_start(start):
         assert found["instances"] == []
 
 
-async def test_command_runs_with_each_text_of_a_configuration(registry):
+async def test_command_runs_on_each_published_version(registry):
     async with running(registry, "config", "watch", "a.yaml") as (read, errors):
         assert await errors.readline() == b"Waiting for a.yaml to be created\n"
         for text in ("a: 1\n", "a: 2\n"):

@@ -55,7 +55,7 @@ def key(data_id="app.yaml", *, namespace="public", group="DEFAULT_GROUP"):
     return ConfigKey(namespace, group, data_id)
 
 
-# --- what a ConfigMap says -------------------------------------------------------------------------------
+# --- parsing ---------------------------------------------------------------------------------------------
 
 
 def test_each_key_is_a_configuration():
@@ -87,16 +87,16 @@ def test_default_namespace_follows_the_rules():
 
 
 @pytest.mark.parametrize("label", [None, "false", "No"])
-def test_other_config_maps_publish_nothing(label):
+def test_config_map_that_does_not_opt_in_is_ignored(label):
     assert parse_config_map(config_map(app="1", label=label)) is None
 
 
 @pytest.mark.parametrize("label", ["true", "True", "yes"])
-def test_label_may_be_written_as_other_booleans(label):
+def test_label_accepts_common_spellings_of_true(label):
     assert parse_config_map(config_map(app="1", label=label)).configs
 
 
-def test_what_cannot_be_published_is_explained_without_its_text():
+def test_invalid_keys_are_reported_without_revealing_their_content():
     found = parse_config_map(
         config_map(
             good="1",
@@ -133,13 +133,13 @@ def test_what_cannot_be_published_is_explained_without_its_text():
         ({"notes": {TRANSFER_TO: "preview/orders"}}, "the name of a Kubernetes namespace"),
     ],
 )
-def test_invalid_label_or_annotation_is_named(change, named):
+def test_invalid_label_or_annotation_is_reported(change, named):
     broken = parse_config_map(config_map(app_yaml="1", **change))
     assert named in broken.problems[0]
     assert (broken.configs, broken.summary.is_readable) == ({}, False)
 
 
-def test_misspelled_annotation_is_named():
+def test_misspelled_annotation_is_reported():
     found = parse_config_map(config_map(app_yaml="1", notes={"rollbook.io/config-typ": "json"}))
     assert found.configs
     assert "unknown annotation rollbook.io/config-typ:" in found.problems[0]
@@ -149,11 +149,11 @@ def test_misspelled_annotation_is_named():
 
 
 class FakeRegistry:
-    """Configurations by key; ``refuse`` has the errors of writes, by dataId."""
+    """Stores configurations in memory. ``write_errors`` maps data IDs to errors to raise on publish."""
 
     def __init__(self):
         self.configs = {}
-        self.refuse = {}
+        self.write_errors = {}
         self.writes = []
         self.reads = 0
         self.last_sources = {}
@@ -167,8 +167,8 @@ class FakeRegistry:
 
     async def publish_config(self, key, content, config, *, replaced_md5=None):
         await asyncio.sleep(0)
-        if key.data_id in self.refuse:
-            raise self.refuse[key.data_id]
+        if key.data_id in self.write_errors:
+            raise self.write_errors[key.data_id]
         found = self.configs[key][0].md5 if key in self.configs else ""
         if replaced_md5 is not None and found != replaced_md5:
             raise Problem("precondition_failed", "another text")
@@ -181,7 +181,7 @@ class FakeRegistry:
         self.writes.append((key.data_id, None))
         del self.configs[key]
 
-    def texts(self):
+    def contents(self):
         return {key.data_id: content.decode() for key, (_, content) in self.configs.items()}
 
     def publish_by_hand(self, data_id, text):
@@ -199,7 +199,7 @@ class FakeEventRecorder:
         self.events.append((regarding.name, reason, note))
 
 
-class Publishing:
+class PublisherHarness:
     def __init__(self, registry, **options):
         self.recorder = FakeEventRecorder()
         self.metrics = OperatorMetrics()
@@ -260,10 +260,10 @@ def publishing(registry, monkeypatch):
 
     @contextlib.asynccontextmanager
     async def run(**options):
-        made = Publishing(registry, **options)
-        task = asyncio.create_task(made.publisher.publish_changes())
+        harness = PublisherHarness(registry, **options)
+        task = asyncio.create_task(harness.publisher.publish_changes())
         try:
-            yield made
+            yield harness
             assert not task.done()
         finally:
             task.cancel()
@@ -271,17 +271,17 @@ def publishing(registry, monkeypatch):
     return run
 
 
-async def test_changes_are_followed(registry, publishing, eventually):
-    async with publishing() as made:
-        made.replace(config_map(app_yaml="1", b="2"))
-        await eventually(lambda: registry.texts() == {"app.yaml": "1", "b": "2"})
-        made.change(config_map(app_yaml="1", b="3"))
-        await eventually(lambda: registry.texts() == {"app.yaml": "1", "b": "3"})
-        made.change(config_map(app_yaml="1"))
-        await eventually(lambda: registry.texts() == {"app.yaml": "1"})
-        made.change(config_map(app_yaml="1", label="false"))
-        await eventually(lambda: registry.texts() == {})
-    assert made.recorder.events[0] == (
+async def test_config_map_changes_are_synced_to_the_registry(registry, publishing, eventually):
+    async with publishing() as harness:
+        harness.replace(config_map(app_yaml="1", b="2"))
+        await eventually(lambda: registry.contents() == {"app.yaml": "1", "b": "2"})
+        harness.change(config_map(app_yaml="1", b="3"))
+        await eventually(lambda: registry.contents() == {"app.yaml": "1", "b": "3"})
+        harness.change(config_map(app_yaml="1"))
+        await eventually(lambda: registry.contents() == {"app.yaml": "1"})
+        harness.change(config_map(app_yaml="1", label="false"))
+        await eventually(lambda: registry.contents() == {})
+    assert harness.recorder.events[0] == (
         "orders", PUBLISHED, "published app.yaml, b to public/DEFAULT_GROUP"
     )  # fmt: skip
 
@@ -289,165 +289,163 @@ async def test_changes_are_followed(registry, publishing, eventually):
 async def test_a_restart_writes_nothing(registry, publishing, eventually):
     for _ in range(2):
         reads = registry.reads
-        async with publishing() as made:
-            made.replace(config_map(app_yaml="1", notes={TAGS: "a,b"}))
+        async with publishing() as harness:
+            harness.replace(config_map(app_yaml="1", notes={TAGS: "a,b"}))
             await eventually(lambda reads=reads: registry.reads > reads and registry.configs)
-            made.change(config_map("last", last="1"))
-            await eventually(lambda: "last" in registry.texts())
-            made.delete("last")
-            await eventually(lambda: "last" not in registry.texts())
+            harness.change(config_map("last", last="1"))
+            await eventually(lambda: "last" in registry.contents())
+            harness.delete("last")
+            await eventually(lambda: "last" not in registry.contents())
     assert registry.writes.count(("app.yaml", b"1")) == 1
 
 
 async def test_nothing_is_deleted_before_the_list_is_complete(registry, publishing, eventually):
     registry.configs[key("old")] = PublishedConfig("configmap shop/gone", "0", "text"), b"0"
-    async with publishing() as made:
-        made.change(config_map(app_yaml="1"))
-        await eventually(lambda: "app.yaml" in registry.texts())
-        assert "old" in registry.texts()
-        made.replace(config_map(app_yaml="1"))
-        await eventually(lambda: registry.texts() == {"app.yaml": "1"})
+    async with publishing() as harness:
+        harness.change(config_map(app_yaml="1"))
+        await eventually(lambda: "app.yaml" in registry.contents())
+        assert "old" in registry.contents()
+        harness.replace(config_map(app_yaml="1"))
+        await eventually(lambda: registry.contents() == {"app.yaml": "1"})
 
 
-async def test_a_config_map_that_is_created_again_deletes_nothing(
-    registry, publishing, eventually, monkeypatch
-):
+async def test_recreating_a_config_map_deletes_nothing(registry, publishing, eventually, monkeypatch):
     monkeypatch.setattr(config_map_sync, "DELETION_DELAY", 60.0)
-    async with publishing() as made:
-        made.replace(config_map(app_yaml="1"))
-        await eventually(lambda: registry.texts() == {"app.yaml": "1"})
-        made.delete("orders")
-        made.change(config_map("other", other="1"))
-        await eventually(lambda: "other" in registry.texts())
-        made.change(config_map(app_yaml="2"))
-        await eventually(lambda: registry.texts() == {"app.yaml": "2", "other": "1"})
+    async with publishing() as harness:
+        harness.replace(config_map(app_yaml="1"))
+        await eventually(lambda: registry.contents() == {"app.yaml": "1"})
+        harness.delete("orders")
+        harness.change(config_map("other", other="1"))
+        await eventually(lambda: "other" in registry.contents())
+        harness.change(config_map(app_yaml="2"))
+        await eventually(lambda: registry.contents() == {"app.yaml": "2", "other": "1"})
     assert ("app.yaml", None) not in registry.writes
 
 
-async def test_a_config_map_that_is_created_again_while_others_are_published_keeps_its_texts(
+async def test_recreating_a_config_map_during_a_slow_publish_deletes_nothing(
     registry, publishing, eventually, monkeypatch
 ):
     monkeypatch.setattr(config_map_sync, "DELETION_DELAY", 60.0)
-    publish, is_publishing, may_go_on = registry.publish_config, asyncio.Event(), asyncio.Event()
+    publish, is_publishing, resume = registry.publish_config, asyncio.Event(), asyncio.Event()
 
     async def publish_slowly(*arguments, **options):
         is_publishing.set()
-        await may_go_on.wait()
+        await resume.wait()
         await publish(*arguments, **options)
 
-    async with publishing() as made:
-        made.replace(config_map(a="1"))
-        await eventually(lambda: registry.texts() == {"a": "1"})
-        made.delete("orders")
-        await eventually(lambda: made.publisher._surplus_since)
+    async with publishing() as harness:
+        harness.replace(config_map(a="1"))
+        await eventually(lambda: registry.contents() == {"a": "1"})
+        harness.delete("orders")
+        await eventually(lambda: harness.publisher._surplus_since)
         registry.publish_config = publish_slowly
-        made.change(config_map("other", b="1"))
+        harness.change(config_map("other", b="1"))
         await is_publishing.wait()
-        made.change(config_map(a="1"))
+        harness.change(config_map(a="1"))
         monkeypatch.setattr(config_map_sync, "DELETION_DELAY", 0.0)
-        may_go_on.set()
-        await eventually(lambda: "b" in registry.texts() and not made.publisher._surplus_since)
+        resume.set()
+        await eventually(lambda: "b" in registry.contents() and not harness.publisher._surplus_since)
         assert ("a", None) not in registry.writes
 
 
-async def test_only_a_share_is_deleted_without_a_deletion_event(registry, publishing, eventually):
+async def test_deletions_without_a_watch_event_are_rate_limited(registry, publishing, eventually):
     maps = [config_map(f"m{n}", **{f"c{n}": "1"}) for n in range(30)]
-    async with publishing() as made:
-        made.replace(*maps)
+    async with publishing() as harness:
+        harness.replace(*maps)
         await eventually(lambda: len(registry.configs) == 30)
-    async with publishing(max_removal_share=0.2) as made:
-        made.replace()
+    async with publishing(max_removal_share=0.2) as harness:
+        harness.replace()
         await eventually(lambda: len(registry.configs) == 24)
-        made.change(config_map("new", new="1"))
-        await eventually(lambda: "new" in registry.texts())
-        made.delete("new")
-        await eventually(lambda: "new" not in registry.texts())
+        harness.change(config_map("new", new="1"))
+        await eventually(lambda: "new" in registry.contents())
+        harness.delete("new")
+        await eventually(lambda: "new" not in registry.contents())
         assert len(registry.configs) == 24
-    async with publishing(interval=0.05) as made:
-        made.replace()
+    async with publishing(interval=0.05) as harness:
+        harness.replace()
         await eventually(lambda: not registry.configs)
 
 
-async def test_texts_of_others_are_not_replaced_unless_asked(registry, publishing, eventually):
+async def test_manually_published_content_is_overwritten_only_with_the_annotation(
+    registry, publishing, eventually
+):
     for name in ("same", "other", "taken"):
         registry.publish_by_hand(name, "1")
     registry.publish_by_hand("stays", "1")
-    async with publishing() as made:
-        made.replace(
+    async with publishing() as harness:
+        harness.replace(
             config_map("a", same="1", other="2"), config_map("b", taken="2", notes={OVERWRITE: "true"})
         )
-        await eventually(lambda: made.warnings() and registry.texts()["taken"] == "2")
-        ((name, note),) = made.warnings()
+        await eventually(lambda: harness.warnings() and registry.contents()["taken"] == "2")
+        ((name, note),) = harness.warnings()
         assert name == "a"
         assert OVERWRITE in note
-        assert registry.texts() == {"same": "1", "other": "1", "taken": "2", "stays": "1"}
-        made.delete("a")
-        made.delete("b")
-        await eventually(lambda: registry.texts() == {"other": "1", "stays": "1"})
+        assert registry.contents() == {"same": "1", "other": "1", "taken": "2", "stays": "1"}
+        harness.delete("a")
+        harness.delete("b")
+        await eventually(lambda: registry.contents() == {"other": "1", "stays": "1"})
 
 
-async def test_conflicts_get_one_event_and_the_next_takes_over_without_a_gap(
+async def test_conflicting_config_map_is_reported_once_and_takes_over_without_a_gap(
     registry, publishing, eventually
 ):
-    async with publishing() as made:
-        made.replace(config_map("a", app_yaml="1"), config_map("b", age=1, app_yaml="2"))
-        await eventually(made.warnings)
-        made.change(config_map("c", c="3"))
-        await eventually(lambda: "c" in registry.texts())
-        ((name, note),) = made.warnings()
+    async with publishing() as harness:
+        harness.replace(config_map("a", app_yaml="1"), config_map("b", age=1, app_yaml="2"))
+        await eventually(harness.warnings)
+        harness.change(config_map("c", c="3"))
+        await eventually(lambda: "c" in registry.contents())
+        ((name, note),) = harness.warnings()
         assert (name, "configmap shop/a" in note) == ("b", True)
-        made.delete("a")
-        await eventually(lambda: registry.texts()["app.yaml"] == "2")
+        harness.delete("a")
+        await eventually(lambda: registry.contents()["app.yaml"] == "2")
     assert ("app.yaml", None) not in registry.writes
 
 
 async def test_a_forbidden_config_map_does_not_block_others(registry, publishing, eventually):
-    class OnlyOfShop(FakeRegistry):
+    class ShopOnlyRegistry(FakeRegistry):
         async def publish_config(self, key, content, config, **condition):
             if "configmap shop/" not in config.source:
                 raise Problem("forbidden", f"Kubernetes namespace lab may not enter {key}", accepted="lab/*")
             await super().publish_config(key, content, config, **condition)
 
-    registry.__class__ = OnlyOfShop
-    async with publishing() as made:
-        made.replace(config_map(where="lab", app_yaml="1", b="1"), config_map(age=1, app_yaml="2"))
-        await eventually(lambda: registry.texts() == {"app.yaml": "2"})
-        await eventually(lambda: len(made.warnings()) == 2)
-    assert all("expected: lab/*" in note for _, note in made.warnings())
+    registry.__class__ = ShopOnlyRegistry
+    async with publishing() as harness:
+        harness.replace(config_map(where="lab", app_yaml="1", b="1"), config_map(age=1, app_yaml="2"))
+        await eventually(lambda: registry.contents() == {"app.yaml": "2"})
+        await eventually(lambda: len(harness.warnings()) == 2)
+    assert all("expected: lab/*" in note for _, note in harness.warnings())
 
 
-async def test_outages_are_waited_for_and_refusals_are_not(registry, publishing, eventually):
-    registry.refuse = {
+async def test_outages_are_retried_and_rejections_are_reported(registry, publishing, eventually):
+    registry.write_errors = {
         "a": Problem("store_unavailable", "no quorum"),
         "b": Problem("limit_reached", "there are too many"),
     }
-    async with publishing() as made:
-        made.replace(config_map(b="1", c="1"), config_map("other", age=1, a="1"))
-        await eventually(lambda: "c" in registry.texts())
-        del registry.refuse["a"]
-        await eventually(lambda: "a" in registry.texts() and made.warnings())
-        assert [note for name, note in made.warnings() if name == "orders"] == ["there are too many"]
+    async with publishing() as harness:
+        harness.replace(config_map(b="1", c="1"), config_map("other", age=1, a="1"))
+        await eventually(lambda: "c" in registry.contents())
+        del registry.write_errors["a"]
+        await eventually(lambda: "a" in registry.contents() and harness.warnings())
+        assert [note for name, note in harness.warnings() if name == "orders"] == ["there are too many"]
         registry.configs.clear()
-        made.publisher.handle_session_event(events.Connected("ws://another-registry"))
-        await eventually(lambda: registry.texts() == {"a": "1", "c": "1"})
+        harness.publisher.handle_session_event(events.Connected("ws://another-registry"))
+        await eventually(lambda: registry.contents() == {"a": "1", "c": "1"})
 
 
-async def test_a_change_that_waits_for_the_registry_is_reported_until_it_is_published(
-    registry, publishing, eventually
-):
-    async with publishing() as made:
+async def test_change_blocked_by_an_outage_is_reported_until_published(registry, publishing, eventually):
+    async with publishing() as harness:
 
         def count_unpublished():
-            return made.metrics.collector.get_sample_value("rollbook_operator_configs", {"ready": "false"})
+            return harness.metrics.collector.get_sample_value("rollbook_operator_configs", {"ready": "false"})
 
-        made.replace(config_map(a="1"), config_map("other", b="1"))
-        await eventually(lambda: count_unpublished() == 0 and len(registry.texts()) == 2)
-        registry.refuse["a"] = Problem("store_unavailable", "no quorum")
-        made.change(config_map(a="2"))
+        harness.replace(config_map(a="1"), config_map("other", b="1"))
+        await eventually(lambda: count_unpublished() == 0 and len(registry.contents()) == 2)
+        registry.write_errors["a"] = Problem("store_unavailable", "no quorum")
+        harness.change(config_map(a="2"))
         await eventually(lambda: count_unpublished() == 1)
-        del registry.refuse["a"]
-        await eventually(lambda: count_unpublished() == 0 and registry.texts()["a"] == "2")
-        ((name, note),) = made.warnings()
+        del registry.write_errors["a"]
+        await eventually(lambda: count_unpublished() == 0 and registry.contents()["a"] == "2")
+        ((name, note),) = harness.warnings()
         assert (name, "store_unavailable" in note) == ("orders", True)
 
 
@@ -471,11 +469,11 @@ def owned(registry):
 
 
 async def test_the_oldest_config_map_wins_a_configuration_without_an_owner(registry, publishing):
-    async with publishing() as made:
-        made.replace(*(config_map(where=f"n{age}", age=age, app_yaml=str(age)) for age in range(9, 0, -1)))
-        await made.reconcile()
+    async with publishing() as harness:
+        harness.replace(*(config_map(where=f"n{age}", age=age, app_yaml=str(age)) for age in range(9, 0, -1)))
+        await harness.reconcile()
     assert registry.writes == [("app.yaml", b"1")]
-    assert len(made.warnings()) == 8
+    assert len(harness.warnings()) == 8
 
 
 @pytest.mark.parametrize(
@@ -483,9 +481,9 @@ async def test_the_oldest_config_map_wins_a_configuration_without_an_owner(regis
 )
 async def test_an_invalid_edit_keeps_the_published_version(registry, owned, publishing, monkeypatch, change):
     monkeypatch.setattr(config_map_sync, "DELETION_DELAY", 0.0)
-    async with publishing() as made:
-        made.replace(config_map(age=30, **change), config_map("older", app_yaml="older"), PREVIEW)
-        await made.reconcile()
+    async with publishing() as harness:
+        harness.replace(config_map(age=30, **change), config_map("older", app_yaml="older"), PREVIEW)
+        await harness.reconcile()
     assert registry.writes == []
 
 
@@ -496,51 +494,51 @@ async def test_an_invalid_edit_keeps_the_published_version(registry, owned, publ
     [[], [config_map(label=None, app_yaml="production")], [config_map()]],
     ids=["deleted", "label removed", "key removed"],
 )
-async def test_another_namespace_does_not_take_over_while_the_owner_is_away(
+async def test_another_namespace_does_not_take_over_while_the_owner_is_missing(
     registry, owned, publishing, monkeypatch, meanwhile, delay, restart
 ):
-    async def bring_back(made):
-        await made.reconcile()
-        assert registry.texts() == ({"app.yaml": "production"} if delay else {})
-        made.change(config_map(age=59, app_yaml="recreated"))
-        await made.reconcile()
-        (note,) = [note for _, note in made.warnings()]
+    async def restore_owner(harness):
+        await harness.reconcile()
+        assert registry.contents() == ({"app.yaml": "production"} if delay else {})
+        harness.change(config_map(age=59, app_yaml="recreated"))
+        await harness.reconcile()
+        (note,) = [note for _, note in harness.warnings()]
         assert "is owned by configmap shop/orders" in note
         assert f"{TRANSFER_TO}=preview" in note
 
     monkeypatch.setattr(config_map_sync, "DELETION_DELAY", delay)
-    async with publishing() as made:
-        made.replace(PRODUCTION, PREVIEW)
-        await made.reconcile()
-        made.replace(*meanwhile, PREVIEW)
-        await (made.reconcile() if restart else bring_back(made))
+    async with publishing() as harness:
+        harness.replace(PRODUCTION, PREVIEW)
+        await harness.reconcile()
+        harness.replace(*meanwhile, PREVIEW)
+        await (harness.reconcile() if restart else restore_owner(harness))
     if restart:
-        async with publishing() as made:
-            made.replace(*meanwhile, PREVIEW)
-            await bring_back(made)
+        async with publishing() as harness:
+            harness.replace(*meanwhile, PREVIEW)
+            await restore_owner(harness)
     assert [content for _, content in registry.writes if content] == [b"recreated"]
 
 
 async def test_a_running_operator_remembers_the_owner_when_the_registry_loses_its_data(
     registry, owned, publishing
 ):
-    async with publishing() as made:
-        made.replace(PRODUCTION, PREVIEW)
-        await made.reconcile()
+    async with publishing() as harness:
+        harness.replace(PRODUCTION, PREVIEW)
+        await harness.reconcile()
         registry.configs.clear()
         registry.last_sources.clear()
-        await made.reconcile()
+        await harness.reconcile()
     assert registry.writes == [("app.yaml", b"production")]
 
 
-async def test_ownership_ends_with_the_history(registry, owned, publishing, eventually):
-    async with publishing() as made:
-        made.replace()
+async def test_ownership_expires_with_the_history(registry, owned, publishing, eventually):
+    async with publishing() as harness:
+        harness.replace()
         await eventually(lambda: not registry.configs)
-        await made.reconcile()
+        await harness.reconcile()
         registry.last_sources.clear()
-        made.change(PREVIEW)
-        await eventually(lambda: registry.texts() == {"app.yaml": "preview"})
+        harness.change(PREVIEW)
+        await eventually(lambda: registry.contents() == {"app.yaml": "preview"})
 
 
 @pytest.mark.parametrize(
@@ -555,26 +553,26 @@ async def test_ownership_ends_with_the_history(registry, owned, publishing, even
 async def test_a_transfer_has_no_gap_and_outlasts_its_annotation(
     registry, owned, publishing, eventually, offer
 ):
-    async with publishing() as made:
-        made.replace(PRODUCTION, PREVIEW)
-        await made.reconcile()
-        made.change(offer)
-        await eventually(lambda: registry.texts() == {"app.yaml": "preview"})
-        made.replace(PRODUCTION, PREVIEW)
-        await made.reconcile()
+    async with publishing() as harness:
+        harness.replace(PRODUCTION, PREVIEW)
+        await harness.reconcile()
+        harness.change(offer)
+        await eventually(lambda: registry.contents() == {"app.yaml": "preview"})
+        harness.replace(PRODUCTION, PREVIEW)
+        await harness.reconcile()
     assert registry.writes == [("app.yaml", b"preview")]
-    assert "handover" not in dict(made.warnings())
-    assert "is owned by configmap preview/orders" in made.warnings()[-1][1]
+    assert "handover" not in dict(harness.warnings())
+    assert "is owned by configmap preview/orders" in harness.warnings()[-1][1]
 
 
 @pytest.mark.parametrize("where", ["shop", "rollbook"])
 async def test_a_deleted_configuration_can_be_transferred(registry, owned, publishing, eventually, where):
     registry.configs.clear()
-    async with publishing() as made:
-        made.replace(PREVIEW, config_map(where="lab", app_yaml="lab"))
-        await made.reconcile()
-        made.change(transfer(where=where, to="preview"))
-        await eventually(lambda: registry.texts() == {"app.yaml": "preview"})
+    async with publishing() as harness:
+        harness.replace(PREVIEW, config_map(where="lab", app_yaml="lab"))
+        await harness.reconcile()
+        harness.change(transfer(where=where, to="preview"))
+        await eventually(lambda: registry.contents() == {"app.yaml": "preview"})
     assert registry.writes == [("app.yaml", b"preview")]
 
 
@@ -591,10 +589,10 @@ async def test_a_deleted_configuration_can_be_transferred(registry, owned, publi
         [transfer(where="shop", to="preview"), transfer(where="rollbook", to="shop")],
     ],
 )
-async def test_other_transfers_have_no_effect(registry, owned, publishing, others):
-    async with publishing() as made:
-        made.replace(PRODUCTION, PREVIEW, *others)
-        await made.reconcile()
+async def test_unauthorized_or_mismatched_transfers_have_no_effect(registry, owned, publishing, others):
+    async with publishing() as harness:
+        harness.replace(PRODUCTION, PREVIEW, *others)
+        await harness.reconcile()
     assert registry.writes == []
 
 
@@ -603,30 +601,30 @@ async def test_other_transfers_have_no_effect(registry, owned, publishing, other
 
 async def test_content_is_read_only_when_it_differs(registry, owned, publishing):
     partial = config_map("partial", where="lab", app_yaml="lab", own="1")
-    async with publishing() as made:
-        made.replace(PRODUCTION, PREVIEW, partial)
-        await made.reconcile()
-        await made.reconcile()
-        assert made.fetched == ["partial"]
+    async with publishing() as harness:
+        harness.replace(PRODUCTION, PREVIEW, partial)
+        await harness.reconcile()
+        await harness.reconcile()
+        assert harness.fetched == ["partial"]
         registry.configs[key("own")] = registry.configs[key("own")][0]._replace(md5="restored"), b"0"
-        await made.reconcile()
-        assert registry.texts() == {"app.yaml": "production", "own": "1"}
+        await harness.reconcile()
+        assert registry.contents() == {"app.yaml": "production", "own": "1"}
 
 
 async def test_a_failed_read_is_retried(registry, publishing, eventually):
-    async with publishing() as made:
-        made.fetch_errors = [KubeError(500, "InternalError", "etcd is down"), TimeoutError()]
-        made.replace(PRODUCTION)
-        await eventually(lambda: registry.texts() == {"app.yaml": "production"})
+    async with publishing() as harness:
+        harness.fetch_errors = [KubeError(500, "InternalError", "etcd is down"), TimeoutError()]
+        harness.replace(PRODUCTION)
+        await eventually(lambda: registry.contents() == {"app.yaml": "production"})
 
 
 async def test_content_that_is_newer_than_the_watch_is_published_once(registry, publishing):
-    async with publishing() as made:
-        made.replace(config_map(app_yaml="1"))
-        made.maps[ResourceName("shop", "orders")] = config_map(app_yaml="2")
-        await made.reconcile()
-        made.change(config_map(app_yaml="2"))
-        await made.reconcile()
+    async with publishing() as harness:
+        harness.replace(config_map(app_yaml="1"))
+        harness.maps[ResourceName("shop", "orders")] = config_map(app_yaml="2")
+        await harness.reconcile()
+        harness.change(config_map(app_yaml="2"))
+        await harness.reconcile()
     assert registry.writes == [("app.yaml", b"2")]
 
 
@@ -640,31 +638,31 @@ async def test_a_change_does_not_wait_for_a_long_pass(registry, publishing, even
         await publish(key, *arguments, **options)
 
     registry.publish_config = publish_slowly
-    async with publishing() as made:
-        made.replace(*(config_map(f"m{n}", **{f"c{n}": "1"}) for n in range(30)))
+    async with publishing() as harness:
+        harness.replace(*(config_map(f"m{n}", **{f"c{n}": "1"}) for n in range(30)))
         await eventually(lambda: waiting)
-        made.change(config_map(urgent="1"))
-        await eventually(lambda: registry.texts() == {"urgent": "1"})
-        assert len(made.fetched) == config_map_sync.MAX_CONCURRENT_MAPS + 1
+        harness.change(config_map(urgent="1"))
+        await eventually(lambda: registry.contents() == {"urgent": "1"})
+        assert len(harness.fetched) == config_map_sync.MAX_CONCURRENT_MAPS + 1
 
 
 async def test_config_maps_with_many_keys_are_published_one_at_a_time(
     registry, publishing, eventually, monkeypatch
 ):
     monkeypatch.setattr(config_map_sync, "MANY_KEYS", 10)
-    async with publishing() as made:
-        made.replace(*(config_map(name, **{f"{name}{n}": "1" for n in range(40)}) for name in "abc"))
+    async with publishing() as harness:
+        harness.replace(*(config_map(name, **{f"{name}{n}": "1" for n in range(40)}) for name in "abc"))
         await eventually(lambda: len(registry.writes) == 120)
     assert "".join(data_id[0] for data_id, _ in registry.writes) == "a" * 40 + "b" * 40 + "c" * 40
 
 
 async def test_many_problems_are_counted_but_cause_few_events(registry, publishing):
-    async with publishing() as made:
-        made.replace(config_map(**{f"k{n}": "" for n in range(500)}))
-        await made.reconcile()
-    assert len(made.warnings()) == MAX_REPORTED_PROBLEMS + 1
-    assert made.warnings()[-1][1].startswith("480 more")
-    assert made.metrics.collector.get_sample_value("rollbook_operator_configs", {"ready": "false"}) == 500
+    async with publishing() as harness:
+        harness.replace(config_map(**{f"k{n}": "" for n in range(500)}))
+        await harness.reconcile()
+    assert len(harness.warnings()) == MAX_REPORTED_PROBLEMS + 1
+    assert harness.warnings()[-1][1].startswith("480 more")
+    assert harness.metrics.collector.get_sample_value("rollbook_operator_configs", {"ready": "false"}) == 500
 
 
 @pytest.mark.parametrize(
@@ -695,14 +693,14 @@ async def test_config_maps_that_cannot_be_published_take_little_memory(registry,
         return tracemalloc.get_traced_memory()[0]
 
     registry.publish_config = reject
-    async with publishing() as made:
-        made.publisher._fetch_map = fetch
+    async with publishing() as harness:
+        harness.publisher._fetch_map = fetch
         tracemalloc.start()
         try:
             before = measure()
             for name in (ResourceName("shop", f"m{n}") for n in range(5)):
-                made.publisher.observe_map(name, (await fetch(name)).summary)
-            await until(lambda: len(dict(made.warnings())) == 5)
+                harness.publisher.observe_map(name, (await fetch(name)).summary)
+            await until(lambda: len(dict(harness.warnings())) == 5)
             assert measure() - before < 5 * 40_000
         finally:
             tracemalloc.stop()

@@ -61,7 +61,7 @@ def test_a_reconnecting_or_pending_pod_has_not_recovered(operator):
         assert operator.poll(report, now) == []
 
 
-def test_a_lasting_problem_is_repeated_before_its_event_expires(operator):
+def test_persistent_problem_is_reported_again_before_its_event_expires(operator):
     assert sum(len(operator.poll(failing("a"), now)) for now in range(0, 3600, 5)) == 2
 
 

@@ -1,4 +1,4 @@
-"""What the registry should have for a pod, and the difference to what it has."""
+"""Tests for computing a pod's desired registry entries and comparing them with the current entries."""
 
 import pytest
 
@@ -50,7 +50,7 @@ def test_readiness_comes_from_the_pods_conditions(pod, conditions, ready):
     assert entry.ready is ready
 
 
-def test_each_port_is_an_instance_with_the_ports_name(pod):
+def test_each_named_port_becomes_an_instance(pod):
     made = annotated(pod, {"rollbook.io/port": "http=8080,grpc=9090", "metadata.rollbook.io/v": "1"})
     http, grpc = compute_desired_state(made, "").entries
     assert (http.port, http.metadata) == (8080, {"v": "1", "port-name": "http"})
@@ -58,7 +58,7 @@ def test_each_port_is_an_instance_with_the_ports_name(pod):
     assert http.service == grpc.service == "orders"
 
 
-def test_sidecars_ports_require_heartbeats(pod):
+def test_only_ports_registered_by_the_sidecar_require_heartbeats(pod):
     made = annotated(pod, {"rollbook.io/port": "http=8080,grpc=9090"})
     made["spec"]["initContainers"] = sidecar("http=8080")
     assert {e.port: e.beats_required for e in compute_desired_state(made, "").entries} == {
@@ -88,7 +88,7 @@ def test_primary_address_is_registered_with_a_sidecar(pod):
     assert compute_desired_state(made, "").entries[0].ip == "fd00::1"
 
 
-def test_first_matching_preferred_network_decides(pod):
+def test_first_matching_preferred_network_selects_the_address(pod):
     ips = [{"ip": "10.1.0.9"}, {"ip": "192.168.0.4"}, {"ip": "fd00::1"}]
     made = annotated(
         pod, {"rollbook.io/preferred-networks": "172.16.0.0/12,fd00::/8,10.0.0.0/8"}, status__podIPs=ips
@@ -132,7 +132,7 @@ def test_finished_pod_is_gone_while_its_object_exists(pod, phase):
     assert (wanted.state, wanted.reason, wanted.ips) == (PodState.GONE, "finished", ("10.1.0.1",))
 
 
-def test_end_of_a_pod_that_does_not_register_is_ignored(pod):
+def test_finished_pod_is_ignored_if_it_does_not_register(pod):
     wanted = compute_desired_state(
         pod(annotations={"rollbook.io/inject": "true"}, status__phase="Failed"), ""
     )
@@ -151,7 +151,7 @@ def test_invalid_annotation_leaves_no_entries(pod):
     assert [p.annotation for p in wanted.problems] == ["rollbook.io/weight"]
 
 
-def test_combined_problem_names_its_annotation(pod):
+def test_oversized_combined_metadata_is_attributed_to_its_annotations(pod):
     made = annotated(pod, {"metadata.rollbook.io/k": "v" * 32_766, "rollbook.io/port": "http=80"})
     (problem,) = compute_desired_state(made, "").problems
     assert (
@@ -160,7 +160,7 @@ def test_combined_problem_names_its_annotation(pod):
     )
 
 
-def test_instance_id_template_has_pod_and_node_and_is_cut(pod):
+def test_instance_id_template_is_expanded_and_truncated(pod):
     made = annotated(pod, {"rollbook.io/instance-id": "{namespace}/{service}/{port}/{pod}/{host}/{node}"})
     assert (
         compute_desired_state(made, "").entries[0].instance_id
@@ -169,7 +169,7 @@ def test_instance_id_template_has_pod_and_node_and_is_cut(pod):
     assert len(compute_desired_state(pod("p" * 253, uid="u"), "").entries[0].instance_id) == 256
 
 
-def test_region_is_in_the_metadata_unless_annotated(pod):
+def test_region_metadata_can_be_overridden_by_an_annotation(pod):
     assert compute_desired_state(pod(), "eu-1a", "eu-1").entries[0].metadata == {"region": "eu-1"}
     own = annotated(pod, {"metadata.rollbook.io/region": "mine"})
     assert compute_desired_state(own, "eu-1a", "eu-1").entries[0].metadata == {"region": "mine"}
@@ -218,5 +218,5 @@ def pod_with(*containers):
     ],
     ids=["its own", "none", "another container's", "nobody declares the port", "nothing at all"],
 )
-def test_container_with_the_port_decides_about_the_probe(pod, probed):
+def test_readiness_probe_is_taken_from_the_container_that_declares_the_port(pod, probed):
     assert has_readiness_probe(pod, 80) is probed

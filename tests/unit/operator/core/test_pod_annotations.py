@@ -28,14 +28,14 @@ def only_problem(result):
 
 
 def test_missing_annotations_have_defaults(pod):
-    wishes = read(pod)
-    assert wishes == PodConfig(register=True, service="orders", ports=(InstancePort("", 8080),))
-    assert (wishes.namespace, wishes.group, wishes.weight) == ("public", "DEFAULT_GROUP", 1.0)
-    assert wishes.instance_id == "{service}:{port}:{pod}"
+    config = read(pod)
+    assert config == PodConfig(register=True, service="orders", ports=(InstancePort("", 8080),))
+    assert (config.namespace, config.group, config.weight) == ("public", "DEFAULT_GROUP", 1.0)
+    assert config.instance_id == "{service}:{port}:{pod}"
 
 
 def test_all_annotations_are_parsed(pod):
-    wishes = read(
+    config = read(
         pod,
         {
             "rollbook.io/namespace": "prod",
@@ -59,7 +59,7 @@ def test_all_annotations_are_parsed(pod):
             "rollbook.io/configs-reload": "http://localhost:8080/actuator/refresh",
         },
     )
-    assert wishes == PodConfig(
+    assert config == PodConfig(
         register=True,
         inject=False,
         service="orders",
@@ -136,17 +136,17 @@ def test_ports_are_numbers_names_or_lists(pod, text, ports):
         "a=1,b=1",
     ],
 )
-def test_invalid_ports_are_refused(pod, text):
+def test_invalid_ports_are_rejected(pod, text):
     problem = only_problem(read(pod, {"rollbook.io/port": text}))
     assert (problem.annotation, problem.value) == ("rollbook.io/port", text)
 
 
-def test_unknown_port_name_lists_the_declared_ones(pod):
+def test_unknown_port_name_error_lists_the_declared_names(pod):
     problem = only_problem(read(pod, {"rollbook.io/port": "grpc"}))
     assert problem.accepted.endswith("(declared port names: http)")
 
 
-def test_port_names_of_native_sidecars_count(pod):
+def test_named_ports_of_native_sidecars_are_resolved(pod):
     init = [
         {"name": "s", "restartPolicy": "Always", "ports": [{"name": "admin", "containerPort": 1}]},
         {"name": "i", "ports": [{"name": "gone", "containerPort": 2}]},
@@ -155,7 +155,7 @@ def test_port_names_of_native_sidecars_count(pod):
     assert isinstance(read(pod, {"rollbook.io/port": "gone"}, spec__initContainers=init), list)
 
 
-def test_only_declared_port_is_the_default(pod):
+def test_port_defaults_to_the_only_declared_tcp_port(pod):
     assert read(pod, without=["rollbook.io/port"]).ports == (InstancePort("", 8080),)
     udp = [{"ports": [{"containerPort": 53, "protocol": "UDP"}, {"containerPort": 80}]}]
     assert read(pod, without=["rollbook.io/port"], spec__containers=udp).ports == (InstancePort("", 80),)
@@ -245,7 +245,7 @@ def test_unknown_annotation_suggests_the_nearest_known_one(pod, unknown, hint):
     assert str(problem).startswith(f"unknown annotation {unknown}: {hint}")
 
 
-def test_foreign_annotations_are_ignored(pod):
+def test_unrelated_annotations_are_ignored(pod):
     assert isinstance(read(pod, {"prometheus.io/port": "x", "xrollbook.io/port": "x"}), PodConfig)
     assert not has_rollbook_annotations({"prometheus.io/port": "x", "xrollbook.io/port": "x"})
     assert has_rollbook_annotations({"rollbook.io/anything": ""})
@@ -264,7 +264,7 @@ def test_timings_are_checked_against_each_other(pod, timings, blamed):
     assert problem.annotation == f"rollbook.io/{blamed}"
 
 
-def test_too_much_metadata_names_the_limits(pod):
+def test_oversized_metadata_error_states_the_limits(pod):
     many = {f"metadata.rollbook.io/k{n}": "v" for n in range(1025)}
     assert "at most 1024 pairs and 32768 bytes" in only_problem(read(pod, many)).accepted
     assert only_problem(read(pod, {"metadata.rollbook.io/k": "v" * 33_000})).value == "1 pair, 33001 bytes"
@@ -277,10 +277,10 @@ def test_nacos_timing_keys_are_milliseconds(pod):
 
 
 def test_pod_that_does_not_register_needs_no_service_or_port(pod):
-    wishes = parse_annotations(
+    config = parse_annotations(
         pod(annotations={"rollbook.io/inject": "true"}, labels={}, spec__containers=[])
     )
-    assert wishes == PodConfig(inject=True)
+    assert config == PodConfig(inject=True)
     problem = only_problem(
         parse_annotations(pod(annotations={"rollbook.io/inject": "true", "rollbook.io/port": "x"}))
     )

@@ -120,7 +120,7 @@ def test_invalid_spec_names_the_field(spec, field):
     assert caught.value.field == field
 
 
-def test_schemas_have_the_registrys_limits():
+def test_crd_limits_match_the_registry_limits():
     for kind in ResourceKind:
         fields = schema(kind)
         assert fields["service"]["maxLength"] == identifiers.MAX_NAME_LENGTH
@@ -129,7 +129,7 @@ def test_schemas_have_the_registrys_limits():
             == fields["group"]["maxLength"]
             == identifiers.MAX_NAMESPACE_LENGTH
         )
-        assert "default" not in fields["namespace"], "the operator sets it"
+        assert "default" not in fields["namespace"], "the operator chooses the default namespace"
         assert fields["group"]["default"] == identifiers.DEFAULT_GROUP
         assert fields["metadata"]["maxProperties"] == limits.MAX_METADATA_PAIRS
         assert fields["metadata"]["additionalProperties"]["maxLength"] == limits.MAX_METADATA_BYTES
@@ -264,14 +264,14 @@ def test_annotations_override_the_registration(web):
     assert counts[ResourceName("shop", "a")].annotated == ["web-1"]
 
 
-def test_pod_that_opts_out_is_no_conflict(web):
+def test_pod_that_opts_out_is_not_a_conflict(web):
     registrations = ServiceRegistrations()
     registrations.add_registration(registration())
     assert evaluate(registrations, web(register="false")).entries == ()
     assert count(registrations, web(register="false")) == {}
 
 
-def test_problem_names_the_registrations_field_or_the_annotation(web):
+def test_error_is_attributed_to_the_spec_field_or_the_annotation(web):
     registrations = ServiceRegistrations()
     registrations.add_registration(registration(ports=[{"port": "grpc"}]))
     (problem,) = evaluate(registrations, web()).problems
@@ -283,7 +283,7 @@ def test_problem_names_the_registrations_field_or_the_annotation(web):
     assert str(problem).startswith("invalid annotation rollbook.io/port 'smtp'")
 
 
-def test_refused_pod_counts_as_invalid(web):
+def test_rejected_pod_is_counted_as_invalid(web):
     registrations = ServiceRegistrations()
     registrations.add_registration(registration())
     assert count(registrations, web(), "full")[ResourceName("shop", "a")].invalid == {"web-1": "full"}
@@ -292,7 +292,7 @@ def test_refused_pod_counts_as_invalid(web):
 # --- ownership of records --------------------------------------------------------------------------------
 
 
-def test_oldest_resource_gets_a_claimed_record():
+def test_oldest_resource_wins_a_contested_record():
     new, old = external("new", weight=2), external("old", weight=1)
     new["metadata"]["creationTimestamp"] = "2027-01-01T00:00:00Z"
     found = record_ownership.resolve_claims(
@@ -327,32 +327,32 @@ def test_resource_namespace_comes_from_the_rules():
 
 
 class FakeRegistryClient:
-    """Records writes; refuses or fails as configured by a test."""
+    """Records writes, and raises the errors that a test puts in ``problems``."""
 
     def __init__(self):
-        self.there = RegistryRecords({}, {})
+        self.records = RegistryRecords({}, {})
         self.writes = []
         self.problems = {}
 
     async def read_records(self):
         self._fail("records")
-        return RegistryRecords(dict(self.there.persistent_instances), dict(self.there.settings))
+        return RegistryRecords(dict(self.records.persistent_instances), dict(self.records.settings))
 
     async def save_persistent_instance(self, definition):
         self._fail(definition.entry.metadata[RESOURCE_METADATA_KEY])
         self.writes.append(("define", definition.entry.port))
-        self.there.persistent_instances[definition.entry.ref] = definition
+        self.records.persistent_instances[definition.entry.ref] = definition
 
     async def discard_persistent_instance(self, ref):
         self.writes.append(("undefine", ref.port))
-        del self.there.persistent_instances[ref]
+        del self.records.persistent_instances[ref]
 
     async def save_service_settings(self, key, settings):
         self.writes.append(("configure", key.name, settings))
         if settings is None:
-            del self.there.settings[key]
+            del self.records.settings[key]
         else:
-            self.there.settings[key] = settings
+            self.records.settings[key] = settings
 
     def _fail(self, what):
         if what in self.problems:
@@ -365,7 +365,7 @@ async def reconcile(reconciler, *, external=(), policies=(), complete=tuple(Reso
     )
 
 
-async def test_moved_instance_is_written_before_the_old_is_deleted():
+async def test_moved_instance_is_written_before_the_old_record_is_deleted():
     client = FakeRegistryClient()
     reconciler = RecordReconciler(client)
     await reconcile(reconciler, external=[external(port=1)])
@@ -378,7 +378,7 @@ async def test_moved_instance_is_written_before_the_old_is_deleted():
 async def test_surplus_records_are_deleted_after_a_complete_list():
     client = FakeRegistryClient()
     foreign = PersistentInstance(entry=Entry(service="db", ip="10.0.0.9", port=9, ephemeral=False))
-    client.there.persistent_instances[foreign.entry.ref] = foreign
+    client.records.persistent_instances[foreign.entry.ref] = foreign
     key = ServiceKey("public", "DEFAULT_GROUP", "db")
     policy = resource(service="db", protectThreshold=0.5)
     await reconcile(RecordReconciler(client), external=[external()], policies=[policy])
@@ -388,11 +388,11 @@ async def test_surplus_records_are_deleted_after_a_complete_list():
     assert client.writes == []
     await reconcile(restarted)
     assert client.writes == [("undefine", 5432), ("configure", "db", None)]
-    assert list(client.there.persistent_instances.values()) == [foreign]
-    assert key not in client.there.settings
+    assert list(client.records.persistent_instances.values()) == [foreign]
+    assert key not in client.records.settings
 
 
-async def test_refused_record_is_sent_again_when_stale():
+async def test_rejected_record_is_retried_when_marked_stale():
     client = FakeRegistryClient()
     client.problems["shop/a"] = Problem("limit_reached", "the book is full")
     reconciler, both = RecordReconciler(client), [external("a"), external("b", port=2)]
@@ -419,11 +419,11 @@ async def test_forbidden_resource_does_not_block_an_allowed_one():
     both[1]["metadata"]["creationTimestamp"] = "2026-02-01T00:00:00Z"
     for _ in range(2):
         await reconcile(reconciler, external=both)
-        came = [
+        results = [
             reconciler.external.record_condition(ResourceName("shop", name), None)
             for name in ("squatter", "rightful")
         ]
-        assert [(c.status, c.reason) for c in came] == [("False", "Refused"), ("True", "Registered")]
+        assert [(c.status, c.reason) for c in results] == [("False", "Refused"), ("True", "Registered")]
         reconciler.mark_stale()
     assert client.writes == [("define", 5432)]
     # Once it is allowed, the older resource owns the record again.
@@ -451,8 +451,8 @@ async def test_a_record_moves_to_another_namespace_only_deliberately(argument, r
             if restart:
                 each["status"] = conditions.make_resource_status(each, shown, NOW)
         records = [
-            *(i.entry for i in client.there.persistent_instances.values()),
-            *client.there.settings.values(),
+            *(i.entry for i in client.records.persistent_instances.values()),
+            *client.records.settings.values(),
         ]
         return [record.metadata[RESOURCE_METADATA_KEY] for record in records]
 
@@ -515,7 +515,7 @@ def test_ignored_cluster_settings_are_mentioned_in_the_condition():
     assert conditions.mention_ignored_fields(applied, resource(service="a", ephemeral=False)) == applied
 
 
-def test_unchanged_status_equals_the_current_one():
+def test_status_changes_only_when_a_condition_changes():
     first = conditions.make_resource_status(
         external(), [conditions.applied_condition(ResourceKind.EXTERNAL)], NOW, address="a"
     )
@@ -534,14 +534,14 @@ def test_unchanged_status_equals_the_current_one():
     assert conditions.changed_conditions(again, [refused]) == [refused]
 
 
-def test_outage_of_the_registry_creates_no_events():
-    there = conditions.applied_condition(ResourceKind.EXTERNAL)
-    away = conditions.unavailable_condition("it is away")
-    before = external() | {"status": conditions.make_resource_status(external(), [there], NOW)}
-    assert conditions.changed_conditions(before, [away]) == []
-    meanwhile = external() | {"status": conditions.make_resource_status(before, [away], NOW)}
-    assert conditions.changed_conditions(meanwhile, [there]) == []
-    assert conditions.changed_conditions(external(), [there]) == [there]
+def test_registry_outage_creates_no_events():
+    applied = conditions.applied_condition(ResourceKind.EXTERNAL)
+    unavailable = conditions.unavailable_condition("it is away")
+    before = external() | {"status": conditions.make_resource_status(external(), [applied], NOW)}
+    assert conditions.changed_conditions(before, [unavailable]) == []
+    meanwhile = external() | {"status": conditions.make_resource_status(before, [unavailable], NOW)}
+    assert conditions.changed_conditions(meanwhile, [applied]) == []
+    assert conditions.changed_conditions(external(), [applied]) == [applied]
 
 
 def test_health_condition_follows_the_instance():

@@ -24,7 +24,7 @@ def resource(name, **spec):
 
 
 class FakeKubeApi:
-    """Lists pods, parses selectors as strictly as the API server, and accepts all statuses but one."""
+    """Lists pods and records status writes. Rejects invalid selectors and the resource "forbidden"."""
 
     def __init__(self):
         self.written = asyncio.Queue()
@@ -56,7 +56,10 @@ class FakeRegistryClient:
 
 @pytest.fixture
 async def run(monkeypatch):
-    """Run a controller with some resources; yields written statuses and rechecked pods."""
+    """Return a context manager that runs a controller with the given resources.
+
+    It yields the queue of written statuses, the rechecked pods and the controller.
+    """
     monkeypatch.setattr(retry, "FIRST_DELAY", 0.001)
 
     @contextlib.asynccontextmanager
@@ -97,14 +100,14 @@ async def test_invalid_selector_does_not_block_other_resources(run):
     assert seen == PODS["shop"]
 
 
-async def test_refused_status_does_not_block_others(run):
+async def test_rejected_status_write_does_not_block_other_resources(run):
     policies = [resource(name, service=name) for name in ("forbidden", "orders", "stock")]
     async with run(servicepolicies=policies) as (written, _, _):
         found = {(await written.get())[1:] for _ in range(2)}
     assert found == {("orders", "True"), ("stock", "True")}
 
 
-async def test_resources_of_another_schema_do_not_block_others(run):
+async def test_malformed_resources_do_not_block_other_resources(run):
     found = {
         "serviceregistrations": [
             resource("no-selector", service="web"),
@@ -118,8 +121,8 @@ async def test_resources_of_another_schema_do_not_block_others(run):
     assert statuses == {("no-address", "False"), ("orders", "True")}
 
 
-async def test_operators_of_two_releases_do_not_overwrite_each_other_for_ever(run):
-    def said_by_the_other(version):
+async def test_status_written_by_another_operator_does_not_cause_an_update_loop(run):
+    def with_other_operator_status(version):
         found = resource("orders", service="orders")
         found["metadata"]["resourceVersion"] = str(version)
         condition = {"type": "Ready", "status": "Unknown", "reason": "RegistryUnavailable", "message": ""}
@@ -128,7 +131,7 @@ async def test_operators_of_two_releases_do_not_overwrite_each_other_for_ever(ru
     async with run(servicepolicies=[resource("orders", service="orders")]) as (written, _, controller):
         assert (await written.get())[1:] == ("orders", "True")
         for version in (2, 3):
-            controller.observe_resource(ResourceKind.POLICY, said_by_the_other(version))
+            controller.observe_resource(ResourceKind.POLICY, with_other_operator_status(version))
             controller.observe_resource(
                 ResourceKind.POLICY, resource(f"new-{version}", service=f"new-{version}")
             )

@@ -128,7 +128,7 @@ def read_metric(operator, name, **labels):
     return operator.metrics.collector.get_sample_value(f"rollbook_operator_endpoint_slice_{name}", labels)
 
 
-async def test_slices_follow_the_registry(scene, operator):
+async def test_slices_are_kept_in_sync_with_the_registry(scene, operator):
     await scene.register("10.0.0.2", "127.0.0.1")
     await scene.expect("10.0.0.1", "10.0.0.2")
     assert "127.0.0.1:8080" in (await until(lambda: scene.api.notes("InstancesSkipped")))[0]
@@ -144,7 +144,7 @@ async def test_slices_follow_the_registry(scene, operator):
     await until(lambda: read_metric(operator, "writes_total", operation="update") == 5)
 
 
-async def test_slices_go_away_when_the_service_no_longer_qualifies(scene, operator):
+async def test_slices_are_deleted_when_the_service_no_longer_qualifies(scene, operator):
     scene.api.store(make_service("twin"))
     for change in ({"selector": {"app": "a"}}, {"annotations": {}}, {"type": "ExternalName"}):
         scene.api.store(make_service(**change))
@@ -174,7 +174,7 @@ async def test_a_malformed_annotation_changes_nothing(scene, operator, annotatio
     await until(lambda: not scene.api.slices())
 
 
-async def test_the_last_valid_source_outlasts_a_restart(scene):
+async def test_last_valid_source_survives_a_restart(scene):
     chosen = VALID | {"rollbook.io/group": "eu", "rollbook.io/cluster": "b, a"}
     scene.api.store(make_service(annotations=chosen))
     scene.api.page_size = 1
@@ -185,7 +185,7 @@ async def test_the_last_valid_source_outlasts_a_restart(scene):
         async with scene.running_operator():
             await scene.expect("10.0.0.1")
         scene.api.store(make_service(annotations=TYPO))
-        scene.api.failures["GET", SLICES] = [500] * 3  # the Services could be listed first
+        scene.api.failures["GET", SLICES] = [500] * 3  # lets the Service list finish first
         async with scene.running_operator():
             await until(lambda: scene.api.notes("BadAnnotation"))
             await scene.register("10.0.0.2", group="eu", cluster="b")
@@ -334,7 +334,9 @@ async def test_slices_are_kept_until_the_registry_has_settled(scene):
 
 @pytest.mark.parametrize("restarts_operator", [False, True])
 @pytest.mark.parametrize("phase", ["outage", "initial sync"])
-async def test_pods_are_followed_without_a_complete_list(scene, phase, restarts_operator):
+async def test_pod_changes_update_slices_while_the_registry_is_down_or_syncing(
+    scene, phase, restarts_operator
+):
     ports = {"session_port": free_port(), "http_port": free_port()}
     async with contextlib.AsyncExitStack() as registry, contextlib.AsyncExitStack() as operator:
         await registry.enter_async_context(scene.running_registry(**ports))
@@ -362,7 +364,7 @@ async def test_pods_are_followed_without_a_complete_list(scene, phase, restarts_
         await scene.expect("10.0.0.1")
 
 
-async def test_an_outage_admits_no_pod_that_the_registry_would_keep_out(scene):
+async def test_excluded_pods_are_not_added_during_a_registry_outage(scene):
     rules = {"kubernetes_namespaces": ("shop=public/orders", "lab=public/carts")}
     async with contextlib.AsyncExitStack() as registry, contextlib.AsyncExitStack() as operator:
         await registry.enter_async_context(scene.running_registry())
@@ -426,7 +428,7 @@ async def test_slices_that_kubernetes_left_behind_are_reported(scene, operator):
     assert "kubectl -n shop delete --ignore-not-found endpoints carts" in note
 
 
-async def test_a_service_outlasts_an_external_instance_of_its_source(scene):
+async def test_deleting_an_external_instance_keeps_the_shared_subscription(scene):
     scene.api.custom.install("externalinstances")
     scene.api.custom.put(
         "externalinstances", "legacy", {"service": "orders", "ip": "127.0.0.1", "port": free_port()}
@@ -464,7 +466,7 @@ async def test_only_drains_of_exposed_services_wait_for_proxies(scene, operator,
     async with asyncio.timeout(10):
         assert await scene.provider.barrier(an_entry(service="carts").service_key, timeout=60)
     await scene.register("10.0.0.2")
-    await scene.expect("10.0.0.1", "10.0.0.2")  # the wait delays no update
+    await scene.expect("10.0.0.1", "10.0.0.2")  # the proxy delay does not hold up slice updates
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(scene.provider.barrier(an_entry().service_key, timeout=60), 0.2)
     monkeypatch.setattr(subscriptions, "PROXY_DELAY", 0.2)
@@ -478,7 +480,8 @@ async def test_a_burst_is_coalesced_and_its_events_are_bounded(scene, operator):
     for n, ip in enumerate(ips):
         await scene.register(ip, *([f"127.0.0.{n // 10 + 1}"] if n % 10 == 0 else []))
     await scene.expect("10.0.0.1", *ips)
-    # Apart from the writes that open a new slice, there is one for each pause, however slow the machine is.
+    # Expect at most one write per pause, plus the writes that create slices. Deriving the bound from the
+    # elapsed time keeps it valid on slow machines.
     pauses = (asyncio.get_running_loop().time() - started) / controller.MIN_PAUSE
     assert len(scene.api.writes) <= min(pauses + 13, 250)
     assert len(await until(lambda: scene.api.notes("InstancesSkipped"))) <= controller.MAX_WARNINGS
@@ -525,7 +528,7 @@ async def test_the_operator_can_subscribe_when_service_roles_are_enforced(scene)
             await scene.expect("10.0.0.1")
 
 
-async def test_the_feature_costs_nothing_when_it_is_off(scene):
+async def test_services_and_slices_are_not_requested_when_the_feature_is_disabled(scene):
     assert not OperatorSettings(registry=("registry",)).endpoint_slices
     async with scene.running_registry(), scene.running_operator(endpoint_slices=False) as operator:
         await until(lambda: operator._components and operator._components.reconciler.complete)

@@ -1,4 +1,4 @@
-"""From a Service and its instances to the writes that its EndpointSlices need."""
+"""Tests for planning EndpointSlice writes from a Service and its instances."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def build(*arguments, **options):
     return [write.body for write in plan(*arguments, **options)]
 
 
-def test_annotations_choose_the_source_like_those_of_pods():
+def test_annotations_select_the_source_service():
     assert str(parse(annotated()).source) == "public/DEFAULT_GROUP@@orders"
     assert str(parse(annotated(register="true"), ["*=./*"]).source) == "shop/DEFAULT_GROUP@@orders"
     assert str(parse(annotated(namespace=" prod ", group="eu")).source) == "prod/eu@@orders"
@@ -76,7 +76,7 @@ def test_annotations_choose_the_source_like_those_of_pods():
         (make_service(type="ExternalName"), "ExternalName"),
     ],
 )
-def test_a_wrong_service_is_explained(service, text):
+def test_invalid_service_is_explained(service, text):
     assert parse(service).reason == "BadAnnotation"
     assert text in parse(service).note
 
@@ -92,7 +92,7 @@ def test_a_typo_does_not_hide_a_selector():
     assert "remove spec.selector" in parse(service, last_path="prod/eu/orders").note
 
 
-def test_other_services_are_ignored():
+def test_terminating_and_unrelated_services_are_ignored():
     terminating = make_service()
     terminating["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
     assert parse(terminating) is None
@@ -121,7 +121,7 @@ def test_administrators_restrict_namespaces():
         (instance("10.0.0.2", name="grpc"), "no Service port matches"),
     ],
 )
-def test_an_unusable_instance_is_skipped_alone(bad, cause):
+def test_unusable_instance_is_skipped_without_affecting_others(bad, cause):
     service = parse(make_service(ipFamilies=["IPv4"], clusterIPs=["10.96.0.7"]))
     builder = EndpointBuilder(["10.0.0.0/8", "127.0.0.0/8", "fd00::/8"])
     desired = builder.build_endpoints(service, [bad, instance()])
@@ -140,7 +140,7 @@ def test_equivalent_addresses_become_one_endpoint_that_is_ready_if_any_instance_
 @pytest.mark.parametrize(
     ("threshold", "publishes", "ready"), [(None, False, 1), (0.5, False, 1), (0.7, False, 2), (None, True, 2)]
 )
-def test_readiness(threshold, publishes, ready):
+def test_endpoint_readiness_reflects_instance_state(threshold, publishes, ready):
     states = [{}, {"healthy": False}, {"enabled": False}, {"weight": 0}]
     instances = [instance(f"10.0.0.{n}", **state) for n, state in enumerate(states, 1)]
     slices = build(instances, make_service(publishNotReadyAddresses=publishes), threshold=threshold)

@@ -1,4 +1,4 @@
-"""Events on pods."""
+"""Tests for recording Kubernetes Events on pods."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SUBDOMAIN = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z
 @pytest.mark.parametrize(
     "name", ["site", "a" * 199 + "-b", "a" * 199 + ".b", "a" * 197 + "--.b", "a.b-" * 60]
 )
-def test_event_name_is_valid_wherever_the_pods_name_is_cut(name):
+def test_event_name_is_valid_after_truncating_the_pod_name(name):
     made = make_event_name(name, "0123456789abcdef")
     assert SUBDOMAIN.fullmatch(made)
     assert len(made) <= 253
@@ -75,7 +75,7 @@ async def test_each_warning_is_posted_once_despite_errors(kube, kube_server, mon
         ("u1", "y"),
         ("u2", "x"),
     ]
-    # Bounded: the oldest warning is forgotten.
+    # The deduplication cache is bounded, so the oldest warning has been evicted.
     assert warn("u1", "x")
 
 

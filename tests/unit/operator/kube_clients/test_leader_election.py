@@ -1,4 +1,4 @@
-"""The Lease and the epoch."""
+"""Tests for Lease-based leader election and leader epochs."""
 
 import asyncio
 import datetime as dt
@@ -17,11 +17,11 @@ PATH = "/apis/coordination.k8s.io/v1/namespaces/ns/leases/rollbook-operator"
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch):
+def fast_retries(monkeypatch):
     monkeypatch.setattr(retry, "FIRST_DELAY", 0.001)
 
 
-def leadership(kube, holder="me", *, duration=15.0, clock=None):
+def make_elector(kube, holder="me", *, duration=15.0, clock=None):
     return LeaderElector(
         kube,
         namespace="ns",
@@ -34,7 +34,7 @@ def leadership(kube, holder="me", *, duration=15.0, clock=None):
 
 
 async def test_epoch_starts_at_one_and_grows_with_each_leader(kube, kube_server):
-    first, second = leadership(kube, "a"), leadership(kube, "b")
+    first, second = make_elector(kube, "a"), make_elector(kube, "b")
     assert await first.acquire_leadership() == 1
     spec = kube_server.objects[PATH]["spec"]
     assert (spec["holderIdentity"], spec["leaseTransitions"], spec["leaseDurationSeconds"]) == ("a", 1, 15)
@@ -44,17 +44,17 @@ async def test_epoch_starts_at_one_and_grows_with_each_leader(kube, kube_server)
     assert (first.previous_entries, second.previous_entries) == (0, 7)
 
 
-async def test_restarted_holder_takes_its_lease_at_once_with_a_new_epoch(kube, kube_server):
-    assert await leadership(kube).acquire_leadership() == 1
+async def test_restarted_holder_reacquires_its_lease_immediately_with_a_new_epoch(kube, kube_server):
+    assert await make_elector(kube).acquire_leadership() == 1
     kube_server.objects[PATH]["metadata"]["labels"] = {"x": "y"}
-    assert await leadership(kube).acquire_leadership() == 2
+    assert await make_elector(kube).acquire_leadership() == 2
     assert kube_server.objects[PATH]["metadata"]["labels"] == {"x": "y"}
 
 
-async def test_waiting_operator_takes_over_when_the_lease_expires(kube, monkeypatch):
+async def test_standby_takes_over_when_the_lease_expires(kube, monkeypatch):
     monkeypatch.setattr(leader_election, "LEASE_POLL_INTERVAL", 0.001)
     times = types.SimpleNamespace(now=0.0)
-    first, second = leadership(kube, "a"), leadership(kube, "b", clock=lambda: times.now)
+    first, second = make_elector(kube, "a"), make_elector(kube, "b", clock=lambda: times.now)
     await first.acquire_leadership()
     waiting = asyncio.create_task(second.acquire_leadership())
     for _ in range(3):
@@ -67,20 +67,20 @@ async def test_waiting_operator_takes_over_when_the_lease_expires(kube, monkeypa
     with pytest.raises(LeadershipLostError, match="the Lease is now held by b"):
         await first._renew_once("a", 1)
     await first.release_leadership(1)
-    assert await leadership(kube, "b").acquire_leadership() == 3, (
+    assert await make_elector(kube, "b").acquire_leadership() == 3, (
         "releasing another holder's lease changes nothing"
     )
 
 
 async def test_takeover_takes_20_s_after_a_kill_and_2_s_after_a_release(kube, monkeypatch):
-    times, breath = types.SimpleNamespace(now=0.0), asyncio.sleep
+    times, real_sleep = types.SimpleNamespace(now=0.0), asyncio.sleep
 
     async def sleep(seconds):
         times.now += seconds
-        await breath(0)
+        await real_sleep(0)
 
     monkeypatch.setattr(asyncio, "sleep", sleep)
-    first, second, third = (leadership(kube, name, clock=lambda: times.now) for name in "abc")
+    first, second, third = (make_elector(kube, name, clock=lambda: times.now) for name in "abc")
     await first.acquire_leadership()
     assert await second.acquire_leadership() == 2
     assert 15 <= times.now <= 20
@@ -88,7 +88,7 @@ async def test_takeover_takes_20_s_after_a_kill_and_2_s_after_a_release(kube, mo
     waiting = asyncio.create_task(third.acquire_leadership())
     seen = times.now
     while times.now < seen + 3:
-        await breath(0)
+        await real_sleep(0)
     await second.release_leadership(1)
     released = times.now
     assert await waiting == 3
@@ -97,7 +97,7 @@ async def test_takeover_takes_20_s_after_a_kill_and_2_s_after_a_release(kube, mo
 
 async def test_one_of_several_candidates_becomes_leader(kube, kube_server, monkeypatch):
     monkeypatch.setattr(leader_election, "LEASE_POLL_INTERVAL", 0.001)
-    waiting = [asyncio.create_task(leadership(kube, f"h{n}").acquire_leadership()) for n in range(5)]
+    waiting = [asyncio.create_task(make_elector(kube, f"h{n}").acquire_leadership()) for n in range(5)]
     done, others = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
     before = kube_server.count("GET", PATH)
     await kube_server.until(lambda: kube_server.count("GET", PATH) > before + 20)
@@ -108,7 +108,7 @@ async def test_one_of_several_candidates_becomes_leader(kube, kube_server, monke
 
 
 async def test_lease_edited_or_deleted_by_hand_stays_with_its_holder(kube, kube_server):
-    holder = leadership(kube)
+    holder = make_elector(kube)
     await holder.acquire_leadership()
     kube_server._store(PATH, {**kube_server.objects[PATH], "x": "y"}, 200)
     assert not await holder._renew_once("me", 1)
@@ -120,19 +120,19 @@ async def test_lease_edited_or_deleted_by_hand_stays_with_its_holder(kube, kube_
 
 
 async def test_leader_continues_when_it_cannot_renew(kube, kube_server):
-    holder = leadership(kube, duration=0.05)
+    holder = make_elector(kube, duration=0.05)
     await holder.acquire_leadership()
     kube_server.failures["PUT", PATH] = [500] * 3
     before = kube_server.objects[PATH]["metadata"]["resourceVersion"]
-    keeping = asyncio.create_task(holder.renew_leadership(lambda: 5))
+    renewing = asyncio.create_task(holder.renew_leadership(lambda: 5))
     await kube_server.until(lambda: kube_server.objects[PATH]["metadata"]["resourceVersion"] != before)
-    assert not keeping.done()
-    keeping.cancel()
+    assert not renewing.done()
+    renewing.cancel()
 
 
 async def test_errors_are_retried_but_403_is_raised(kube, kube_server):
     kube_server.failures["GET", PATH] = [500, 429]
-    assert await leadership(kube).acquire_leadership() == 1
+    assert await make_elector(kube).acquire_leadership() == 1
     kube_server.failures["GET", PATH] = [403]
     with pytest.raises(KubeError, match="403"):
-        await leadership(kube).acquire_leadership()
+        await make_elector(kube).acquire_leadership()

@@ -1,4 +1,4 @@
-"""The condition of the readiness gate."""
+"""Tests for setting the pod condition that opens the readiness gate."""
 
 import asyncio
 
@@ -13,7 +13,7 @@ from rollbook_operator.pods.readiness_gates import ReadinessGates
 GATES = [{"conditionType": "rollbook.io/registered"}, {"conditionType": "example.com/warm"}]
 
 
-class Kube:
+class FakeKubeApi:
     """Raises the given failures, then accepts every request."""
 
     def __init__(self, *failures):
@@ -44,27 +44,27 @@ async def patch_pods(monkeypatch):
     return patch_pods
 
 
-async def test_condition_is_set_after_errors_of_the_api_server(patch_pods):
-    kube = Kube(KubeError(500, "", ""), KubeError(403, "Forbidden", ""), TimeoutError())
+async def test_condition_patch_is_retried_after_api_errors(patch_pods):
+    kube = FakeKubeApi(KubeError(500, "", ""), KubeError(403, "Forbidden", ""), TimeoutError())
     await patch_pods(kube, "a")
     path = "/api/v1/namespaces/shop/pods/a/status"
     assert kube.requests == [("PATCH", path, "uid-a", STRATEGIC_MERGE_PATCH)] * 4
 
 
 async def test_deleted_or_replaced_pod_is_not_retried(patch_pods):
-    kube = Kube(KubeError(404, "NotFound", ""), KubeError(409, "Conflict", ""))
+    kube = FakeKubeApi(KubeError(404, "NotFound", ""), KubeError(409, "Conflict", ""))
     await patch_pods(kube, "a", "b", "c")
     assert sorted(uid for _, _, uid, _ in kube.requests) == ["uid-a", "uid-b", "uid-c"]
 
 
-async def test_refused_pods_do_not_block_others(patch_pods):
-    class Strict(Kube):
+async def test_rejected_patches_do_not_block_other_pods(patch_pods):
+    class RejectingKubeApi(FakeKubeApi):
         async def request(self, method, path, **more):
             if "/refused-" in path:
                 raise KubeError(403, "Forbidden", "admission webhook denied the request")
             await super().request(method, path, **more)
 
-    kube = Strict()
+    kube = RejectingKubeApi()
     await patch_pods(kube, *(f"refused-{n}" for n in range(8)), "a")
     assert [uid for _, _, uid, _ in kube.requests] == ["uid-a"]
 
@@ -75,7 +75,8 @@ async def test_refused_pods_do_not_block_others(patch_pods):
         ({"ContainersReady": "True", "example.com/warm": "True", "Ready": "False"}, True, True),
         ({"ContainersReady": "True", "Ready": "False"}, False, True),
         ({"ContainersReady": "False", "example.com/warm": "True", "Ready": "False"}, False, True),
-        # Once registered, Ready counts as for other pods: losing a node changes only that condition.
+        # After registration, the Ready condition applies as usual, because it is the only condition that
+        # changes when a node is lost.
         (
             {
                 "ContainersReady": "True",

@@ -1,4 +1,4 @@
-"""Certificates of the webhook, and the CAs that API servers trust."""
+"""Tests for the webhook's certificates and the CA bundle that API servers trust."""
 
 import base64
 import datetime as dt
@@ -36,12 +36,12 @@ def test_new_certificate_is_for_the_service_and_signed_by_its_ca(bundle):
     assert certificates.find_certificate_fault(bundle, name=NAME, now=NOW) == ""
 
 
-def test_certificate_is_renewed_after_two_thirds_of_its_life(bundle):
-    turn = certificates.renewal_time(bundle)
-    assert dt.timedelta(days=242) < turn - NOW < dt.timedelta(days=244)
+def test_certificate_is_renewed_after_two_thirds_of_its_lifetime(bundle):
+    renew_at = certificates.renewal_time(bundle)
+    assert dt.timedelta(days=242) < renew_at - NOW < dt.timedelta(days=244)
     second = dt.timedelta(seconds=1)
-    assert not certificates.find_certificate_fault(bundle, name=NAME, now=turn - second)
-    assert certificates.find_certificate_fault(bundle, name=NAME, now=turn) == "expiring"
+    assert not certificates.find_certificate_fault(bundle, name=NAME, now=renew_at - second)
+    assert certificates.find_certificate_fault(bundle, name=NAME, now=renew_at) == "expiring"
 
 
 @pytest.mark.parametrize(
@@ -54,10 +54,10 @@ def test_certificate_is_renewed_after_two_thirds_of_its_life(bundle):
         ({"ca_certificate": "other"}, "not_signed"),
     ],
 )
-def test_invalid_bundle_has_a_fault(bundle, change, reason):
+def test_invalid_bundle_is_detected(bundle, change, reason):
     other = certificates.create_bundle(name=NAME, now=NOW, previous=None)
     values = {k: getattr(other, k) if v == "other" else v for k, v in change.items()}
-    spoiled = CertificateBundle(
+    corrupted = CertificateBundle(
         **{
             "ca_certificate": bundle.ca_certificate,
             "certificate": bundle.certificate,
@@ -65,10 +65,10 @@ def test_invalid_bundle_has_a_fault(bundle, change, reason):
             **values,
         }
     )
-    assert certificates.find_certificate_fault(spoiled, name=NAME, now=NOW) == reason
+    assert certificates.find_certificate_fault(corrupted, name=NAME, now=NOW) == reason
 
 
-def test_missing_bundle_other_name_or_early_certificate_is_a_fault(bundle):
+def test_missing_misnamed_or_not_yet_valid_certificate_is_detected(bundle):
     assert certificates.find_certificate_fault(None, name=NAME, now=NOW) == "missing"
     assert certificates.find_certificate_fault(bundle, name="elsewhere.x.svc", now=NOW) == "other_name"
     assert certificates.find_certificate_fault(bundle, name=NAME, now=day(-2)) == "not_yet_valid"
@@ -89,7 +89,7 @@ def test_bundle_is_read_back_from_the_secret(bundle):
     assert CertificateBundle.from_secret({**renewed.to_secret(), "tls.key": "%"}) is None
 
 
-def test_ca_bundle_patch_has_only_changes():
+def test_ca_bundle_patch_contains_only_outdated_webhooks():
     right = base64.b64encode(b"CA").decode()
     configuration = {
         "webhooks": [

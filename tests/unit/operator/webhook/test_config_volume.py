@@ -1,4 +1,4 @@
-"""How a pod gets configurations as files."""
+"""Tests for the volume that delivers configurations to a pod as files."""
 
 import copy
 import dataclasses
@@ -15,7 +15,7 @@ MOUNT = {"name": "rollbook-configs", "mountPath": "/etc/rollbook/configs", "read
 
 
 def with_configs(pod, spec=None, **annotations):
-    """A pod that gets configurations, and registers nothing."""
+    """Return a pod that requests configurations but does not register a service."""
     given = {f"rollbook.io/{name.replace('_', '-')}": value for name, value in annotations.items()}
     more = {f"spec__{name}": value for name, value in (spec or {}).items()}
     return fresh(
@@ -33,7 +33,7 @@ def mounts_of(pod):
     return {c["name"]: [m["name"] for m in c.get("volumeMounts", [])] for c in containers}
 
 
-def test_containers_have_a_volume_in_memory_that_only_the_sidecar_writes(pod):
+def test_volume_is_memory_backed_and_writable_only_by_the_sidecar(pod):
     made = with_configs(pod, {"initContainers": [{"name": "migrate"}], "containers": [{"name": "app"}]})
     injected, warnings = inject(made)
     assert warnings == []
@@ -54,7 +54,7 @@ def test_application_waits_for_its_files(pod):
     assert probe["failureThreshold"] * probe["periodSeconds"] == 86_400
 
 
-def test_second_injection_changes_nothing_and_serves_new_containers(pod):
+def test_reinvocation_only_adds_mounts_to_new_containers(pod):
     injected, _ = inject(with_configs(pod, {"containers": [{"name": "app"}]}, configs_path="/config/"))
     assert inject_sidecar(injected, SETTINGS, "other").patch == []
     more = copy.deepcopy(injected)
@@ -63,7 +63,7 @@ def test_second_injection_changes_nothing_and_serves_new_containers(pod):
     assert again["spec"]["containers"][1]["volumeMounts"] == [{**MOUNT, "mountPath": "/config"}]
 
 
-def test_chosen_containers_have_the_files(pod):
+def test_volume_is_mounted_only_in_the_selected_containers(pod):
     containers = [{"name": "app"}, {"name": "worker"}, {"name": "proxy"}]
     made = with_configs(pod, {"containers": containers}, configs_containers="worker, app, ap")
     injected, warnings = inject(made)
@@ -101,12 +101,12 @@ def test_signal_reaches_only_the_main_container_by_default(pod):
     assert warnings == []
     found = mounts_of(injected)
     assert (found["proxy"], found["app"]) == ([], ["rollbook-configs"])
-    # Only the same user may send a signal.
+    # The sidecar must run as the same user as the application in order to signal it.
     assert sidecar_of(injected)["securityContext"]["runAsUser"] == 1000
     assert env_of(injected)["ROLLBOOK_CONFIGS_RELOAD"] == "signal:HUP"
 
 
-def test_creator_of_the_pod_learns_what_a_signal_needs(pod):
+def test_unmet_requirements_for_signal_reload_cause_warnings(pod):
     made = with_configs(pod, {"containers": [{"name": "app"}]}, configs_reload="signal:HUP")
     process_namespace, user = inject(made)[1]
     assert "requires shareProcessNamespace: true" in process_namespace
@@ -115,14 +115,14 @@ def test_creator_of_the_pod_learns_what_a_signal_needs(pod):
 
 
 @pytest.mark.parametrize(("inject_", "has_sidecar"), [("true", True), ("false", False)])
-def test_inject_decides_first(pod, inject_, has_sidecar):
+def test_inject_annotation_takes_precedence_over_configs(pod, inject_, has_sidecar):
     made = with_configs(pod, inject=inject_)
     injected, warnings = inject(made)
     assert ("initContainers" in injected["spec"]) is has_sidecar
     assert bool(warnings) is not has_sidecar
 
 
-def test_pod_on_the_hosts_network_says_why_it_has_no_files(pod):
+def test_host_network_pod_is_annotated_with_the_reason_for_missing_files(pod):
     injected, warnings = inject(with_configs(pod, {"hostNetwork": True}))
     assert "host network" in injected["metadata"]["annotations"]["status.rollbook.io/no-sidecar"]
     assert "sidecar not injected" in warnings[0]
@@ -137,8 +137,8 @@ def test_pod_on_the_hosts_network_says_why_it_has_no_files(pod):
     ],
 )
 @pytest.mark.parametrize("directory", ["configs", "configs.state"])
-def test_probe_prints_what_the_pod_waits_for(pod, tmp_path, directory, state, status, output):
-    """The kubelet shows it in an Event."""
+def test_startup_probe_prints_the_reason_for_waiting(pod, tmp_path, directory, state, status, output):
+    """The kubelet includes the output of a failed probe in an Event."""
     _, *flags, program = sidecar_of(inject(with_configs(pod))[0])["startupProbe"]["exec"]["command"]
     if state is not None:
         (tmp_path / directory).mkdir()
@@ -176,7 +176,7 @@ def test_the_default_memory_limit_grows_with_many_files(pod, files, limits, anno
         (64, "776Mi", "200Mi"),
     ],
 )
-def test_the_volume_gets_the_memory_that_the_sidecar_can_spare(pod, files, limit, size):
+def test_volume_size_is_derived_from_the_sidecar_memory_limit(pod, files, limit, size):
     configs = ",".join(f"file-{n}" for n in range(files))
     injected, _ = inject(with_configs(pod, configs=configs, sidecar_resources=f"limits.memory={limit}"))
     (volume,) = (v for v in injected["spec"]["volumes"] if v["name"] == "rollbook-configs")

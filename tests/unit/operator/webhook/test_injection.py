@@ -1,4 +1,4 @@
-"""What the webhook adds to a pod."""
+"""Tests for sidecar injection."""
 
 import dataclasses
 import json
@@ -54,7 +54,7 @@ def test_annotated_pod_gets_sidecar_token_hooks_and_label(pod):
     assert sidecar_ports(injected) == {8080}
 
 
-def test_no_cache_with_the_hosts_ipc(pod):
+def test_cache_is_disabled_with_host_ipc(pod):
     made = fresh(pod, spec__hostIPC=True)
     assert "ROLLBOOK_CACHE_DIR" not in env_of(apply(made, inject_sidecar(made, SETTINGS, "s").patch))
 
@@ -119,7 +119,7 @@ def test_existing_lifecycle_hooks_are_kept(pod):
         ({"rollbook.io/register": "true", "rollbook.io/inject": "false"}, "labelled", True),
     ],
 )
-def test_some_pods_get_no_sidecar(pod, annotations, reason, labelled):
+def test_sidecar_is_not_injected_unless_requested(pod, annotations, reason, labelled):
     if annotations.get("rollbook.io/register") == "true":
         annotations = {**annotations, "rollbook.io/service": "orders", "rollbook.io/port": "80"}
     made = fresh(pod, annotations=annotations)
@@ -164,8 +164,8 @@ def test_each_invalid_annotation_creates_a_warning(pod):
     assert "did you mean rollbook.io/weight?" in unknown
 
 
-def test_annotations_that_the_sidecar_refuses_prevent_injection(pod):
-    """Each annotation is valid, but with the port's name the metadata is too large."""
+def test_annotations_that_the_sidecar_would_reject_prevent_injection(pod):
+    """Each annotation is valid on its own, but the port name pushes the metadata over the size limit."""
     annotations = {
         "rollbook.io/register": "true",
         "rollbook.io/service": "orders",
@@ -191,7 +191,7 @@ def test_hook_timeouts_depend_on_the_grace_period(pod, grace, drain, linger):
     result = inject_sidecar(made, SETTINGS, "s")
     env = env_of(apply(made, result.patch))
     assert (env["ROLLBOOK_DRAIN_TIMEOUT"], env["ROLLBOOK_LINGER"]) == (drain, linger)
-    # The sidecar's defaults are left out.
+    # A variable is omitted if its value is the sidecar's default.
     assert env.get("ROLLBOOK_GRACE_PERIOD") == (None if grace is None else f"{grace}000ms")
     assert not result.warnings
 
@@ -238,7 +238,7 @@ def test_every_annotation_reaches_the_sidecar(pod):
     assert json.loads(env["ROLLBOOK_METADATA"].replace("$$", "$")) == {"version": "2", "price": "$$1"}
 
 
-def test_sidecars_port_in_use_creates_a_warning(pod):
+def test_conflict_with_a_sidecar_port_creates_a_warning(pod):
     made = fresh(pod, spec__containers=[{"name": "app", "ports": [{"containerPort": 8849}]}])
     assert any(
         "port 8849, which is reserved for the sidecar" in w
@@ -247,7 +247,7 @@ def test_sidecars_port_in_use_creates_a_warning(pod):
 
 
 @pytest.mark.parametrize("kind", ["initContainers", "containers"])
-def test_foreign_container_of_the_same_name_is_kept(pod, kind):
+def test_existing_container_with_the_sidecar_name_is_kept(pod, kind):
     ports = [{"containerPort": 8080}]
     made = fresh(pod, **{f"spec__{kind}": [{"name": "rollbook-sidecar", "ports": ports}]})
     result = inject_sidecar(made, SETTINGS, "s")
@@ -256,13 +256,13 @@ def test_foreign_container_of_the_same_name_is_kept(pod, kind):
     assert "already has a container named rollbook-sidecar" in result.warnings[0]
 
 
-def test_annotated_resources_override_the_configured_ones(pod):
+def test_resources_annotation_overrides_the_defaults(pod):
     made = fresh(pod)
     made["metadata"]["annotations"]["rollbook.io/sidecar-resources"] = "requests.cpu=20m, limits.memory=1.5Gi"
     settings = dataclasses.replace(SETTINGS, resources={"requests": {"memory": "48Mi", "cpu": "1m"}})
     resources = sidecar_of(apply(made, inject_sidecar(made, settings, "s").patch))["resources"]
     assert resources == {"requests": {"memory": "48Mi", "cpu": "20m"}, "limits": {"memory": "1.5Gi"}}
-    assert settings.resources["requests"]["cpu"] == "1m", "of the next pod"
+    assert settings.resources["requests"]["cpu"] == "1m", "the shared defaults must not be modified"
 
 
 @pytest.mark.parametrize(
@@ -360,7 +360,7 @@ def test_static_pod_gets_no_token(pod):
     assert "static pod" in result.warnings[0]
 
 
-WHY = "status.rollbook.io/no-sidecar"
+NO_SIDECAR = "status.rollbook.io/no-sidecar"
 
 
 @pytest.mark.parametrize(
@@ -389,26 +389,26 @@ WHY = "status.rollbook.io/no-sidecar"
         ),
     ],
 )
-def test_inject_annotation_creates_a_reason_for_a_missing_sidecar(pod, spec, text):
+def test_skipped_injection_is_annotated_only_if_explicitly_requested(pod, spec, text):
     made = fresh(pod)
     made["spec"] |= spec
     plain = apply(made, inject_sidecar(made, SETTINGS, "s").patch)
-    assert (plain["spec"], WHY in plain["metadata"]["annotations"]) == (made["spec"], False)
+    assert (plain["spec"], NO_SIDECAR in plain["metadata"]["annotations"]) == (made["spec"], False)
     made["metadata"]["annotations"]["rollbook.io/inject"] = "true"
     result = inject_sidecar(made, SETTINGS, "s")
     after = apply(made, result.patch)
     assert after["spec"] == made["spec"]
-    assert text in after["metadata"]["annotations"][WHY]
-    assert result.warnings == [f"rollbook: {after['metadata']['annotations'][WHY]}"]
-    assert after["metadata"]["labels"]["rollbook.io/managed"] == "true", "so that the operator sees it"
+    assert text in after["metadata"]["annotations"][NO_SIDECAR]
+    assert result.warnings == [f"rollbook: {after['metadata']['annotations'][NO_SIDECAR]}"]
+    assert after["metadata"]["labels"]["rollbook.io/managed"] == "true", "the operator must see the pod"
 
 
-def test_copied_reason_for_a_missing_sidecar_is_removed(pod):
+def test_stale_no_sidecar_annotation_is_removed(pod):
     made = fresh(pod)
-    made["metadata"]["annotations"][WHY] = "no sidecar: no room"
+    made["metadata"]["annotations"][NO_SIDECAR] = "no sidecar: no room"
     after = apply(made, inject_sidecar(made, SETTINGS, "s").patch)
     assert sidecar_of(after)
-    assert WHY not in after["metadata"]["annotations"]
+    assert NO_SIDECAR not in after["metadata"]["annotations"]
 
 
 def resources_of(pod, *, policies=None, settings=SETTINGS):
@@ -421,7 +421,7 @@ def resources_of(pod, *, policies=None, settings=SETTINGS):
     return (
         sidecar_of(after)["resources"]
         if result.reason == "injected"
-        else after["metadata"]["annotations"][WHY]
+        else after["metadata"]["annotations"][NO_SIDECAR]
     )
 
 
@@ -439,8 +439,8 @@ def test_guaranteed_pod_stays_guaranteed(pod):
 
 
 @pytest.mark.parametrize("known", [True, False])
-def test_quota_for_cpu_limits_requires_one(pod, known):
-    """The quota shows it, or the pod's own containers, which need a limit, too."""
+def test_sidecar_gets_a_cpu_limit_if_a_quota_requires_it(pod, known):
+    """If the quotas are unknown, the webhook infers the requirement from the other containers' limits."""
     made = fresh(pod, spec__containers=[container({"cpu": "50m"}, {"cpu": "100m"})])
     quota = {"metadata": {"name": "q"}, "status": {"hard": {"limits.cpu": "1"}, "used": {"limits.cpu": "0"}}}
     found = resources_of(made, policies=ResourcePolicies(quotas=(quota,) if known else (), is_complete=known))
@@ -457,7 +457,7 @@ def test_sidecar_gets_the_configured_resources_without_policies(pod):
     assert resources_of(made, policies=ResourcePolicies()) == SETTINGS.resources
 
 
-def ranges(**item):
+def limit_range_policies(**item):
     return ResourcePolicies(limit_ranges=({"spec": {"limits": [{"type": "Container", **item}]}},))
 
 
@@ -471,7 +471,7 @@ def ranges(**item):
             {"requests": {"memory": "128Mi"}, "limits": {"memory": "256Mi"}},
         ),
         ({"max": {"memory": "40Mi"}}, "needs limits.memory=48Mi, but a LimitRange leaves only 40Mi"),
-        # Sidecars don't get devices that containers have by default.
+        # The sidecar must not be allocated devices through a LimitRange default.
         (
             {"default": {"example.com/gpu": "1"}},
             {"requests": {"memory": "48Mi"}, "limits": {"example.com/gpu": "0"}},
@@ -479,7 +479,7 @@ def ranges(**item):
     ],
 )
 def test_sidecar_respects_limit_ranges(pod, item, expected):
-    found = resources_of(fresh(pod), policies=ranges(**item))
+    found = resources_of(fresh(pod), policies=limit_range_policies(**item))
     assert found == expected if isinstance(expected, dict) else expected in found
 
 

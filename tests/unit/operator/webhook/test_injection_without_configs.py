@@ -1,4 +1,4 @@
-"""Pods that ask for configurations in a cluster where these are off."""
+"""Tests for pods that request configurations while the feature is disabled."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rollbook_operator.webhook.core.injection import inject_sidecar
 OFF = dataclasses.replace(SETTINGS, configs=False)
 
 
-def test_the_pod_starts_without_them_and_says_why(pod):
+def test_sidecar_is_injected_without_configurations_and_with_a_warning(pod):
     made = fresh(pod)
     made["metadata"]["annotations"] |= {CONFIGS: "app.yaml", f"{CONFIGS}-path": "/config"}
     result = inject_sidecar(made, OFF, "s")
@@ -29,14 +29,14 @@ def test_the_pod_starts_without_them_and_says_why(pod):
 @pytest.mark.parametrize(
     "annotations", [{CONFIGS: "app.yaml"}, {CONFIGS: "app.yaml", "rollbook.io/inject": "true"}]
 )
-def test_pods_that_only_ask_for_configurations_are_told(pod, annotations):
+def test_pod_that_only_requests_configurations_is_annotated_with_the_reason(pod, annotations):
     made = fresh(pod, annotations=annotations)
     injected = apply(made, inject_sidecar(made, OFF, "s").patch)
     assert injected["metadata"]["annotations"].keys() == {*annotations, NO_CONFIGS}
     assert ("initContainers" in injected["spec"]) is ("rollbook.io/inject" in annotations)
 
 
-def test_a_copied_note_is_removed_where_configurations_are_on(pod):
+def test_stale_no_configs_annotation_is_removed_when_the_feature_is_enabled(pod):
     made = fresh(pod)
     made["metadata"]["annotations"] |= {CONFIGS: "app.yaml", NO_CONFIGS: "off"}
     assert NO_CONFIGS not in apply(made, inject_sidecar(made, SETTINGS, "s").patch)["metadata"]["annotations"]

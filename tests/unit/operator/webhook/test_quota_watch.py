@@ -1,4 +1,4 @@
-"""LimitRanges and ResourceQuotas in the webhook's memory."""
+"""Tests for the webhook's cache of LimitRanges and ResourceQuotas."""
 
 import asyncio
 
@@ -12,16 +12,16 @@ def an_object(name, namespace="shop", **spec):
     return {"metadata": {"name": name, "namespace": namespace}, "spec": spec}
 
 
-class Server:
-    """Lists in pages of one, and watches that a test feeds."""
+class FakeKubeApi:
+    """Returns one item per list page, and streams the watch events that a test queues."""
 
     def __init__(self):
         self.lists = {"/api/v1/limitranges": [], "/api/v1/resourcequotas": []}
         self.events = {path: asyncio.Queue() for path in self.lists}
-        self.refused = set()
+        self.forbidden = set()
 
     async def list_pages(self, path, **_):
-        if path in self.refused:
+        if path in self.forbidden:
             raise KubeError(403, "Forbidden", f"cannot list {path}")
         for item in self.lists[path] or [None]:
             yield {"metadata": {"resourceVersion": "7"}, "items": [item] if item else []}
@@ -33,8 +33,8 @@ class Server:
 
 
 @pytest.fixture
-async def following():
-    server = Server()
+async def policy_watch():
+    server = FakeKubeApi()
     server.lists["/api/v1/resourcequotas"] = [an_object("a"), an_object("b", "other"), an_object("c")]
     policies = NamespacePolicies(server)
     task = asyncio.create_task(policies.follow_policies())
@@ -52,8 +52,8 @@ def names(objects):
     return [item["metadata"]["name"] for item in objects]
 
 
-async def test_policies_are_kept_by_namespace(following, eventually):
-    server, policies = following
+async def test_policies_are_cached_by_namespace(policy_watch, eventually):
+    server, policies = policy_watch
     await eventually(lambda: policies.get_policies("shop").is_complete)
     assert names(policies.get_policies("shop").quotas) == ["a", "c"]
     assert names(policies.get_policies("other").quotas) == ["b"]
@@ -65,8 +65,8 @@ async def test_policies_are_kept_by_namespace(following, eventually):
     await eventually(lambda: not policies.get_policies("new").limit_ranges)
 
 
-async def test_annotations_and_managed_fields_are_not_cached(following, eventually):
-    server, policies = following
+async def test_annotations_and_managed_fields_are_not_cached(policy_watch, eventually):
+    server, policies = policy_watch
     bulky = an_object("bulky", "new")
     bulky["metadata"] |= {"annotations": {"note": "x" * 1000}, "managedFields": [{"manager": "kubectl"}]}
     server.lists["/api/v1/resourcequotas"].append(bulky)
@@ -79,23 +79,23 @@ async def test_annotations_and_managed_fields_are_not_cached(following, eventual
     assert found.limit_ranges == found.quotas == (an_object("bulky", "new"),)
 
 
-async def test_ended_watch_is_followed_by_a_new_list(following, eventually):
-    server, policies = following
+async def test_policies_are_relisted_when_a_watch_closes(policy_watch, eventually):
+    server, policies = policy_watch
     await eventually(lambda: policies.get_policies("shop").is_complete)
     server.lists["/api/v1/resourcequotas"] = [an_object("z")]
     server.events["/api/v1/resourcequotas"].put_nowait(None)
     await eventually(lambda: names(policies.get_policies("shop").quotas) == ["z"])
 
 
-async def test_forbidden_policies_are_incomplete_until_allowed(following, eventually, monkeypatch):
+async def test_forbidden_policies_are_incomplete_until_allowed(policy_watch, eventually, monkeypatch):
     monkeypatch.setattr("rollbook_operator.retry.MAX_DELAY", 0.01)
-    server, _ = following
-    server.refused = {"/api/v1/limitranges"}
+    server, _ = policy_watch
+    server.forbidden = {"/api/v1/limitranges"}
     policies = NamespacePolicies(server)
     task = asyncio.create_task(policies.follow_policies())
     await eventually(lambda: policies.get_policies("shop").quotas)
     assert not policies.get_policies("shop").is_complete
-    server.refused.clear()
+    server.forbidden.clear()
     await eventually(lambda: policies.get_policies("shop").is_complete)
     task.cancel()
     await asyncio.wait([task])

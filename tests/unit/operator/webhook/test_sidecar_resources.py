@@ -1,8 +1,9 @@
-"""A pod that Kubernetes accepts without the webhook is accepted with what the webhook adds.
+"""Tests that sidecar injection never causes Kubernetes to reject a pod that it would otherwise admit.
 
-The oracle below is written from the sources of Kubernetes 1.34 (defaults and validation of pods, LimitRanger,
-the quota of pods, Pod Security) and from OpenShift's security context constraints. It shares nothing with the
-webhook. Pods are made first, and then namespaces that leave exactly their room, a little more, or plenty.
+The oracle below is based on the Kubernetes 1.34 source code (pod defaulting and validation, LimitRanger, pod
+quotas and Pod Security) and on OpenShift security context constraints. It shares no code with the webhook.
+Each example generates a pod first, and then a namespace whose limits leave that pod no headroom, a little, or
+plenty.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ UNITS = {"": 1, "m": Decimal("0.001"), "Ki": 1024, "Mi": 1024**2, "Gi": 1024**3}
 COMPUTE = ("cpu", "memory")
 
 
-def number(quantity: str) -> Decimal:
+def parse_quantity(quantity: str) -> Decimal:
     digits = quantity.rstrip("mKGi" + "M")
     return Decimal(digits) * UNITS[quantity[len(digits) :]]
 
@@ -44,26 +45,26 @@ class Namespace:
     limit_ranges: list[dict[str, Any]]
     quotas: list[dict[str, Any]]
     uids: range | None = None
-    """As in OpenShift's ``restricted-v2``."""
+    """The allowed user IDs, as in the OpenShift ``restricted-v2`` constraint."""
     seccomp_forbidden: bool = False
-    """As in OpenShift's ``anyuid``."""
+    """Whether seccomp profiles are forbidden, as in the OpenShift ``anyuid`` constraint."""
     restricted: bool = False
-    """The Pod Security Standard of that name is enforced."""
+    """Whether the ``restricted`` Pod Security Standard is enforced."""
 
     @property
     def policies(self):
         return ResourcePolicies(limit_ranges=tuple(self.limit_ranges), quotas=tuple(self.quotas))
 
 
-# --- the oracle: what the API server fills in ---------------------------------------------------------------
+# --- oracle: defaulting -------------------------------------------------------------------------------------
 
 
 def all_containers(spec):
     return [*spec.get("initContainers", []), *spec["containers"]]
 
 
-def fill_in(pod, namespace):
-    """Apply defaults, and the admission plugins that change pods, as before and after each webhook."""
+def apply_defaults(pod, namespace):
+    """Apply defaults and mutating admission plugins, as the API server does before and after webhooks."""
     pod = copy.deepcopy(pod)
     spec = pod["spec"]
 
@@ -73,17 +74,17 @@ def fill_in(pod, namespace):
             resources["requests"] = {**resources.get("limits", {}), **resources.get("requests", {})}
 
     requests_from_limits()
-    whole = spec.get("resources", {})
-    if whole.get("limits"):
+    pod_level = spec.get("resources", {})
+    if pod_level.get("limits"):
         summed = {name: total(spec, "requests", name) for name in COMPUTE}
         summed_requests = {name: str(value) for name, value in summed.items() if value is not None}
-        whole["requests"] = {**whole["limits"], **summed_requests, **whole.get("requests", {})}
+        pod_level["requests"] = {**pod_level["limits"], **summed_requests, **pod_level.get("requests", {})}
     for item in chain.from_iterable(one["spec"]["limits"] for one in namespace.limit_ranges):
         if item["type"] == "Container":
             for container in all_containers(spec):
-                for of, given in (("limits", "default"), ("requests", "defaultRequest")):
-                    own = container["resources"].get(of, {})
-                    container["resources"][of] = {**item.get(given, {}), **own}
+                for section, given in (("limits", "default"), ("requests", "defaultRequest")):
+                    own = container["resources"].get(section, {})
+                    container["resources"][section] = {**item.get(given, {}), **own}
     if namespace.uids is not None:
         for container in all_containers(spec):
             context = container.setdefault("securityContext", {})
@@ -94,20 +95,20 @@ def fill_in(pod, namespace):
     return pod
 
 
-def total(spec, of, name):
-    """Add up as `podRequests` and `podLimits` do; None if no container says anything."""
+def total(spec, section, name):
+    """Sum a resource like `podRequests` and `podLimits` do, or return None if no container sets it."""
 
     def amount(container):
-        return container["resources"].get(of, {}).get(name)
+        return container["resources"].get(section, {}).get(name)
 
     if all(amount(container) is None for container in all_containers(spec)):
         return None
-    lasting, most = Decimal(0), Decimal(0)
+    sidecars, peak = Decimal(0), Decimal(0)
     for container in spec.get("initContainers", []):
-        own = number(amount(container) or "0")
-        most = max(most, lasting + own)
-        lasting += own if container.get("restartPolicy") == "Always" else 0
-    return max(most, lasting + sum(number(amount(c) or "0") for c in spec["containers"]))
+        own = parse_quantity(amount(container) or "0")
+        peak = max(peak, sidecars + own)
+        sidecars += own if container.get("restartPolicy") == "Always" else 0
+    return max(peak, sidecars + sum(parse_quantity(amount(c) or "0") for c in spec["containers"]))
 
 
 def effective(spec, container, field):
@@ -115,14 +116,13 @@ def effective(spec, container, field):
     return spec.get("securityContext", {}).get(field) if own is None else own
 
 
-def quality(spec):
-    """The pod's QoS class."""
-    whole = spec.get("resources")
-    places = [whole] if whole else [c["resources"] for c in all_containers(spec)]
+def qos_class(spec):
+    pod_level = spec.get("resources")
+    places = [pod_level] if pod_level else [c["resources"] for c in all_containers(spec)]
     found = {
-        (n, of, name): number(place.get(of, {}).get(name, "0"))
+        (n, section, name): parse_quantity(place.get(section, {}).get(name, "0"))
         for n, place in enumerate(places)
-        for of in ("requests", "limits")
+        for section in ("requests", "limits")
         for name in COMPUTE
     }
     if not any(found.values()):
@@ -131,114 +131,117 @@ def quality(spec):
     return "Guaranteed" if equal else "Burstable"
 
 
-# --- the oracle: what the API server refuses ----------------------------------------------------------------
+# --- oracle: validation -------------------------------------------------------------------------------------
 
 
-def refusals(pod, namespace):
+def admission_errors(pod, namespace):
     spec = pod["spec"]
-    yield from malformed(pod)
-    yield from over_budget(spec)
+    yield from validation_errors(pod)
+    yield from pod_resource_errors(spec)
     for item in chain.from_iterable(one["spec"]["limits"] for one in namespace.limit_ranges):
-        yield from outside_range(spec, item)
+        yield from limit_range_errors(spec, item)
     for quota in namespace.quotas:
-        yield from over_quota(spec, quota)
-    yield from insecure(spec, namespace)
+        yield from quota_errors(spec, quota)
+    yield from security_errors(spec, namespace)
 
 
-def malformed(pod):
+def validation_errors(pod):
     spec = pod["spec"]
     names = [container["name"] for container in all_containers(spec)]
     volumes = [volume["name"] for volume in spec.get("volumes", [])]
     if len(set(names)) < len(names) or len(set(volumes)) < len(volumes):
-        yield f"a name is there twice: {names} {volumes}"
+        yield f"duplicate container or volume name: {names} {volumes}"
     for container in all_containers(spec):
         if not {mount["name"] for mount in container.get("volumeMounts", [])} <= set(volumes):
-            yield "a volume is not there"
-        requests, limits = (container["resources"].get(of, {}) for of in ("requests", "limits"))
+            yield "a mount refers to a missing volume"
+        requests, limits = (container["resources"].get(section, {}) for section in ("requests", "limits"))
         for name in requests.keys() & limits.keys():
-            if number(requests[name]) > number(limits[name]):
+            if parse_quantity(requests[name]) > parse_quantity(limits[name]):
                 yield f"{container['name']}: request of {name} above its limit"
     if sum(len(k) + len(v) for k, v in pod["metadata"]["annotations"].items()) > 256 * 1024:
         yield "too many annotations"
 
 
-def over_budget(spec):
-    whole = spec.get("resources", {})
+def pod_resource_errors(spec):
+    pod_level = spec.get("resources", {})
     for name in COMPUTE:
-        if name in whole.get("requests", {}):
+        if name in pod_level.get("requests", {}):
             summed = total(spec, "requests", name) or 0
-            if summed > number(whole["requests"][name]):
-                yield f"requests.{name}: {summed} in all, of {whole}"
-        if name in whole.get("limits", {}):
+            if summed > parse_quantity(pod_level["requests"][name]):
+                yield f"requests.{name}: total {summed} exceeds {pod_level}"
+        if name in pod_level.get("limits", {}):
             for container in spec["containers"]:
-                if number(container["resources"].get("limits", {}).get(name, "0")) > number(
-                    whole["limits"][name]
+                if parse_quantity(container["resources"].get("limits", {}).get(name, "0")) > parse_quantity(
+                    pod_level["limits"][name]
                 ):
                     yield f"limits.{name} above the pod's"
 
 
-def outside_range(spec, item):
+def limit_range_errors(spec, item):
     if item["type"] == "Container":
         places = [
-            (c["name"], lambda of, name, c=c: c["resources"].get(of, {}).get(name))
+            (c["name"], lambda section, name, c=c: c["resources"].get(section, {}).get(name))
             for c in all_containers(spec)
         ]
     else:
 
-        def of_pod(of, name):
-            whole = spec.get("resources", {}).get(of, {}).get(name)
-            summed = total(spec, of, name)
-            return whole or (None if summed is None else str(summed))
+        def pod_amount(section, name):
+            pod_level = spec.get("resources", {}).get(section, {}).get(name)
+            summed = total(spec, section, name)
+            return pod_level or (None if summed is None else str(summed))
 
-        places = [("the pod", of_pod)]
-    for who, amount_of in places:
+        places = [("the pod", pod_amount)]
+    for subject, amount_of in places:
         for name in {*item.get("min", {}), *item.get("max", {}), *item.get("maxLimitRequestRatio", {})}:
-            request, limit = (amount_of(of, name) for of in ("requests", "limits"))
+            request, limit = (amount_of(section, name) for section in ("requests", "limits"))
             low, high, ratio = (item.get(key, {}).get(name) for key in ("min", "max", "maxLimitRequestRatio"))
-            shown = f"{who}: {name} {request} {limit} in {item}"
-            if low and (request is None or number(request) < number(low)):
+            shown = f"{subject}: {name} {request} {limit} in {item}"
+            if low and (request is None or parse_quantity(request) < parse_quantity(low)):
                 yield f"too small: {shown}"
-            if low and limit is not None and number(limit) < number(low):
+            if low and limit is not None and parse_quantity(limit) < parse_quantity(low):
                 yield f"too small: {shown}"
-            if high and (limit is None or max(number(limit), number(request or "0")) > number(high)):
+            if high and (
+                limit is None
+                or max(parse_quantity(limit), parse_quantity(request or "0")) > parse_quantity(high)
+            ):
                 yield f"too large: {shown}"
             if ratio and (
-                not number(request or "0")
-                or not number(limit or "0")
-                or number(limit) / number(request) > number(ratio)
+                not parse_quantity(request or "0")
+                or not parse_quantity(limit or "0")
+                or parse_quantity(limit) / parse_quantity(request) > parse_quantity(ratio)
             ):
                 yield f"ratio: {shown}"
 
 
-def over_quota(spec, quota):
+def quota_errors(spec, quota):
     scopes = quota["spec"].get("scopes", [])
-    holds = {
-        "BestEffort": quality(spec) == "BestEffort",
-        "NotBestEffort": quality(spec) != "BestEffort",
+    in_scope = {
+        "BestEffort": qos_class(spec) == "BestEffort",
+        "NotBestEffort": qos_class(spec) != "BestEffort",
         "Terminating": "activeDeadlineSeconds" in spec,
         "NotTerminating": "activeDeadlineSeconds" not in spec,
     }
-    if not all(holds[scope] for scope in scopes):
+    if not all(in_scope[scope] for scope in scopes):
         return
     for key, hard in quota["status"]["hard"].items():
-        of, _, name = key.partition(".")
+        section, _, name = key.partition(".")
         if name in COMPUTE and not spec.get("resources"):
             for container in all_containers(spec):
-                if name not in container["resources"].get(of, {}):
+                if name not in container["resources"].get(section, {}):
                     yield f"must specify {key}: {container['name']}"
-        summed = 1 if key == "pods" else total(spec, of, name) or 0
-        if key != "pods" and name in spec.get("resources", {}).get(of, {}):
-            summed = number(spec["resources"][of][name])
-        if number(quota["status"]["used"][key]) + summed > number(hard):
+        summed = 1 if key == "pods" else total(spec, section, name) or 0
+        if key != "pods" and name in spec.get("resources", {}).get(section, {}):
+            summed = parse_quantity(spec["resources"][section][name])
+        if parse_quantity(quota["status"]["used"][key]) + summed > parse_quantity(hard):
             yield f"exceeded {key} {hard}"
 
 
-def insecure(spec, namespace):
+def security_errors(spec, namespace):
     for container in all_containers(spec):
         user = effective(spec, container, "runAsUser")
         seccomp = effective(spec, container, "seccompProfile")
         if namespace.uids is not None and user not in namespace.uids:
-            yield f"{container['name']}: user {user}, of {namespace.uids}"
+            yield f"{container['name']}: user {user} is not in {namespace.uids}"
         if namespace.seccomp_forbidden and seccomp:
             yield f"{container['name']}: seccomp may not be set"
         if effective(spec, container, "runAsNonRoot") and user == 0:
@@ -260,7 +263,7 @@ SIZES = {"cpu": ["50m", "100m", "1"], "memory": ["32Mi", "64Mi", "512Mi"]}
 
 @st.composite
 def resources(draw, kind):
-    """Requests and limits of a container in a pod of some kind."""
+    """Generate a container's requests and limits. ``kind`` determines which of them are set."""
     if kind == "none":
         return {}
     result = {"requests": {}, "limits": {}}
@@ -276,7 +279,7 @@ def resources(draw, kind):
     return result
 
 
-def seldom(draw, value, otherwise):
+def rarely(draw, value, otherwise):
     return value if draw(st.integers(0, 11)) == 7 else otherwise
 
 
@@ -290,7 +293,7 @@ SECURE = {
 
 @st.composite
 def pods(draw):
-    """Pods that a namespace without rules accepts."""
+    """Generate a pod that is valid in a namespace without admission rules."""
     kind = draw(st.sampled_from(["none", "equal", "both", "some"]))
     user = draw(st.sampled_from([{}, {}, {"runAsUser": 0}, {"runAsUser": 2000}]))
     contexts = [{}, {"runAsUser": 1000}, {"runAsUser": 0}]
@@ -308,7 +311,7 @@ def pods(draw):
 
     spec = {
         "containers": [
-            container(seldom(draw, "rollbook-sidecar", "app")),
+            container(rarely(draw, "rollbook-sidecar", "app")),
             *[container("second") for _ in range(draw(st.integers(0, 1)))],
         ],
         "initContainers": [
@@ -316,64 +319,64 @@ def pods(draw):
             for n in range(draw(st.integers(0, 2)))
         ],
         "securityContext": user,
-        "volumes": seldom(draw, [{"name": "rollbook-token", "emptyDir": {}}], []),
-        **seldom(draw, {"hostNetwork": True}, {}),
+        "volumes": rarely(draw, [{"name": "rollbook-token", "emptyDir": {}}], []),
+        **rarely(draw, {"hostNetwork": True}, {}),
         **draw(st.sampled_from([{}, {"activeDeadlineSeconds": 60}])),
     }
     annotations = {**ANNOTATIONS, **draw(st.sampled_from([{}, {"rollbook.io/inject": "true"}]))}
     used = sum(len(k) + len(v) for k, v in annotations.items())
-    annotations |= seldom(draw, {"x": "x" * (256 * 1024 - 100 - used)}, {})
+    annotations |= rarely(draw, {"x": "x" * (256 * 1024 - 100 - used)}, {})
     metadata = {"name": "orders", "labels": {"app": "x"}, "annotations": annotations}
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
     if kind != "none" and draw(st.integers(0, 3)) == 0:
-        filled = fill_in(pod, Namespace([], []))["spec"]
+        filled = apply_defaults(pod, Namespace([], []))["spec"]
         sums = {name: str(total(filled, "requests", name) or 1) for name in COMPUTE}
         limits = {"cpu": "8", "memory": "8Gi"}
-        # Room for every limit, and none for another request.
-        whole = [{"requests": sums}, {"limits": limits}, {"requests": sums, "limits": limits}]
-        spec["resources"] = draw(st.sampled_from(whole))
+        # These pod-level resources fit every container limit but leave no room for additional requests.
+        pod_level = [{"requests": sums}, {"limits": limits}, {"requests": sums, "limits": limits}]
+        spec["resources"] = draw(st.sampled_from(pod_level))
     return pod
 
 
-MORE = {"cpu": ["0", "10m", "200m", "10"], "memory": ["0", "64Mi", "100Mi", "10Gi"]}
+HEADROOM = {"cpu": ["0", "10m", "200m", "10"], "memory": ["0", "64Mi", "100Mi", "10Gi"]}
 
 
 @st.composite
 def rules(draw, spec, name):
-    """Rules about one resource, which leave a pod its room and sometimes more."""
+    """Generate LimitRanges and quotas for one resource, sized to fit the pod with varying headroom."""
 
-    def room(value):
-        return str(value + number(draw(st.sampled_from(MORE[name]))))
+    def add_headroom(value):
+        return str(value + parse_quantity(draw(st.sampled_from(HEADROOM[name]))))
 
     every = [c["resources"] for c in all_containers(spec)]
     requests, limits = (
-        [number(r[of][name]) for r in every if name in r.get(of, {})] or [Decimal(1)]
-        for of in ("requests", "limits")
+        [parse_quantity(r[section][name]) for r in every if name in r.get(section, {})] or [Decimal(1)]
+        for section in ("requests", "limits")
     )
-    high, low = room(max(limits + requests)), str(min(requests))
+    high, low = add_headroom(max(limits + requests)), str(min(requests))
     items = [
         {"type": "Container", "max": {name: high}, "default": {name: high}, "defaultRequest": {name: high}},
         {"type": "Container", "min": {name: low}, "defaultRequest": {name: low}, "default": {name: high}},
         {"type": "Container", "default": {name: high}, "defaultRequest": {name: low}},
         {"type": "Container", "maxLimitRequestRatio": {name: draw(st.sampled_from(["1", "2", "20"]))}},
-        {"type": "Pod", "max": {name: room(total(spec, "limits", name) or 0)}},
+        {"type": "Pod", "max": {name: add_headroom(total(spec, "limits", name) or 0)}},
         {"type": "Pod", "maxLimitRequestRatio": {name: draw(st.sampled_from(["1", "2", "20"]))}},
     ]
     for item in draw(st.lists(st.sampled_from(items), max_size=2)):
         yield "limit_ranges", {"metadata": {"name": name}, "spec": {"limits": [item]}}
-    for of in draw(st.sets(st.sampled_from(["requests", "limits"]))):
-        hard = {f"{of}.{name}": room(total(spec, of, name) or 0)}
+    for section in draw(st.sets(st.sampled_from(["requests", "limits"]))):
+        hard = {f"{section}.{name}": add_headroom(total(spec, section, name) or 0)}
         scopes = draw(st.sampled_from([[], [], ["NotBestEffort"], ["Terminating"], ["NotTerminating"]]))
         status = {"hard": hard, "used": dict.fromkeys(hard, "0")}
-        metadata = {"name": f"{of}-{name}"}
+        metadata = {"name": f"{section}-{name}"}
         yield "quotas", {"metadata": metadata, "spec": {"hard": hard, "scopes": scopes}, "status": status}
 
 
 @st.composite
 def namespaces(draw, pod):
-    """A namespace of all drawn rules with which a pod is accepted."""
+    """Generate a namespace, keeping only the rules that still admit the pod."""
     result = Namespace([], [])
-    spec = fill_in(pod, result)["spec"]
+    spec = apply_defaults(pod, result)["spec"]
     changes = [
         ("uids", draw(st.sampled_from([None, range(1000, 3000), range(1000680000, 1000690000)]))),
         ("seccomp_forbidden", draw(st.booleans())),
@@ -386,13 +389,13 @@ def namespaces(draw, pod):
         changed = dataclasses.replace(
             result, **{field: [*before, value] if isinstance(before, list) else value}
         )
-        if not list(refusals(fill_in(pod, changed), changed)):
+        if not list(admission_errors(apply_defaults(pod, changed), changed)):
             result = changed
     return result
 
 
 def patched(pod, patch):
-    """Apply a JSON patch that only adds."""
+    """Apply a JSON patch that contains only ``add`` operations."""
     pod = copy.deepcopy(pod)
     for op in patch:
         assert op["op"] == "add"
@@ -415,12 +418,12 @@ EXAMPLES = int(os.environ.get("WEBHOOK_EXAMPLES", "100"))
 def test_accepted_pod_is_accepted_with_a_sidecar(data):
     pod = data.draw(pods())
     namespace = data.draw(namespaces(pod))
-    pod = fill_in(pod, namespace)
-    assert list(refusals(pod, namespace)) == [], "the test's own pods"
+    pod = apply_defaults(pod, namespace)
+    assert list(admission_errors(pod, namespace)) == [], "the generated pod must be valid"
     result = inject_sidecar(pod, SETTINGS, "s", "shop", namespace.policies)
     hypothesis.event(result.reason)
-    after = fill_in(patched(pod, result.patch), namespace)
-    assert list(refusals(after, namespace)) == []
-    if quality(pod["spec"]) == "Guaranteed":
-        assert quality(after["spec"]) == "Guaranteed"
+    after = apply_defaults(patched(pod, result.patch), namespace)
+    assert list(admission_errors(after, namespace)) == []
+    if qos_class(pod["spec"]) == "Guaranteed":
+        assert qos_class(after["spec"]) == "Guaranteed"
     assert result.reason in {"injected", "no_room", "name_taken", "host_network"}

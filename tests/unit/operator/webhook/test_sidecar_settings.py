@@ -23,7 +23,7 @@ def inject(pod, text, defaults="", **annotations):
 
 
 @pytest.mark.parametrize("separator", [",", ", ", "\n", ",\n"])
-def test_the_sidecar_receives_the_annotation_merged_over_the_charts_settings(pod, separator):
+def test_annotation_is_merged_over_the_chart_settings(pod, separator):
     text = separator.join(["proxy-hosts=a,b", "proxy-answer-timeout=2m", "eject-failures=9", ""])
     injected, warnings = inject(pod, text, "proxy-answer-timeout=5s,proxy-tries=1")
     assert warnings == []
@@ -68,7 +68,7 @@ def test_settings_that_the_webhook_controls_cannot_be_overridden(pod):
 
 
 @pytest.mark.parametrize(("name", "annotation"), [("max-services", "subscribe"), ("max-configs", "configs")])
-def test_a_limit_below_what_the_pod_lists_is_reported(pod, name, annotation):
+def test_limit_below_the_number_of_requested_items_is_reported(pod, name, annotation):
     injected, _ = inject(pod, "", f"{name}=1", **{annotation: "a,b"})
     assert not injected["spec"].get("initContainers")
     assert f"{name} is 1" in injected["metadata"]["annotations"]["status.rollbook.io/no-sidecar"]

@@ -1,4 +1,4 @@
-"""The webhook over real TLS, with a small API server for its Secret and its configuration."""
+"""Tests for the webhook server over real TLS, with its Secret and configuration in a fake API server."""
 
 import asyncio
 import base64
@@ -29,7 +29,7 @@ NAME = "rollbook-webhook.rollbook.svc"
 START = dt.datetime.now(dt.UTC)
 
 
-class Calendar:
+class FakeClock:
     def __init__(self):
         self.now = START
 
@@ -38,8 +38,8 @@ class Calendar:
 
 
 @pytest.fixture
-def calendar():
-    return Calendar()
+def clock():
+    return FakeClock()
 
 
 @pytest.fixture
@@ -59,12 +59,12 @@ def bundle_of(kube_server):
 
 
 @contextlib.asynccontextmanager
-async def running(kube, calendar, **settings):
+async def running(kube, clock, **settings):
     given = {"sidecar_registry": "rollbook:7848", **settings}
     chosen = WebhookSettings(
         sidecar_image="sidecar:dev", pod_namespace="rollbook", https_port=0, health_port=0, **given
     )
-    webhook = WebhookApp(chosen, kube, host="127.0.0.1", now=calendar)
+    webhook = WebhookApp(chosen, kube, host="127.0.0.1", now=clock)
     task = asyncio.create_task(webhook.run_until_stopped())
     await webhook.started.wait()
     try:
@@ -74,8 +74,8 @@ async def running(kube, calendar, **settings):
         await task
 
 
-async def ask(webhook, kube_server, body):
-    """Call as the API server does: by the Service's name, trusting the configuration only."""
+async def post_review(webhook, kube_server, body):
+    """Call the webhook like the API server does, verifying the Service name against the CA bundle."""
     context = ssl.create_default_context(cadata=bundle_of(kube_server).decode())
     async with (
         aiohttp.ClientSession() as http,
@@ -106,12 +106,12 @@ def review(pod, **more):
     return {"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "request": request}
 
 
-async def test_review_is_answered_with_a_trusted_certificate(
-    kube, kube_server, configuration, calendar, pod, eventually, decode_patch
+async def test_review_is_served_with_a_trusted_certificate(
+    kube, kube_server, configuration, clock, pod, eventually, decode_patch
 ):
-    async with running(kube, calendar) as webhook:
+    async with running(kube, clock) as webhook:
         await eventually(lambda: webhook.certificate_manager.trusted)
-        status, answer = await ask(webhook, kube_server, review(pod()))
+        status, answer = await post_review(webhook, kube_server, review(pod()))
         assert status == 200
         assert answer["apiVersion"] == "admission.k8s.io/v1"
         assert (answer["response"]["uid"], answer["response"]["allowed"]) == ("r-1", True)
@@ -119,7 +119,7 @@ async def test_review_is_answered_with_a_trusted_certificate(
         assert any(op["path"] == "/spec/initContainers" for op in patch)
         secrets = set()
         for _ in range(2):
-            _, answer = await ask(webhook, kube_server, review(pod(), dryRun=True))
+            _, answer = await post_review(webhook, kube_server, review(pod(), dryRun=True))
             (op,) = [o for o in decode_patch(answer["response"]) if o["path"] == "/spec/initContainers"]
             secrets |= {e["value"] for e in op["value"][0]["env"] if e["name"] == "ROLLBOOK_DRAIN_SECRET"}
         assert len(secrets) == 2
@@ -128,8 +128,8 @@ async def test_review_is_answered_with_a_trusted_certificate(
         assert 'rollbook_webhook_reviews_total{reason="injected"} 3.0' in metrics
 
 
-async def test_each_pod_gets_the_registrys_current_ca(
-    kube, kube_server, configuration, calendar, pod, eventually, decode_patch, tmp_path
+async def test_each_pod_receives_the_current_registry_ca(
+    kube, kube_server, configuration, clock, pod, eventually, decode_patch, tmp_path
 ):
     file = tmp_path / "ca.crt"
     settings = {"sidecar_registry": "rollbooks://rollbook:7848", "sidecar_registry_ca": file}
@@ -140,21 +140,21 @@ async def test_each_pod_gets_the_registrys_current_ca(
         for name in ("first", "second"):
             authority = Authority(tmp_path, name)
             file.write_text(f"# {name}\n{authority.pem}")
-            webhook = webhook or await stack.enter_async_context(running(kube, calendar, **settings))
+            webhook = webhook or await stack.enter_async_context(running(kube, clock, **settings))
             await eventually(lambda made=webhook: made.certificate_manager.trusted)
-            _, answer = await ask(webhook, kube_server, review(pod()))
+            _, answer = await post_review(webhook, kube_server, review(pod()))
             (op,) = [o for o in decode_patch(answer["response"]) if o["path"] == "/spec/initContainers"]
             variables = {e["name"]: e.get("value") for e in op["value"][0]["env"]}
             assert variables["ROLLBOOK_REGISTRY"] == "rollbooks://rollbook:7848"
             assert variables["ROLLBOOK_REGISTRY_CA"] == authority.pem
 
 
-async def test_warnings_are_in_the_response(kube, kube_server, configuration, calendar, pod, eventually):
+async def test_warnings_are_in_the_response(kube, kube_server, configuration, clock, pod, eventually):
     bad = pod()
     bad["metadata"]["annotations"]["rollbook.io/linger"] = "long"
-    async with running(kube, calendar) as webhook:
+    async with running(kube, clock) as webhook:
         await eventually(lambda: webhook.certificate_manager.trusted)
-        _, answer = await ask(webhook, kube_server, review(bad))
+        _, answer = await post_review(webhook, kube_server, review(bad))
     assert answer["response"]["allowed"] is True
     assert "patch" not in answer["response"]
     assert "invalid annotation rollbook.io/linger 'long'" in answer["response"]["warnings"][0]
@@ -162,36 +162,36 @@ async def test_warnings_are_in_the_response(kube, kube_server, configuration, ca
 
 
 async def test_other_operations_and_invalid_pods_are_allowed(
-    kube, kube_server, configuration, calendar, pod, eventually
+    kube, kube_server, configuration, clock, pod, eventually
 ):
     odd = pod(spec__containers="not a list")
-    async with running(kube, calendar) as webhook:
+    async with running(kube, clock) as webhook:
         await eventually(lambda: webhook.certificate_manager.trusted)
         for body in (review(pod(), operation="UPDATE"), review(None), review(odd)):
-            status, answer = await ask(webhook, kube_server, body)
+            status, answer = await post_review(webhook, kube_server, body)
             assert (status, answer["response"]["allowed"]) == (200, True)
             assert "patch" not in answer["response"]
 
 
-async def test_too_large_pod_gets_no_sidecar(kube, kube_server, configuration, calendar, pod, eventually):
+async def test_oversized_pod_gets_no_sidecar(kube, kube_server, configuration, clock, pod, eventually):
     large = pod()
     large["spec"]["containers"][0]["args"] = ["x" * 1_400_000]
-    async with running(kube, calendar) as webhook:
+    async with running(kube, clock) as webhook:
         await eventually(lambda: webhook.certificate_manager.trusted)
-        _, answer = await ask(webhook, kube_server, review(large))
+        _, answer = await post_review(webhook, kube_server, review(large))
     assert (answer["response"]["allowed"], "patch" in answer["response"]) == (True, False)
     assert "object size limit" in answer["response"]["warnings"][0]
 
 
-async def test_review_uses_the_namespaces_policies(
-    kube, kube_server, configuration, calendar, pod, eventually, decode_patch, monkeypatch
+async def test_review_applies_namespace_policies(
+    kube, kube_server, configuration, clock, pod, eventually, decode_patch, monkeypatch
 ):
     limits = [{"type": "Container", "max": {"memory": "1Mi"}}]
     known = {"shop": ResourcePolicies(limit_ranges=({"spec": {"limits": limits}},))}
     monkeypatch.setattr(NamespacePolicies, "get_policies", lambda _, namespace: known[namespace])
-    async with running(kube, calendar) as webhook:
+    async with running(kube, clock) as webhook:
         await eventually(lambda: webhook.certificate_manager.trusted)
-        _, answer = await ask(webhook, kube_server, review(pod()))
+        _, answer = await post_review(webhook, kube_server, review(pod()))
     (why,) = [op for op in decode_patch(answer["response"]) if "no-sidecar" in op["path"]]
     assert "a LimitRange leaves only 1Mi; the operator will register the pod" in why["value"]
     assert answer["response"]["warnings"] == [f"rollbook: {why['value']}"]
@@ -207,19 +207,19 @@ async def test_review_uses_the_namespaces_policies(
     ],
 )
 async def test_invalid_review_names_the_field(
-    kube, kube_server, configuration, calendar, eventually, body, field
+    kube, kube_server, configuration, clock, eventually, body, field
 ):
-    async with running(kube, calendar) as webhook:
+    async with running(kube, clock) as webhook:
         await eventually(lambda: webhook.certificate_manager.trusted)
-        status, problem = await ask(webhook, kube_server, body)
+        status, problem = await post_review(webhook, kube_server, body)
     assert (status, problem["code"], problem["field"]) == (400, "bad_value", field)
 
 
 async def test_webhook_is_ready_when_the_configuration_has_its_ca(
-    kube, kube_server, calendar, eventually, monkeypatch
+    kube, kube_server, clock, eventually, monkeypatch
 ):
     monkeypatch.setattr(certificate_rotation.retry, "FIRST_DELAY", 0.01)
-    async with running(kube, calendar) as webhook:
+    async with running(kube, clock) as webhook:
         await eventually(lambda: kube_server.count("GET", CONFIGURATION) >= 2)
         assert (await probe(webhook, "/readyz"))[0] == 503
         assert (await probe(webhook, "/healthz"))[0] == 200
@@ -231,23 +231,25 @@ async def test_webhook_is_ready_when_the_configuration_has_its_ca(
         assert (await probe(webhook, "/readyz"))[0] == 200
 
 
-async def test_replicas_share_one_certificate(kube, kube_server, configuration, calendar, eventually):
-    async with running(kube, calendar) as one, running(kube, calendar) as other:
+async def test_replicas_share_one_certificate(kube, kube_server, configuration, clock, eventually):
+    async with running(kube, clock) as manager, running(kube, clock) as other:
         await eventually(
             lambda: (
-                one.certificate_manager.served
-                and one.certificate_manager.served == other.certificate_manager.served
+                manager.certificate_manager.served
+                and manager.certificate_manager.served == other.certificate_manager.served
             )
         )
-        assert bundle_of(kube_server) == one.certificate_manager.served.ca_certificate
+        assert bundle_of(kube_server) == manager.certificate_manager.served.ca_certificate
 
 
-async def test_losing_replica_reads_the_created_secret(kube, kube_server, configuration, calendar):
+async def test_replica_that_loses_the_creation_race_uses_the_existing_secret(
+    kube, kube_server, configuration, clock
+):
     winner = certificates.create_bundle(name=NAME, now=START, previous=None)
-    one = make_keeper(kube, calendar)
-    write = one._write_secret
+    manager = make_manager(kube, clock)
+    write = manager._write_secret
 
-    async def too_late(path, secret, bundle):
+    async def write_after_winner(path, secret, bundle):
         if SECRET not in kube_server.objects:
             kube_server.objects[SECRET] = {
                 "metadata": {"name": "rollbook-webhook-tls", "resourceVersion": "5"},
@@ -255,47 +257,45 @@ async def test_losing_replica_reads_the_created_secret(kube, kube_server, config
             }
         await write(path, secret, bundle)
 
-    one._write_secret = too_late
-    await one.update_certificate()
-    assert one.served == winner
+    manager._write_secret = write_after_winner
+    await manager.update_certificate()
+    assert manager.served == winner
     assert kube_server.count("POST", SECRET.rsplit("/", 1)[0]) == 1
 
 
-def make_keeper(kube, calendar, **more):
+def make_manager(kube, clock, **more):
     return certificate_rotation.CertificateManager(
         kube,
         namespace="rollbook",
         service="rollbook-webhook",
         secret="rollbook-webhook-tls",
         configuration="rollbook-webhook",
-        now=calendar,
+        now=clock,
         **more,
     )
 
 
-async def test_renewed_certificate_is_served_after_its_ca_is_trusted(
-    kube, kube_server, configuration, calendar
-):
-    one = make_keeper(kube, calendar)
-    await one.update_certificate()
-    first = one.served
-    calendar.now = certificates.renewal_time(first)
-    await one.update_certificate()
-    assert (one.served, one.is_changing) == (first, True)
+async def test_renewed_certificate_is_served_after_its_ca_is_trusted(kube, kube_server, configuration, clock):
+    manager = make_manager(kube, clock)
+    await manager.update_certificate()
+    first = manager.served
+    clock.now = certificates.renewal_time(first)
+    await manager.update_certificate()
+    assert (manager.served, manager.is_changing) == (first, True)
     renewed = CertificateBundle.from_secret(kube_server.objects[SECRET]["data"])
     assert renewed != first
     assert bundle_of(kube_server) == renewed.ca_certificate + first.ca_certificate
-    await one.update_certificate()
-    assert (one.served, one.is_changing) == (renewed, False)
+    await manager.update_certificate()
+    assert (manager.served, manager.is_changing) == (renewed, False)
 
 
-async def test_certificate_changes_while_the_server_runs(
-    kube, kube_server, configuration, calendar, pod, eventually, monkeypatch
+async def test_certificate_is_rotated_without_a_restart(
+    kube, kube_server, configuration, clock, pod, eventually, monkeypatch
 ):
     monkeypatch.setattr(certificate_rotation, "CERTIFICATE_CHECK_INTERVAL", 0.02)
     monkeypatch.setattr(certificate_rotation, "CA_PROPAGATION_TIME", 0.02)
 
-    async def shown(webhook):
+    async def fetch_certificate(webhook):
         context = ssl.create_default_context()
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         _, writer = await asyncio.open_connection("127.0.0.1", webhook.port, ssl=context)
@@ -303,23 +303,23 @@ async def test_certificate_changes_while_the_server_runs(
         writer.close()
         return der
 
-    async with running(kube, calendar) as webhook:
+    async with running(kube, clock) as webhook:
         await eventually(lambda: webhook.certificate_manager.trusted)
-        first, before = webhook.certificate_manager.served, await shown(webhook)
+        first, before = webhook.certificate_manager.served, await fetch_certificate(webhook)
         del kube_server.objects[SECRET]
         await eventually(lambda: webhook.certificate_manager.served != first)
-        assert await shown(webhook) != before
-        assert (await ask(webhook, kube_server, review(pod())))[0] == 200
+        assert await fetch_certificate(webhook) != before
+        assert (await post_review(webhook, kube_server, review(pod())))[0] == 200
 
 
-async def test_removed_ca_is_written_again(kube, kube_server, configuration, calendar):
-    one = make_keeper(kube, calendar)
-    await one.update_certificate()
+async def test_removed_ca_bundle_is_restored(kube, kube_server, configuration, clock):
+    manager = make_manager(kube, clock)
+    await manager.update_certificate()
     kube_server.objects[CONFIGURATION]["webhooks"][0]["clientConfig"]["caBundle"] = ""
-    await one.update_certificate()
-    assert bundle_of(kube_server) == one.served.ca_certificate
+    await manager.update_certificate()
+    assert bundle_of(kube_server) == manager.served.ca_certificate
     patches = kube_server.count("PATCH", CONFIGURATION)
-    await one.update_certificate()
+    await manager.update_certificate()
     assert kube_server.count("PATCH", CONFIGURATION) == patches
 
 
@@ -330,33 +330,33 @@ def put_secret(kube_server, bundle, **metadata):
 
 
 async def test_provided_certificate_is_served_and_not_written(
-    kube, kube_server, configuration, calendar, pod, eventually
+    kube, kube_server, configuration, clock, pod, eventually
 ):
     given = certificates.create_bundle(name=NAME, now=START, previous=None)
     put_secret(kube_server, given)
-    async with running(kube, calendar, certificate="provided") as webhook:
+    async with running(kube, clock, certificate="provided") as webhook:
         await eventually(lambda: webhook.certificate_manager.trusted)
-        assert (await ask(webhook, kube_server, review(pod())))[0] == 200
+        assert (await post_review(webhook, kube_server, review(pod())))[0] == 200
     assert kube_server.count("PUT", SECRET) == kube_server.count("POST", SECRET.rsplit("/", 1)[0]) == 0
 
 
-async def test_old_ca_stays_trusted_for_other_replicas(kube, kube_server, configuration, calendar):
+async def test_old_ca_stays_trusted_for_other_replicas(kube, kube_server, configuration, clock):
     old, new = (certificates.create_bundle(name=NAME, now=START, previous=None) for _ in range(2))
     put_secret(kube_server, old)
-    one, other = (make_keeper(kube, calendar, provided=True) for _ in range(2))
-    await one.update_certificate()
+    manager, other = (make_manager(kube, clock, provided=True) for _ in range(2))
+    await manager.update_certificate()
     await other.update_certificate()
     put_secret(kube_server, new)
-    await one.update_certificate()
-    assert (one.served.certificate, one.is_changing) == (old.certificate, True)
-    await one.update_certificate()
-    assert one.served.certificate == new.certificate
+    await manager.update_certificate()
+    assert (manager.served.certificate, manager.is_changing) == (old.certificate, True)
+    await manager.update_certificate()
+    assert manager.served.certificate == new.certificate
     assert other.served.certificate == old.certificate
     assert bundle_of(kube_server) == new.ca_certificate + old.ca_certificate
     patches = kube_server.count("PATCH", CONFIGURATION)
     await other.update_certificate()
     assert other.served.certificate == new.certificate
-    # A terminated replica is removed with the next change; replicas do not undo each other's changes.
+    # The old CA stays in the bundle, so replicas do not undo each other's patches.
     assert kube_server.count("PATCH", CONFIGURATION) == patches
 
 
@@ -369,30 +369,30 @@ async def test_old_ca_stays_trusted_for_other_replicas(kube, kube_server, config
     ],
 )
 async def test_invalid_provided_certificate_is_reported(
-    kube, kube_server, configuration, calendar, spoiled, reason
+    kube, kube_server, configuration, clock, spoiled, reason
 ):
     put_secret(
         kube_server,
         dataclasses.replace(certificates.create_bundle(name=NAME, now=START, previous=None), **spoiled),
     )
-    one = make_keeper(kube, calendar, provided=True)
+    manager = make_manager(kube, clock, provided=True)
     with pytest.raises(ValueError, match=reason):
-        await one.update_certificate()
-    assert (one.served, one.trusted) == (None, False)
+        await manager.update_certificate()
+    assert (manager.served, manager.trusted) == (None, False)
 
 
-async def test_secret_is_owned_by_the_service_account(kube_server, configuration, calendar):
+async def test_secret_is_owned_by_the_service_account(kube_server, configuration, clock):
     token = Key("a").token(account="rollbook/rollbook-webhook")
     owner = {"apiVersion": "v1", "kind": "ServiceAccount", "name": "rollbook-webhook", "uid": "account-uid"}
     async with KubeApi(
         Configuration(host=kube_server.url, api_key={"BearerToken": f"Bearer {token}"})
     ) as kube:
-        await make_keeper(kube, calendar).update_certificate()
+        await make_manager(kube, clock).update_certificate()
         assert kube_server.objects[SECRET]["metadata"]["ownerReferences"] == [owner]
-        # A Secret of an earlier version without an owner gets one, and keeps its data.
+        # Earlier versions created the Secret without an owner. Adding the owner must preserve the data.
         put_secret(kube_server, certificates.create_bundle(name=NAME, now=START, previous=None))
         before = kube_server.objects[SECRET]["data"]
-        await make_keeper(kube, calendar).update_certificate()
+        await make_manager(kube, clock).update_certificate()
         assert kube_server.objects[SECRET]["metadata"]["ownerReferences"] == [owner]
         assert kube_server.objects[SECRET]["data"] == before
 
@@ -417,6 +417,6 @@ def test_invalid_setting_names_the_flag():
         '{"requests": {"memory": "512Mi"}, "limits": {"memory": "256Mi"}}',
     ],
 )
-def test_invalid_sidecar_resources_are_refused_at_start(resources):
+def test_invalid_sidecar_resources_are_rejected_at_startup(resources):
     with pytest.raises(webhook_app.admission_review.Problem, match=r"\(cpu, memory, .*\) to quantities"):
         WebhookSettings(sidecar_image="i", sidecar_registry="r", sidecar_resources=resources)

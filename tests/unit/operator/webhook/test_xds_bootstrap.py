@@ -29,7 +29,7 @@ def xds_servers(container):
     return [json.loads(text)["xds_servers"][0]["server_uri"] for text in found]
 
 
-def test_caller_gets_a_sidecar_that_registers_nothing(pod):
+def test_xds_client_gets_a_sidecar_that_registers_nothing(pod):
     containers = [{"name": "app", "env": [{"name": "A", "value": "1"}]}, {"name": "worker"}]
     made = fresh(pod, annotations=XDS, spec__containers=containers, spec__initContainers=[{"name": "init"}])
     injected, warnings = admit(made)

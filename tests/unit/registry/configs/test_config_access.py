@@ -1,4 +1,4 @@
-"""Who may read and write which configuration: by default, by roles, and while clients listen."""
+"""Tests for configuration access control: defaults, roles, and permission changes while subscribed."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ def make_access(records=None, **settings):
     return access
 
 
-def list_rights(access, identity):
-    """Return ``rw`` for each of the three configurations, or a part of it."""
+def list_permissions(access, identity):
+    """Return the permissions (``rw``, ``r``, ``w`` or ``-``) for PUBLIC, OWN and OTHER, in that order."""
     return " ".join(
         "".join(
             letter for letter, right in (("r", READ), ("w", WRITE)) if access.can_access(identity, key, right)
@@ -81,9 +81,9 @@ ALL, NONE = "rw rw rw", "- - -"
         pytest.param({"anonymous_configs": "write"}, dict.fromkeys(IDENTITIES, ALL), id="open for writing"),
     ],
 )
-def test_what_each_client_may_do_without_roles(settings, expected):
+def test_default_permissions_without_roles(settings, expected):
     access = make_access(**settings)
-    found = {name: list_rights(access, identity) for name, identity in IDENTITIES.items()}
+    found = {name: list_permissions(access, identity) for name, identity in IDENTITIES.items()}
     assert found == dict.fromkeys(IDENTITIES, NONE) | expected | {"administrator": ALL, "operator": ALL}
 
 
@@ -101,11 +101,11 @@ def test_what_each_client_may_do_without_roles(settings, expected):
     ],
 )
 @pytest.mark.parametrize(("access", "expected"), [("read", "r"), ("write", "rw"), ("write-only", "w")])
-def test_a_role_grants_its_subjects_what_it_says(subjects, names, access, expected):
-    # A role named pods replaces the defaults of pods, so that only this role's grants are seen.
+def test_role_grants_access_only_to_its_subjects(subjects, names, access, expected):
+    # An empty role named "pods" removes the default pod permissions, leaving only the grants under test.
     role = role_records.RoleRecord(**subjects, grants=(Grant(access=access, namespace="stock"),))
     rules = make_access({"pods": role_records.RoleRecord(), "some": role})
-    found = {name for name, one in IDENTITIES.items() if list_rights(rules, one) == f"- - {expected}"}
+    found = {name for name, one in IDENTITIES.items() if list_permissions(rules, one) == f"- - {expected}"}
     assert found == names
 
 
@@ -123,7 +123,7 @@ def test_a_role_grants_its_subjects_what_it_says(subjects, names, access, expect
         ({"namespace": "."}, set()),
     ],
 )
-def test_a_grant_has_patterns_for_all_names(grant, matching):
+def test_grant_matches_namespace_group_and_data_id_patterns(grant, matching):
     access = make_access(
         {"a": role_records.RoleRecord(users=("alice",), grants=(Grant(access="read", **grant),))}
     )
@@ -131,16 +131,16 @@ def test_a_grant_has_patterns_for_all_names(grant, matching):
     assert {name for name in names if access.can_read(USER, make_config_key(name))} == matching
 
 
-def test_a_dot_is_the_namespace_with_the_name_of_the_pods_own():
+def test_dot_in_a_grant_matches_the_kubernetes_namespace_of_the_pod():
     role = role_records.RoleRecord(
         kubernetes_namespaces=("*",), grants=(Grant(access="write", namespace="."),)
     )
     access = make_access({"pods": role})
-    assert list_rights(access, POD) == "- rw -"
-    assert list_rights(access, POD._replace(name="stock/stock (stock-1)")) == "- - rw"
+    assert list_permissions(access, POD) == "- rw -"
+    assert list_permissions(access, POD._replace(name="stock/stock (stock-1)")) == "- - rw"
 
 
-def test_errors_say_whether_a_login_would_help():
+def test_errors_distinguish_unauthenticated_from_forbidden():
     access = make_access()
     for identity, code in (
         (ANONYMOUS_CLIENT, "unauthenticated"),
@@ -152,25 +152,25 @@ def test_errors_say_whether_a_login_would_help():
         assert refused.value.code == code
 
 
-def test_nobody_is_refused_while_roles_are_unknown():
+def test_denial_is_reported_as_unavailable_until_roles_are_loaded():
     def check_records_known():
         raise Problem("store_unavailable", "not yet")
 
     access = ConfigAccess(RegistrySettings(auth="kubernetes"), check_records_known=check_records_known)
     access.check_access(POD, PUBLIC, READ)
-    # At a 403, Nacos' clients stop using their copies.
+    # A 403 would make Nacos clients stop using their cached copies.
     with pytest.raises(Problem, match="not yet"):
         access.check_access(POD, OTHER, READ)
 
 
-def test_a_session_of_a_former_administrator_has_the_rights_of_a_user():
+def test_demoted_administrator_loses_access_in_existing_sessions():
     access = make_access(auth="users")
     hashed = ScryptHash(n=2, r=1, p=1, salt=b"s" * 16, hash=b"h" * 32)
     for admin, expected in ((True, ALL), (False, NONE), (True, ALL)):
         access.apply_changes([UserChange("nacos", User(password=hashed, series="1", admin=admin))])
-        assert list_rights(access, ADMINISTRATOR) == expected
+        assert list_permissions(access, ADMINISTRATOR) == expected
     access.apply_changes([UserChange("nacos", None)])
-    assert list_rights(access, ADMINISTRATOR) == NONE
+    assert list_permissions(access, ADMINISTRATOR) == NONE
 
 
 class Recorder(ConfigListener):
@@ -182,12 +182,12 @@ class Recorder(ConfigListener):
         self.texts.append(config.content)
 
 
-async def test_a_listener_that_loses_its_right_gets_no_change_until_it_has_it_again(tmp_path):
+async def test_listener_is_not_notified_while_its_access_is_revoked(tmp_path):
     readers = RoleChange("readers", role_records.RoleRecord(users=("alice",), grants=(Grant(access="read"),)))
     async with open_config_center(tmp_path, auth="users") as center:
         await center._record_service.write_records(readers)
         reader, administrator = Recorder(identity=USER), Recorder(identity=ADMINISTRATOR)
-        for listener in (reader, administrator, nameless := Recorder()):
+        for listener in (reader, administrator, anonymous := Recorder()):
             center.subscriptions.subscribe(listener, KEY, "")
         await center.writer.publish(KEY, b"one", author=ALICE)
         await until(lambda: administrator.texts == reader.texts == [b"one"])
@@ -200,4 +200,4 @@ async def test_a_listener_that_loses_its_right_gets_no_change_until_it_has_it_ag
 
         await center._record_service.write_records(readers)
         await until(lambda: reader.texts == [b"one", b"three"])
-        assert nameless.texts == []
+        assert anonymous.texts == []

@@ -1,4 +1,4 @@
-"""Who has which version of a configuration, at one replica and at several; metrics and the log."""
+"""Tests for tracking each client's version of a configuration, and for the related metrics and logs."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def subscribe(registry):
     return speaker
 
 
-async def test_a_client_is_current_when_it_has_confirmed_the_text(registry):
+async def test_client_is_current_after_acknowledging_the_content(registry):
     await publish(registry, b"1")
     speaker = await subscribe(registry)
     found = await clients(registry)
@@ -71,7 +71,7 @@ async def test_a_client_is_current_when_it_has_confirmed_the_text(registry):
     await until(lambda: counted(registry, "rollbook_config_rollout_seconds_count") == 1)
 
 
-async def test_a_client_without_a_login_is_named_by_its_instance(registry):
+async def test_anonymous_client_is_named_after_its_instance(registry):
     speaker = await subscribe(registry)
     assert (await clients(registry))["clients"][0]["name"] == "local"
     await speaker.register(an_entry(instance_id="orders:8080:orders-1"))
@@ -84,16 +84,17 @@ async def test_clients_of_all_replicas_are_listed(tmp_path, monkeypatch):
         first, second = await cluster.ready(0, 1)
         for replica in (first, second, second):
             await subscribe(replica)
-        # Without etcd several replicas can't publish: the clients wait for a configuration.
+        # Replicas cannot publish without etcd, so these clients watch a configuration that does not exist.
         found = await clients(first)
         assert (found["total"], found["current"], found["silent_replicas"]) == (3, 3, [2])
         assert sorted(client["replica"] for client in found["clients"]) == [0, 1, 1]
-        second.replication._protocol.client_queries.handle_request = lambda *_: None  # as the first release
+        # Simulate a replica that runs the first release, which ignores client queries.
+        second.replication._protocol.client_queries.handle_request = lambda *_: None
         found = await clients(first)
         assert (found["total"], found["silent_replicas"]) == (1, [1, 2])
 
 
-async def test_changes_are_logged_without_their_texts(registry):
+async def test_changes_are_logged_without_their_content(registry):
     with structlog.testing.capture_logs() as logs:
         await publish(registry, b"password: secret")
         await registry.exchange("DELETE", APP)
@@ -115,7 +116,7 @@ class Listener(ConfigListener):
 
 @pytest.fixture
 def rollouts():
-    """Subscriptions whose time and loop the test moves, and the observed rollouts."""
+    """Return subscriptions, the observed rollout durations, the pending callbacks and a fake clock."""
     found, steps, now = [], [], [0.0]
     subscriptions = ConfigSubscriptions(
         ConfigCatalog(),
@@ -128,7 +129,7 @@ def rollouts():
     return subscriptions, found, steps, now
 
 
-def test_a_rollout_ends_with_its_last_listener(rollouts):
+def test_rollout_completes_when_the_last_listener_confirms(rollouts):
     subscriptions, found, steps, now = rollouts
     listeners = [Listener() for _ in range(3)]
     for listener in listeners:
@@ -140,14 +141,14 @@ def test_a_rollout_ends_with_its_last_listener(rollouts):
     subscriptions.remove_listener(listeners[1])
     assert not found
     now[0] = 3.0
-    subscriptions.subscribe(listeners[2], KEY, "")  # as Nacos' clients confirm
+    subscriptions.subscribe(listeners[2], KEY, "")  # Nacos clients confirm by subscribing again
     assert found == [3.0]
     subscriptions.notify_changes([KEY])
     steps.pop()()
-    assert found == [3.0], "nobody was told anything"
+    assert found == [3.0], "a change that notifies no listener is not a rollout"
 
 
-def test_a_client_between_two_polls_is_listed_until_it_has_gone(rollouts):
+def test_client_stays_listed_between_polls_until_it_times_out(rollouts):
     subscriptions, _, steps, now = rollouts
 
     def poll(name, md5):

@@ -1,4 +1,4 @@
-"""Whichever way a configuration is copied, nothing of it is lost."""
+"""Tests that every way of copying a configuration preserves its content and metadata."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ async def export_and_apply(registry, _):
 
 async def run(registry, *arguments, **options):
     arguments = ("--at", registry.url, *arguments)
-    with structlog.testing.capture_logs():  # they would be in the output
+    with structlog.testing.capture_logs():  # keep the registry's logs out of the output
         result = await asyncio.to_thread(CliRunner().invoke, main, arguments, **options)
     assert result.exit_code == 0, result.output
     return result.stdout
@@ -89,20 +89,20 @@ async def run(registry, *arguments, **options):
         export_and_apply,
     ],
 )
-async def test_a_copy_has_all_details(registry, tmp_path, copy):
+async def test_copy_preserves_content_and_metadata(registry, tmp_path, copy):
     center = registry.server.configs
     await center.writer.publish(KEY, TEXT, author=ALICE, details=DETAILS)
     await copy(registry, tmp_path)
     copied = center.catalog.find_version(VersionKey(COPY))
     assert (copied.content, get_details(copied.record)) == (TEXT, DETAILS)
     if copy is not clone_as_nacos and copy is not export_and_import_as_nacos:
-        # The text is the same, so only the details are copied again.
+        # Copying again must update the metadata even though the content is unchanged.
         await center.writer.publish(COPY, TEXT, author=ALICE, details=ConfigDetails(description="other"))
         await copy(registry, tmp_path)
         assert center.catalog.find_version(VersionKey(COPY)).record.description == DETAILS.description
 
 
-async def test_an_encrypted_text_keeps_its_key_until_it_changes(registry):
+async def test_encrypted_data_key_is_kept_until_the_content_changes(registry):
     writer = registry.server.configs.writer
     await writer.publish(KEY, TEXT, author=ALICE, details=DETAILS)
     same = await writer.publish(KEY, TEXT, author=ALICE, details=ConfigDetails(description="new"))

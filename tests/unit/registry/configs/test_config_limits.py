@@ -1,4 +1,4 @@
-"""The limits on the number and size of configurations hold for batches, concurrent writes, and metadata."""
+"""Tests that the configuration count and size limits apply to batches, concurrent writes and metadata."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def test_concurrent_writers_fill_a_limit_exactly(tmp_path, limit, flag):
         assert len(center.catalog) == 10
 
 
-async def test_a_canceled_write_releases_its_room(tmp_path):
+async def test_canceled_write_releases_its_reserved_capacity(tmp_path):
     async with open_config_center(tmp_path, max_configs=1) as center:
         first, second = (
             asyncio.create_task(center.writer.publish(key, CONTENT, author=ALICE)) for key in KEYS[:2]

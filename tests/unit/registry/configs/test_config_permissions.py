@@ -1,4 +1,4 @@
-"""Every route of configurations asks what its client may do."""
+"""Tests that every configuration route checks the client's permissions."""
 
 from __future__ import annotations
 
@@ -46,14 +46,14 @@ async def grant(registry, access):
     assert (await registry.request("PUT", "/roles/a", json=role, headers=login("root")))[0] == 200
 
 
-async def test_clients_without_a_role_get_nothing(registry):
+async def test_clients_without_a_role_are_denied(registry):
     for headers, status in (({}, 401), (login("ann"), 403)):
         for method, path in [("GET", "/configs"), *(("GET", path) for path in READS), *WRITES]:
             problem = await registry.problem(method, path, data=b"2", headers=headers)
             assert problem["status"] == status, (method, path)
 
 
-async def test_readers_read_only_what_their_role_says(registry):
+async def test_reader_can_read_only_granted_configurations(registry):
     await grant(registry, "read")
     found = await registry.request("GET", "/configs", headers=login("ann"))
     assert [(c["namespace"], c["data_id"]) for c in found[1]["configs"]] == [("public", "app.yaml")]
@@ -66,7 +66,7 @@ async def test_readers_read_only_what_their_role_says(registry):
         assert (await registry.problem(method, path, data=b"2", headers=login("ann")))["status"] == 403
 
 
-async def test_writers_change_only_what_their_role_says(registry):
+async def test_writer_can_change_only_granted_configurations(registry):
     await grant(registry, "write")
     assert (await registry.exchange("PUT", APP, data=b"2", headers=login("ann")))[0] == 200
     writes = [{"data_id": "app.yaml", "text": "3"}, {"data_id": "secret.yaml", "text": "3"}]
@@ -100,8 +100,8 @@ NACOS_VARIANTS = [
 ]
 
 
-async def test_no_call_of_nacos_shows_or_changes_what_a_client_may_not_read(registry):
-    """Neither a text, its md5 nor who has it; the listed calls are all that there are."""
+async def test_nacos_api_never_reveals_or_changes_a_forbidden_configuration(registry):
+    """Check every Nacos configuration endpoint for leaks of the content, its MD5 or its listeners."""
     center = registry.server.configs
     key = make_config_key("secret.yaml")
     await center.writer.publish(key, b"hunter2", author=ALICE)

@@ -1,4 +1,4 @@
-"""Several replicas over one etcd: no update of a configuration is lost, and no old text follows a new one."""
+"""Tests that replicas sharing an etcd cluster never lose an update or revert to older content."""
 
 from __future__ import annotations
 
@@ -40,21 +40,21 @@ async def until_current(center):
             await asyncio.sleep(0.05)
 
 
-async def test_a_write_is_seen_at_once_by_reads_and_writes_of_other_replicas(replicas):
+async def test_write_is_immediately_visible_on_other_replicas(replicas):
     one, other = replicas
     for n in range(10):
         first = await one.writer.publish(KEY, b"a%d" % n, author=ALICE)
         assert await other.read_config(KEY) == first
         second = await one.writer.publish(KEY, b"b%d" % n, author=ALICE)
-        # The other one's old text is equal to this, and must not make it believe that nothing changes.
+        # The other replica may still have this content cached, but must not treat the write as a no-op.
         third = await other.writer.publish(KEY, b"a%d" % n, author=ALICE)
         assert third.record.version == second.record.version + 1
         assert await one.writer.delete(KEY, author=ALICE)
         assert not await other.writer.delete(KEY, author=ALICE)
 
 
-async def test_a_publisher_gets_its_own_version(replicas):
-    """With the md5 of another's text it would overwrite that text next, without having read it."""
+async def test_concurrent_publishes_each_return_their_own_version(replicas):
+    """Returning another writer's MD5 would let the caller overwrite content that it has never read."""
 
     async def publish(center, text):
         assert (await center.writer.publish(KEY, text, author=ALICE)).content == text
@@ -62,8 +62,8 @@ async def test_a_publisher_gets_its_own_version(replicas):
     await asyncio.gather(*(publish(center, b"%d" % n) for n in range(20) for center in replicas))
 
 
-async def test_no_update_is_lost_and_no_old_text_follows_a_new_one(etcd, replicas, tmp_path):
-    """Writers append numbers at both replicas, while commits lose their answers and watches break."""
+async def test_updates_are_not_lost_and_reads_are_monotonic_under_faults(etcd, replicas, tmp_path):
+    """Writers append numbers through both replicas while commit responses are lost and watches fail."""
     emulated, url = etcd
     rng = random.Random(5)
     newest = 0
@@ -97,7 +97,7 @@ async def test_no_update_is_lost_and_no_old_text_follows_a_new_one(etcd, replica
                 newest = max(newest, version)
             await asyncio.sleep(0.001)
 
-    async def disturb():
+    async def inject_faults():
         while writing:
             await asyncio.sleep(0.05)
             match rng.randrange(3):
@@ -112,7 +112,9 @@ async def test_no_update_is_lost_and_no_old_text_follows_a_new_one(etcd, replica
     listeners = [RecordingListener() for _ in replicas]
     for center, listener in zip(replicas, listeners, strict=True):
         center.subscriptions.subscribe(listener, KEY, "")
-    others = [asyncio.create_task(read(center)) for center in replicas] + [asyncio.create_task(disturb())]
+    others = [asyncio.create_task(read(center)) for center in replicas] + [
+        asyncio.create_task(inject_faults())
+    ]
     await asyncio.gather(*(write(rng.choice(replicas), number) for number in range(1, 30)))
     writing = False
     await asyncio.gather(*others)
@@ -137,8 +139,8 @@ async def test_no_update_is_lost_and_no_old_text_follows_a_new_one(etcd, replica
         assert listener.notified[-1] == final
 
 
-async def test_a_listener_from_another_replica_never_gets_an_older_text(etcd, replicas):
-    """While etcd is unavailable, this replica's text may be older than the client's."""
+async def test_listener_that_switches_replicas_never_receives_older_content(etcd, replicas):
+    """While etcd is unavailable, the replica's content may be older than the client's."""
     emulated, _ = etcd
     one, other = replicas
     await one.writer.publish(KEY, b"old", author=ALICE)
@@ -162,7 +164,7 @@ async def test_a_listener_from_another_replica_never_gets_an_older_text(etcd, re
     assert listener.notified == [last]
 
 
-async def test_a_client_with_an_older_text_gets_the_present_one_after_an_outage(etcd, replicas):
+async def test_outdated_client_receives_the_current_content_after_an_outage(etcd, replicas):
     emulated, _ = etcd
     config = await replicas[0].writer.publish(KEY, b"new", author=ALICE)
     assert await replicas[1].read_config(KEY) == config
@@ -177,7 +179,7 @@ async def test_a_client_with_an_older_text_gets_the_present_one_after_an_outage(
     assert listener.notified == [config]
 
 
-async def test_a_role_counts_for_the_next_request_at_every_replica(etcd, tmp_path):
+async def test_role_change_applies_to_the_next_request_on_every_replica(etcd, tmp_path):
     user = make_user_identity("alice", admin=False)
     role = RoleRecord(users=("alice",), grants=(Grant(access="write"),))
     async with (
@@ -207,9 +209,7 @@ async def test_a_replica_that_knows_it_is_behind_does_not_serve_old_content(etcd
         await other.read_config(KEY)
 
 
-async def test_changes_of_other_applications_do_not_fail_reads_when_etcd_stops_responding(
-    etcd, tmp_path, monkeypatch
-):
+async def test_unrelated_etcd_writes_do_not_fail_reads_when_etcd_hangs(etcd, tmp_path, monkeypatch):
     emulated, url = etcd
     async with open_replica(tmp_path, url) as center:
         published = await center.writer.publish(KEY, b"text", author=ALICE)
@@ -217,7 +217,7 @@ async def test_changes_of_other_applications_do_not_fail_reads_when_etcd_stops_r
         monkeypatch.setattr(store, "MAX_CONFIRMATION_TIME", 0.3)
         monkeypatch.setattr(watcher, "CATCH_UP_TIMEOUT", 0.1)
         emulated.commit({b"/another-application": b""})
-        # etcd reports its revision once, and then fails to say whose change that was.
+        # etcd reports the new revision, then hangs before the replica can find out which keys changed.
         emulated.faults["/v3/kv/range"] = [None, *["hang"] * 1000]
         for _ in range(2):
             assert await center.read_config(KEY) == published

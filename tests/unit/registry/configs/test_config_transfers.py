@@ -70,7 +70,7 @@ async def submit(ann, data=None, action=""):
 # --- the Nacos API ---------------------------------------------------------------------------------------
 
 
-async def test_an_import_reports_every_file_that_it_leaves_out(registry):
+async def test_import_reports_every_skipped_file(registry):
     data = make_zip([("组/订单", "1"), ("G/twice", "1"), ("G/twice", "2"), ("README", "x"), ("G/empty", "")])
     _, result = await upload_zip(registry, data)
     report = result["data"]
@@ -116,7 +116,7 @@ async def test_a_clone_reports_unknown_ids_colliding_names_and_gray_releases(reg
 
 
 @pytest.mark.parametrize("path", EXPORTS)
-async def test_an_export_says_what_it_leaves_out(registry, path):
+async def test_export_warns_about_omitted_data(registry, path):
     await publish(registry, "a", details=ConfigDetails(description="of orders"))
     await publish(registry, "only-gray", gray="tag_x", rule=GrayRule(tag="x"))
     _, headers, data = await send(registry, path)
@@ -158,7 +158,7 @@ async def test_an_export_warns_about_names_that_are_too_large_to_import(registry
     assert "list of names" in headers["Rollbook-Warning"]
 
 
-async def test_an_export_that_would_lose_configurations_says_so(registry):
+async def test_export_that_would_lose_configurations_fails_or_warns(registry):
     ids = [await publish(registry, "Thumbs.db", namespace=namespace) for namespace in ("public", "other")]
     status, _, body = await send(registry, f"{EXPORTS[1]}&ids={','.join(ids)}")
     assert (status, b"export each namespace separately" in body) == (400, True)
@@ -244,7 +244,7 @@ async def test_a_user_who_cannot_write_is_rejected_before_the_body_is_read(start
 # --- the console -----------------------------------------------------------------------------------------
 
 
-async def test_the_console_names_what_it_skips_and_publishes_the_rest(registry, ann):
+async def test_console_import_reports_skipped_files_and_publishes_the_rest(registry, ann):
     files = {"订单.yaml": "a: 1", "wide": "a: 1".encode("utf-16"), "latin": b"\xfc", "empty": "", "a b": "1"}
     page = await submit(ann, make_zip(files))
     assert "DEFAULT_GROUP/latin will be skipped: the content is not valid UTF-8" in page
@@ -260,7 +260,7 @@ async def test_the_console_skips_a_readme_beside_the_group_folders(registry, ann
     assert list_names(registry) == ["public/G/a.yaml"]
 
 
-async def test_a_large_file_is_chosen_again_and_must_match_the_preview(registry, ann, monkeypatch):
+async def test_large_file_must_be_uploaded_again_and_match_the_preview(registry, ann, monkeypatch):
     monkeypatch.setattr(imports, "MAX_EMBEDDED_BYTES", 100)
     monkeypatch.setattr(imports, "MAX_LISTED", 2)
     files = {f"G/{number}": "1" for number in range(5)}

@@ -1,4 +1,4 @@
-"""Lists, histories, comparisons, rollbacks and gray versions over HTTP."""
+"""Tests for the HTTP endpoints for search, history, diffs, rollbacks and gray releases."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def names(registry, query):
     return [config["data_id"] for config in body["configs"]]
 
 
-async def test_configurations_are_found_by_their_fields_and_texts(registry):
+async def test_configurations_can_be_searched_by_metadata_and_content(registry):
     await put(registry, b"password: a", "/configs/orders.yaml?tags=x,y&app=orders")
     await put(registry, b"url: b", "/configs/stock-orders.properties?tags=y")
     await put(registry, b"[a]", "/configs/stock.toml?namespace=test&group=g")
@@ -46,7 +46,7 @@ async def test_configurations_are_found_by_their_fields_and_texts(registry):
         assert await names(registry, query) == found, query
 
 
-async def test_long_lists_have_pages(registry):
+async def test_long_lists_are_paginated(registry):
     for n in range(5):
         await put(registry, b"1", f"/configs/{n}")
     found, after = [], ""
@@ -92,10 +92,10 @@ async def test_namespaces_can_be_compared(registry):
     await put(registry, b"url: live\n")
     _, text = await get(registry, f"{APP}/diff?from_namespace=test")
     assert text.decode().splitlines()[3:] == ["-url: test", "+url: live"]
-    assert (await get(registry, f"{APP}/diff"))[0] == 404, "there is one version only"
+    assert (await get(registry, f"{APP}/diff"))[0] == 404, "there is no previous version"
 
 
-async def test_gray_version_is_for_some_clients(registry):
+async def test_gray_release_is_served_only_to_matching_clients(registry):
     await put(registry, b"formal")
     shown = await put(registry, b"beta", f"{APP}/gray/beta?ips=10.0.0.7")
     assert (shown["gray"], shown["ips"], shown["version"]["size"]) == ("beta", ["10.0.0.7"], 4)
@@ -104,7 +104,7 @@ async def test_gray_version_is_for_some_clients(registry):
     assert (status, body["ips"]) == (200, ["127.0.0.1", "10.0.0.7"])
     assert (await get(registry, APP))[1] == b"beta"
     assert (await registry.exchange("GET", APP))[2]["Config-Gray"] == "beta"
-    assert await get(registry, f"{APP}/gray/formal") == (200, b"formal"), "for editors"
+    assert await get(registry, f"{APP}/gray/formal") == (200, b"formal"), "editors need the formal version"
     await put(registry, b"blue", f"{APP}/gray/tag_blue")
     _, body, _ = await registry.request("GET", f"{APP}/gray")
     assert [version["gray"] for version in body["gray"]] == ["beta", "tag_blue"]
@@ -118,7 +118,7 @@ async def test_gray_version_is_for_some_clients(registry):
     assert (await get(registry, f"{APP}?tag=blue"))[1] == b"beta"
 
 
-async def test_addresses_are_compared_without_their_ipv6_form(registry):
+async def test_gray_rules_normalize_ipv4_mapped_addresses(registry):
     await put(registry, b"formal")
     await put(registry, b"beta", f"{APP}/gray/beta?ips=::ffff:10.0.0.7")
     route = next(r for r in registry.server.routes() if r.operation_id == "config")
@@ -140,6 +140,6 @@ async def test_addresses_are_compared_without_their_ipv6_form(registry):
         ("PATCH", "/gray/beta?ips=10.0.0.1", "gray"),
     ],
 )
-async def test_wrong_input_is_named(registry, method, path, field):
+async def test_invalid_input_error_identifies_the_field(registry, method, path, field):
     await put(registry, b"1")
     assert (await registry.problem(method, APP + path, data=b"1"))["field"] == field

@@ -1,4 +1,4 @@
-"""Publishing, deleting, history and gray versions, over a real store."""
+"""Tests for publishing, deletion, history and gray releases, using a real store."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def center(tmp_path):
         yield center
 
 
-async def test_a_text_can_be_read_when_its_publisher_has_the_answer(center):
+async def test_content_is_readable_as_soon_as_publish_returns(center):
     for text in ("a: 1\r\n", "\ufeffa: 2\n", "emoji: \U0001f600", "\x01\u2028 e\u0301"):
         config = await center.writer.publish(KEY, text.encode(), author=ALICE)
         assert center.catalog.find_config(KEY) == config
@@ -49,7 +49,7 @@ async def test_a_text_can_be_read_when_its_publisher_has_the_answer(center):
     assert (config.record.version, config.record.type, config.record.changed_by) == (4, "yaml", "user:alice")
 
 
-async def test_details_that_a_publisher_does_not_say_stay(center):
+async def test_omitted_metadata_is_preserved(center):
     details = ConfigDetails(type="json", description="of orders", schema="{}", tags=("a", "b"))
     first = await center.writer.publish(KEY, b"1", author=ALICE, details=details)
     second = await center.writer.publish(KEY, b"2", author=Author("user:bob"))
@@ -57,7 +57,7 @@ async def test_details_that_a_publisher_does_not_say_stay(center):
         assert getattr(second.record, name) == getattr(first.record, name)
 
 
-async def test_equal_content_is_no_new_version(center):
+async def test_identical_content_does_not_create_a_version(center):
     first = await center.writer.publish(KEY, b"1", author=ALICE)
     assert await center.writer.publish(KEY, b"1", author=Author("user:bob")) == first
     assert center.catalog.history(VersionKey(KEY)) == []
@@ -72,7 +72,7 @@ async def test_equal_content_is_no_new_version(center):
         (b"x" * (MAX_CONFIG_BYTES + 1), "too_large", str(MAX_CONFIG_BYTES)),
     ],
 )
-async def test_refused_content_is_named_but_never_shown(center, content, code, said):
+async def test_invalid_content_is_rejected_with_the_reason(center, content, code, said):
     with pytest.raises(Problem) as refused:
         await center.writer.publish(KEY, content, author=ALICE)
     assert refused.value.code == code
@@ -80,7 +80,7 @@ async def test_refused_content_is_named_but_never_shown(center, content, code, s
     assert center.catalog.find_config(KEY) is None
 
 
-async def test_of_two_editors_the_second_is_told(center):
+async def test_publish_with_a_stale_md5_is_rejected(center):
     first = await center.writer.publish(KEY, b"1", author=ALICE, condition=require_md5(""))
     await center.writer.publish(KEY, b"2", author=ALICE, condition=require_md5(first.record.md5))
     with pytest.raises(Problem) as refused:
@@ -89,7 +89,7 @@ async def test_of_two_editors_the_second_is_told(center):
     assert center.catalog.find_config(KEY).content == b"2"
 
 
-async def test_no_update_of_many_writers_is_lost(center):
+async def test_concurrent_conditional_writes_lose_no_updates(center):
     async def add(number):
         while True:
             config = center.catalog.find_config(KEY)
@@ -106,9 +106,9 @@ async def test_no_update_of_many_writers_is_lost(center):
     assert sorted(map(int, center.catalog.find_config(KEY).content.split())) == list(range(20))
 
 
-async def test_the_largest_texts_replace_each_other(center):
+async def test_maximum_size_content_can_be_replaced_and_restored(center):
     rng = random.Random(1)
-    # Printable and hardly compressible.
+    # Random printable characters compress poorly.
     texts = [bytes(rng.choices(range(33, 127), k=MAX_CONFIG_BYTES)) for _ in range(3)]
     for text in texts:
         await center.writer.publish(KEY, text, author=ALICE)
@@ -116,7 +116,7 @@ async def test_the_largest_texts_replace_each_other(center):
     assert [center.catalog.restore_version(HistoryKey(KEY, "formal", n)).content for n in (1, 2, 3)] == texts
 
 
-async def test_a_source_refuses_other_writers(center):
+async def test_managed_configuration_rejects_other_writers(center):
     source = Author("operator", source="configmap shop/orders")
     await center.writer.publish(KEY, b"1", author=source)
     for write in (center.writer.publish(KEY, b"2", author=ALICE), center.writer.delete(KEY, author=ALICE)):
@@ -126,8 +126,8 @@ async def test_a_source_refuses_other_writers(center):
     assert center.catalog.find_config(KEY).record.source == "configmap shop/orders"
 
 
-async def test_gray_versions_are_for_some_clients(center):
-    alone, tagged = ConfigClient(ip="10.0.0.9"), ConfigClient(ip="10.0.0.9", tag="blue")
+async def test_gray_releases_apply_only_to_matching_clients(center):
+    untagged, tagged = ConfigClient(ip="10.0.0.9"), ConfigClient(ip="10.0.0.9", tag="blue")
     beta = GrayRule(ips=("10.0.0.9",))
     await center.writer.publish(KEY, b"formal", author=ALICE, details=ConfigDetails(type="json"))
     await center.writer.publish(KEY, b"blue", author=ALICE, gray="tag_blue", rule=GrayRule(tag="blue"))
@@ -137,14 +137,14 @@ async def test_gray_versions_are_for_some_clients(center):
     assert center.catalog.find_config(KEY, tagged).content == b"beta"
     assert center.catalog.find_config(KEY).content == b"formal"
     await center.writer.promote(KEY, BETA, author=ALICE)
-    assert {center.catalog.find_config(KEY, one).content for one in (alone, ConfigClient())} == {b"beta"}
+    assert {center.catalog.find_config(KEY, one).content for one in (untagged, ConfigClient())} == {b"beta"}
     assert await center.writer.delete(KEY, author=ALICE)
     assert center.catalog.find_config(KEY, tagged) is None
     assert len(center.catalog) == 0
 
 
 async def test_history_survives_deletion_and_restarts(tmp_path):
-    """Random changes, compared with a list of all texts."""
+    """Apply random changes, and check after each change that every earlier version can be restored."""
     rng = random.Random(7)
     texts = {}
     lines = [f"key{n}: {rng.random()}" for n in range(50)]
@@ -186,7 +186,7 @@ async def test_history_is_bounded(tmp_path):
         assert center.catalog.stored_bytes == 0
 
 
-async def test_limits_are_named(tmp_path):
+async def test_limit_error_mentions_the_flag(tmp_path):
     async with open_config_center(tmp_path, max_configs=1) as center:
         await center.writer.publish(KEY, b"1", author=ALICE)
         with pytest.raises(Problem, match="--max-configs"):
@@ -194,7 +194,7 @@ async def test_limits_are_named(tmp_path):
 
 
 async def test_a_full_store_drops_the_histories_of_deleted_configurations_first(tmp_path):
-    """Those that were deleted first go first, and none if that isn't enough."""
+    """Histories are evicted in order of deletion, and only if that frees enough space for the write."""
     keys = [KEY._replace(data_id=f"{n}.yaml") for n in range(4)]
     ticks = itertools.count(1e9)
     async with open_config_center(tmp_path, wall=lambda: next(ticks), max_config_bytes=20_000) as center:
@@ -214,8 +214,8 @@ async def test_a_full_store_drops_the_histories_of_deleted_configurations_first(
 
 
 @pytest.mark.parametrize("text", [None, b'{"text":5}'])
-async def test_a_lost_text_is_never_an_older_one_and_can_be_replaced(center, text):
-    """A newer registry may have written it in a form that this one doesn't know."""
+async def test_unreadable_content_fails_reads_but_can_be_replaced(center, text):
+    """A newer registry may have stored the content in a format that this version cannot read."""
     first = await center.writer.publish(KEY, b"1", author=ALICE)
     store = center._record_service._store
 
@@ -239,7 +239,7 @@ async def test_a_lost_text_is_never_an_older_one_and_can_be_replaced(center, tex
     assert center.catalog.find_config(KEY) is None
 
 
-async def test_texts_are_in_no_representation(center):
+async def test_repr_never_reveals_content(center):
     await center.writer.publish(KEY, b"password: hunter2", author=ALICE)
     config = await center.writer.publish(KEY, b"password: hunter3", author=ALICE)
     (old,) = center.catalog.history(VersionKey(KEY))
@@ -254,20 +254,20 @@ async def test_texts_are_in_no_representation(center):
         assert "hunter" not in repr(each) + pretty_repr(each)
 
 
-async def test_a_configuration_without_its_text_is_not_missing_and_can_be_replaced(center):
-    """Such as one of which only a part was imported."""
+async def test_record_without_content_is_unavailable_until_republished(center):
+    """A partial import can leave a record without its content."""
     first = await center.writer.publish(KEY, b"1", author=ALICE)
     other = KEY._replace(data_id="other")
     await center._record_service.write_records(ConfigChange(VersionKey(other), first.record))
     with pytest.raises(Problem) as refused:
         await center.read_config(other)
     assert refused.value.code == "store_unavailable"
-    # The same text again repairs it.
+    # Publishing the same content again repairs the configuration.
     assert (await center.writer.publish(other, b"1", author=ALICE)).record.version == 2
     assert (await center.read_config(other)).content == b"1"
 
 
-async def test_a_record_of_a_newer_registry_is_no_missing_configuration(center):
+async def test_record_from_a_newer_registry_is_not_treated_as_missing(center):
     store = center._record_service._store
     value = b'{"format":2,"version":1,"md5":"later"}'
     await store.write_batch([KeyChange("config/public/DEFAULT_GROUP/app.yaml/formal", value)])
@@ -283,7 +283,7 @@ async def test_a_record_of_a_newer_registry_is_no_missing_configuration(center):
     assert await center.read_config(KEY) is None
 
 
-async def test_a_publisher_with_the_largest_schema_can_change_the_largest_text(center):
+async def test_maximum_size_content_can_be_updated_with_a_maximum_size_schema(center):
     schema, rng = "\u4e2d" * 32_768, random.Random(2)
     for n in range(3):
         text = bytes(rng.choices(range(33, 127), k=MAX_CONFIG_BYTES))
@@ -292,7 +292,7 @@ async def test_a_publisher_with_the_largest_schema_can_change_the_largest_text(c
     assert center.catalog.restore_version(HistoryKey(KEY, "formal", 5)).content == text
 
 
-async def test_quick_changes_reach_a_listener_as_one_and_an_error_ends_no_notifications(center):
+async def test_listeners_receive_the_latest_change_even_if_one_listener_fails(center):
     class Failing(RecordingListener):
         def notify_config(self, key, config):
             raise RuntimeError("a bug")
@@ -309,7 +309,7 @@ async def test_quick_changes_reach_a_listener_as_one_and_an_error_ends_no_notifi
     assert all(listener.notified[-1] == last for listener in listeners[1:])
 
 
-async def test_old_versions_of_configurations_written_together_leave_the_history(center, monkeypatch):
+async def test_history_is_trimmed_after_batch_writes(center, monkeypatch):
     monkeypatch.setattr(history_retention, "MAX_HISTORY_BYTES", 5000)
     keys = [KEY._replace(data_id=f"{n}") for n in range(MAX_WRITES)]
     for text in range(9):

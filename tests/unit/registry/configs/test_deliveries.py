@@ -247,7 +247,7 @@ async def test_a_client_can_neither_report_for_other_pods_nor_list_them(
     assert (await registry.problem("GET", "/config-deliveries"))["code"] == "forbidden"
 
 
-def test_a_pending_reload_becomes_a_problem_only_when_it_is_late(monkeypatch):
+def test_pending_reload_becomes_a_problem_only_when_overdue(monkeypatch):
     monkeypatch.setattr(delivery_status, "MAX_LISTED_PROBLEMS", 2)
     now = 0.0
     tracked = Deliveries(lambda: now)

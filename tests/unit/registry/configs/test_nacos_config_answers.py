@@ -1,6 +1,6 @@
-"""Compares answers with those of a real Nacos 2.5.1, header by header.
+"""Compares responses, including headers, with responses recorded from Nacos 2.5.1.
 
-``tests/fixtures/nacos-config-answers.txt`` has them, with the commands that they answer.
+``tests/fixtures/nacos-config-answers.txt`` contains the recordings and the curl commands that produced them.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from rollbook_common.configs.archive import ArchivedConfig
 from rollbook_registry.api.nacos.http.configs import long_polling
 from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id
 
-ANSWERS = Path(__file__).parents[3] / "fixtures" / "nacos-config-answers.txt"
+RECORDINGS = Path(__file__).parents[3] / "fixtures" / "nacos-config-answers.txt"
 
-PUBLIC = "`public` is another name of the default namespace"
-GUESSED = "the text says what is accepted"
+PUBLIC_ALIAS = "`public` is an alias for the default namespace"
+CLEARER_MESSAGE = "the error message describes the accepted values"
 DIFFERENCES = {
-    "v1_get_tenant_public": {"status": PUBLIC, "body": PUBLIC, "Content-Type": PUBLIC}
+    "v1_get_tenant_public": {"status": PUBLIC_ALIAS, "body": PUBLIC_ALIAS, "Content-Type": PUBLIC_ALIAS}
     | dict.fromkeys(
         [
             "Config-Type",
@@ -40,27 +40,31 @@ DIFFERENCES = {
             "Expires",
             "Cache-Control",
         ],
-        PUBLIC,
+        PUBLIC_ALIAS,
     ),
-    "v1_illegal_name": dict.fromkeys(["Pragma", "Expires", "Cache-Control"], "errors are not kept anyway"),
-    "v1_show_all_after_publish_without_details": {"body.desc": "what a publisher doesn't say stays"},
-    "v2_get_missing": {"Content-Type": "it is JSON, and Nacos doesn't say so"},
-    "v1_search_accurate": {"body.pageItems.encryptedDataKey": "as in the other search"},
+    "v1_illegal_name": dict.fromkeys(["Pragma", "Expires", "Cache-Control"], "errors are not cached"),
+    "v1_show_all_after_publish_without_details": {"body.desc": "omitted metadata is preserved"},
+    "v2_get_missing": {"Content-Type": "Nacos does not label the JSON body as JSON"},
+    "v1_search_accurate": {"body.pageItems.encryptedDataKey": "consistent with fuzzy search"},
     "v1_history_entry_of_another_config": dict.fromkeys(
-        ["status", "body", "Content-Type"], "0 is no HTTP status"
+        ["status", "body", "Content-Type"], "Nacos returns the invalid HTTP status 0"
     ),
-    "v1_publish_blank_content": {"body": GUESSED},
-    "v1_query_beta": {"body.data.type": "known, and useful", "body.data.encryptedDataKey": "as elsewhere"},
+    "v1_publish_blank_content": {"body": CLEARER_MESSAGE},
+    "v1_query_beta": {
+        "body.data.type": "Rollbook includes the type",
+        "body.data.encryptedDataKey": "consistent with other responses",
+    },
     "v1_delete_tag_by_its_name": dict.fromkeys(["status", "body", "Content-Type"], "Nacos fails"),
-    "v1_listener_malformed": dict.fromkeys(["body", "Content-Type"], GUESSED),
-    "v1_listener_tenant_public": dict.fromkeys(["body", "Pragma", "Expires", "Cache-Control"], PUBLIC),
+    "v1_listener_malformed": dict.fromkeys(["body", "Content-Type"], CLEARER_MESSAGE),
+    "v1_listener_tenant_public": dict.fromkeys(["body", "Pragma", "Expires", "Cache-Control"], PUBLIC_ALIAS),
     "v1_import_unknown_namespace": dict.fromkeys(
         ["body.code", "body.message", "body.data.succCount", "body.data.skipCount"],
-        "a namespace needs no creation",
+        "namespaces are created implicitly",
     ),
 }
 
-# Times, numbers and the length of the history depend on the run. Connections stay open after errors.
+# Timestamps, IDs and the history length vary between runs. Unlike Nacos, Rollbook keeps the connection open
+# after an error.
 IGNORED_HEADERS = {"Date", "Server", "Content-Length", "Transfer-Encoding", "Connection"}
 IGNORED_FIELDS = {
     "id",
@@ -83,7 +87,7 @@ ARCHIVE = write_config_archive([(ArchivedConfig("G", "c1", "text"), b"1"), (Arch
 
 
 def read_samples():
-    for part in re.split(r"^=== ", ANSWERS.read_text(), flags=re.MULTILINE)[1:]:
+    for part in re.split(r"^=== ", RECORDINGS.read_text(), flags=re.MULTILINE)[1:]:
         name, command, status, rest = part.split("\n", 3)
         head, _, body = rest.partition("\n\n")
         headers = dict(line.split(": ", 1) for line in head.replace(": \n", ":  \n").splitlines())
@@ -91,7 +95,7 @@ def read_samples():
 
 
 def parse_curl(command):
-    """Return method, path, headers and body."""
+    """Return the method, path, headers and body of a curl command."""
     method, headers, pairs, form, url = "", {}, [], None, ""
     words = iter(shlex.split(command)[1:])
     for word in words:
@@ -129,7 +133,7 @@ def list_archive(data):
 
 
 def differing_fields(wanted, found, where="body"):
-    """Yield the paths of values in JSON that differ."""
+    """Yield the paths at which two JSON values differ."""
     if isinstance(wanted, dict) and isinstance(found, dict):
         for name in wanted.keys() | found.keys():
             if name not in IGNORED_FIELDS:
@@ -151,7 +155,7 @@ def find_differences(sample, answer):
         if name == "Content-Type":
             one, other = ((text or "").replace("stream;charset=UTF-8", "stream") for text in (one, other))
             if not found_body:
-                continue  # an empty body has no type
+                continue  # the content type of an empty body is irrelevant
         if name == "Content-Disposition":
             one, other = (re.sub("[0-9]+", "", text) for text in (one, other))
         if name == "Last-Modified" and one and other:
@@ -171,8 +175,8 @@ def find_differences(sample, answer):
         yield "body"
 
 
-async def test_answers_are_those_of_a_real_nacos(start, monkeypatch):
-    # The poll that ends without a change says 10 s.
+async def test_responses_match_recorded_nacos_responses(start, monkeypatch):
+    # Shorten the recorded long poll, which would otherwise wait for its 10-second timeout.
     monkeypatch.setattr(long_polling, "MIN_POLL_TIME", 0.1)
     monkeypatch.setattr(long_polling, "RESPONSE_TIME", 9.9)
     registry = await start()
@@ -194,7 +198,7 @@ async def test_answers_are_those_of_a_real_nacos(start, monkeypatch):
                 assert await response.text() == "true"
 
         async def prepare(name):
-            """Do what happened between the recorded requests."""
+            """Reproduce the setup steps that were performed between the recorded requests."""
             if name == "v1_search_accurate":
                 await publish(tenant="demo", dataId="app-a.yaml", content="a")
                 await publish(tenant="demo", dataId="app-b.json", content="1")
@@ -214,7 +218,8 @@ async def test_answers_are_those_of_a_real_nacos(start, monkeypatch):
             name, command = sample[:2]
             await prepare(name)
             if name == "v1_listener_tenant_public":
-                command = command.replace("30000", "10000")  # nothing differs here
+                # Rollbook sees no change here and holds the poll open, so shorten its timeout.
+                command = command.replace("30000", "10000")
             if name == "v1_listener_woken_by_publish":
                 poll = asyncio.create_task(send(command))
                 await until(lambda: registry.server.configs.subscriptions.count)

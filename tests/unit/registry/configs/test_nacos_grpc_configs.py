@@ -1,4 +1,4 @@
-"""Nacos' gRPC requests about configurations: answers, listeners and their pushes."""
+"""Tests for the Nacos gRPC configuration API: reads, writes, listeners and pushes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def registry(start):
 
 @pytest.fixture
 async def connect(registry):
-    """Make clients; they end with the test."""
+    """Yield a function that connects a client, and close all clients after the test."""
     made = []
 
     async def connect(**setup):
@@ -55,11 +55,11 @@ async def connect(registry):
 
 
 class ConfigsClient(Raw):
-    async def about_config(self, kind, data_id="demo.yaml", tenant="", **body):
+    async def config_request(self, kind, data_id="demo.yaml", tenant="", **body):
         return await self.ask(kind, dataId=data_id, group="G", tenant=tenant, **body)
 
     async def publish(self, content, data_id="demo.yaml", tenant="", cas_md5=None, **additions):
-        kind, body = await self.about_config(
+        kind, body = await self.config_request(
             "ConfigPublishRequest",
             data_id,
             tenant,
@@ -71,12 +71,12 @@ class ConfigsClient(Raw):
         return body
 
     async def query(self, data_id="demo.yaml", tenant="", **body):
-        kind, body = await self.about_config("ConfigQueryRequest", data_id, tenant, **body)
+        kind, body = await self.config_request("ConfigQueryRequest", data_id, tenant, **body)
         assert kind == "ConfigQueryResponse"
         return body
 
     async def remove(self, data_id="demo.yaml", tenant="", **body):
-        kind, body = await self.about_config("ConfigRemoveRequest", data_id, tenant, **body)
+        kind, body = await self.config_request("ConfigRemoveRequest", data_id, tenant, **body)
         assert kind == "ConfigRemoveResponse"
         return body
 
@@ -86,21 +86,21 @@ class ConfigsClient(Raw):
         assert kind == "ConfigChangeBatchListenResponse"
         return body["changedConfigs"]
 
-    async def hear_change(self, *, acknowledge="ConfigChangeNotifyResponse"):
+    async def receive_change(self, *, acknowledge="ConfigChangeNotifyResponse"):
         _, body = await self.hear("ConfigChangeNotifyRequest")
         if acknowledge:
             await self.say(acknowledge, requestId=body["requestId"], resultCode=200, success=False)
         return {name: value for name, value in body.items() if name != "requestId"}
 
 
-def pushed(**fields):
+def expected_push(**fields):
     return {"headers": {}, "dataId": "demo.yaml", "group": "G", "module": "config", **fields}
 
 
 # --- read and write ---------------------------------------------------------------------------------------
 
 
-async def test_published_text_is_read_with_its_type_and_md5(connect):
+async def test_query_returns_published_content_with_type_and_md5(connect):
     client = await connect()
     assert await client.query() == NOT_FOUND
     assert await client.publish("a: 1", type="yaml") == OK
@@ -121,7 +121,7 @@ async def test_published_text_is_read_with_its_type_and_md5(connect):
 @pytest.mark.parametrize(
     "text", ["a\r\nb\r\n", "\ufeffa: 1", "emoji 😀 \u2028 \u0001 é e\u0301", " \n a \n\n", "363"]
 )
-async def test_text_comes_back_as_it_was(connect, text):
+async def test_content_is_returned_unchanged(connect, text):
     client = await connect()
     await client.publish(text)
     found = await client.query()
@@ -138,7 +138,7 @@ async def test_md5_keeps_its_leading_zeros(connect):
 
 @pytest.mark.parametrize("published", ["", "  ", "public", None])
 @pytest.mark.parametrize("asked", ["", "public"])
-async def test_default_namespace_has_several_names(connect, published, asked):
+async def test_default_namespace_aliases_are_equivalent(connect, published, asked):
     client = await connect()
     await client.publish("x", tenant=published)
     assert (await client.query(tenant=asked))["content"] == "x"
@@ -148,7 +148,7 @@ async def test_default_namespace_has_several_names(connect, published, asked):
 
 async def test_compare_and_set(connect):
     client = await connect()
-    assert await client.publish("a", cas_md5="0" * 32) == OK, "there was none"
+    assert await client.publish("a", cas_md5="0" * 32) == OK, "the MD5 is ignored for a new configuration"
     assert await client.publish("b", cas_md5=compute_md5(b"a")) == OK
     assert await client.publish("c", cas_md5=compute_md5(b"a")) == {
         "resultCode": 500,
@@ -159,7 +159,7 @@ async def test_compare_and_set(connect):
     assert (await client.query())["content"] == "b"
 
 
-async def test_invalid_input_is_refused(connect):
+async def test_invalid_input_is_rejected(connect):
     client = await connect()
     refused = await client.publish(" \n")
     assert (refused["errorCode"], refused["message"][:25]) == (400, "content must not be blank")
@@ -180,7 +180,7 @@ async def test_invalid_input_is_refused(connect):
     assert refused["message"].startswith("invalid betaIps '10.0.0.300'")
 
 
-async def test_publisher_without_details_keeps_them(registry, connect):
+async def test_omitted_metadata_is_preserved(registry, connect):
     await registry.server.configs.writer.publish(
         KEY,
         b"a: 1",
@@ -188,7 +188,7 @@ async def test_publisher_without_details_keeps_them(registry, connect):
         details=ConfigDetails(type="yaml", description="d", schema="s", tags=("t",), app="shop"),
     )
     client = await connect()
-    # As Java sends it, then as Go does.
+    # Send the default values of the Java client, then the default values of the Go client.
     await client.publish("a: 2", type="text", encryptedDataKey="")
     await client.publish("a: 3", type="", tag="", betaIps="", appName="", config_tags="", src_user="")
     record = registry.server.configs.catalog.find_config(KEY).record
@@ -203,41 +203,41 @@ async def test_publisher_without_details_keeps_them(registry, connect):
 # --- listeners --------------------------------------------------------------------------------------------
 
 
-async def test_listener_is_told_of_each_change(connect):
+async def test_listener_is_notified_of_each_change(connect):
     client, writer = await connect(), await connect()
     assert await client.listen() == []
     for text in ("a", "b"):
         await writer.publish(text)
-        assert await client.hear_change() == pushed()
+        assert await client.receive_change() == expected_push()
         assert await client.listen("old") == [{"group": "G", "dataId": "demo.yaml", "tenant": ""}]
         assert await client.listen(compute_md5(text.encode())) == []
     await writer.publish("b")
     await writer.remove()
-    assert await client.hear_change() == pushed(), "of the deletion; the same text again is no change"
+    assert await client.receive_change() == expected_push(), "only the deletion causes a push"
     assert await client.listen() == []
 
 
 @pytest.mark.parametrize("tenant", ["", "public", "demo"])
-async def test_namespace_is_called_what_the_client_calls_it(connect, tenant):
+async def test_push_uses_the_namespace_alias_that_the_client_sent(connect, tenant):
     client = await connect()
     assert await client.listen(tenant=tenant) == []
     await client.publish("a", tenant=tenant)
-    assert await client.hear_change() == pushed(**({"tenant": tenant} if tenant else {}))
+    assert await client.receive_change() == expected_push(**({"tenant": tenant} if tenant else {}))
     assert await client.listen(tenant=tenant) == [{"group": "G", "dataId": "demo.yaml", "tenant": tenant}]
 
 
-async def test_go_and_python_acknowledge_otherwise(registry, connect):
+async def test_push_acknowledgment_from_go_and_python_clients_is_accepted(registry, connect):
     client = await connect()
     (connection,) = registry.server.nacos_grpc
     await client.listen()
     await client.publish("a")
-    await client.hear_change(acknowledge="NotifySubscriberResponse")
+    await client.receive_change(acknowledge="NotifySubscriberResponse")
     await until(lambda: not connection.config_listener._pushes)
     await client.publish("b")
-    await client.hear_change()
+    await client.receive_change()
 
 
-async def test_changes_during_a_push_are_told_after_it(registry, connect):
+async def test_changes_during_a_push_are_sent_after_its_acknowledgment(registry, connect):
     client = await connect()
     await client.listen()
     await client.publish("a")
@@ -245,13 +245,15 @@ async def test_changes_during_a_push_are_told_after_it(registry, connect):
     await client.publish("b")
     await client.publish("c")
     await client.say("ConfigChangeNotifyResponse", requestId=first["requestId"])
-    await client.hear_change()
+    await client.receive_change()
     await client.listen(compute_md5(b"c"))
     await client.publish("d")
-    await client.hear_change()
+    await client.receive_change()
 
 
-async def test_client_that_has_stopped_to_listen_keeps_its_connection(registry, connect, monkeypatch):
+async def test_unacknowledged_push_drops_the_subscription_but_not_the_connection(
+    registry, connect, monkeypatch
+):
     client = await connect()
     subscriptions = registry.server.configs.subscriptions
     await client.listen()
@@ -264,7 +266,7 @@ async def test_client_that_has_stopped_to_listen_keeps_its_connection(registry, 
     assert subscriptions.count == 1
     await client.publish("b")
     await client.publish("x", data_id="other")
-    assert await client.hear_change() == pushed(dataId="other")
+    assert await client.receive_change() == expected_push(dataId="other")
     assert await client.listen() == [{"group": "G", "dataId": "demo.yaml", "tenant": ""}]
     assert subscriptions.count == 2
 
@@ -273,14 +275,14 @@ async def test_a_push_that_the_client_acknowledges_but_loses_is_repeated(registr
     client = await connect()
     await client.listen()
     await client.publish("a")
-    await client.hear_change()
+    await client.receive_change()
     assert await client.listen()
     await client.query()
     await client.publish("b")
-    await client.hear_change()
+    await client.receive_change()
     # A read by the application does not reach the client's listeners, so it is not a confirmation.
     await client.query()
-    await client.hear_change()
+    await client.receive_change()
     assert await client.listen(compute_md5(b"a"))
     await client.query()
     ((_, state),) = registry.server.configs.subscriptions.find_clients(KEY)
@@ -308,20 +310,22 @@ async def test_repeated_pushes_back_off_and_end_when_the_client_catches_up(regis
     assert pushed_at == [1, 2, 4, 8, 16, 32, 62, 92]
 
 
-async def test_many_changes_at_once_are_pushed_in_portions(connect):
+async def test_unacknowledged_pushes_are_limited(connect):
     client = await connect()
     ids = [f"c{n}" for n in range(config_pushes.MAX_PUSHES + 20)]
     contexts = [{"dataId": id_, "group": "G", "tenant": "", "md5": ""} for id_ in ids]
     await client.ask("ConfigBatchListenRequest", listen=True, configListenContexts=contexts)
     await asyncio.gather(*(client.publish("x", data_id=id_) for id_ in ids))
-    seen = [(await client.hear_change(acknowledge=None))["dataId"] for _ in range(config_pushes.MAX_PUSHES)]
+    seen = [
+        (await client.receive_change(acknowledge=None))["dataId"] for _ in range(config_pushes.MAX_PUSHES)
+    ]
     for id_ in seen[:20]:
         await client.listen(compute_md5(b"x"), data_id=id_)
-    seen += [(await client.hear_change())["dataId"] for _ in range(20)]
+    seen += [(await client.receive_change())["dataId"] for _ in range(20)]
     assert sorted(seen) == sorted(ids)
 
 
-async def test_client_stops_listening(registry, connect):
+async def test_subscriptions_are_removed_on_unsubscribe_and_disconnect(registry, connect):
     client = await connect(labels={"AppName": "shop"})
     subscriptions = registry.server.configs.subscriptions
     await client.listen()
@@ -334,14 +338,14 @@ async def test_client_stops_listening(registry, connect):
     await until(lambda: not subscriptions.count)
 
 
-async def test_invalid_name_leaves_the_other_listeners(connect):
+async def test_invalid_name_does_not_fail_the_rest_of_a_batch_listen(connect):
     client = await connect()
     contexts = [{"dataId": id_, "group": "G", "md5": "old"} for id_ in ("a/b", "demo.yaml")]
     _, body = await client.ask("ConfigBatchListenRequest", listen=True, configListenContexts=contexts)
     assert body["changedConfigs"] == [{"group": "G", "dataId": "demo.yaml", "tenant": ""}]
 
 
-async def test_listeners_have_a_limit(start):
+async def test_subscription_limit_is_enforced(start):
     registry = await start(nacos_grpc=True, grpc_port=0, max_subscriptions=1)
     client = ConfigsClient(registry.server.grpc_port)
     await client.set_up()
@@ -353,26 +357,26 @@ async def test_listeners_have_a_limit(start):
     await client.close()
 
 
-# --- gray versions ----------------------------------------------------------------------------------------
+# --- gray releases ----------------------------------------------------------------------------------------
 
 
-async def test_beta_is_for_the_address_that_the_client_names(registry, connect):
+async def test_beta_release_matches_the_address_that_the_client_reports(registry, connect):
     client = await connect()
     beta = await connect(client_ip="192.0.2.7")
     await client.publish("formal", type="json")
     assert await beta.listen(compute_md5(b"formal")) == []
     await client.publish("new", betaIps="192.0.2.7,192.0.2.8")
-    assert await beta.hear_change() == pushed()
+    assert await beta.receive_change() == expected_push()
     found = await beta.query()
     assert (found["content"], found["beta"], found["contentType"]) == ("new", True, "json")
     assert (await client.query())["content"] == "formal"
     assert await client.remove(tag="beta") == OK
-    await beta.hear_change()
+    await beta.receive_change()
     assert (await beta.query())["content"] == "formal"
 
 
 @pytest.mark.parametrize("removed", ["blue", "tag_blue"])
-async def test_tag_is_a_label_of_the_connection(connect, removed):
+async def test_tagged_release_matches_the_connection_label(connect, removed):
     client = await connect()
     blue = await connect(labels={"app_Vipserver-Tag": "blue", "AppName": "shop"})
     await client.publish("formal")
@@ -389,7 +393,7 @@ async def test_tag_is_a_label_of_the_connection(connect, removed):
 # --- permissions and faults -------------------------------------------------------------------------------
 
 
-async def test_clients_without_a_login_get_no_configurations(start):
+async def test_unauthenticated_clients_are_denied(start):
     registry = await start(nacos_grpc=True, grpc_port=0, nacos_auth=True)
     client = ConfigsClient(registry.server.grpc_port)
     await client.set_up()
@@ -402,7 +406,7 @@ async def test_clients_without_a_login_get_no_configurations(start):
     await client.close()
 
 
-async def test_each_entry_of_a_listen_is_checked(start):
+async def test_each_entry_of_a_batch_listen_is_authorized(start):
     registry = await start(nacos_grpc=True, grpc_port=0, nacos_auth=True)
     logins, center = registry.server.logins, registry.server.configs
     logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
@@ -435,7 +439,7 @@ async def test_each_entry_of_a_listen_is_checked(start):
     await client.close()
 
 
-async def test_unknown_is_not_absent_while_the_store_is_away(registry, connect, monkeypatch):
+async def test_configuration_is_not_reported_missing_during_a_store_outage(registry, connect, monkeypatch):
     client = await connect()
     await client.publish("a")
 
@@ -446,19 +450,19 @@ async def test_unknown_is_not_absent_while_the_store_is_away(registry, connect, 
     monkeypatch.setattr(type(service), "needs_confirmation", True)
     monkeypatch.setattr(service, "confirm_current", confirm_current)
     assert (await client.query())["content"] == "a"
-    # Clients use their copies after this error.
+    # This error code makes clients fall back to their cached copies.
     assert (await client.query("unknown"))["errorCode"] == 400
     assert await client.listen("perhaps newer") == []
     for listener in service.confirmation_listeners:
         listener()
-    assert await client.hear_change() == pushed()
+    assert await client.receive_change() == expected_push()
 
 
-async def test_registry_without_configurations_has_no_handler(start):
+async def test_requests_fail_when_configurations_are_disabled(start):
     registry = await start(nacos_grpc=True, grpc_port=0, configs=False)
     client = ConfigsClient(registry.server.grpc_port)
     await client.set_up()
-    kind, body = await client.about_config("ConfigQueryRequest")
+    kind, body = await client.config_request("ConfigQueryRequest")
     assert (kind, body["errorCode"]) == ("ErrorResponse", 302)
     assert "--configs" in body["message"]
     await client.close()
@@ -473,8 +477,8 @@ def watch(client, pattern="public>>G>>demo*", known=(), **body):
     return client.ask("ConfigFuzzyWatchRequest", groupKeyPattern=pattern, **request)
 
 
-async def hear_names(client):
-    """Return the next push: its type, and the names with their changes."""
+async def receive_watch_push(client):
+    """Return the type of the next fuzzy watch push and the changes that it contains."""
     kind, body = await client.hear()
     if kind == "ConfigFuzzyWatchChangeNotifyRequest":
         return body["changeType"], {body["groupKey"]}
@@ -482,7 +486,7 @@ async def hear_names(client):
     return body["syncType"], {(c["groupKey"], c["changedType"]) for c in body["contexts"]}
 
 
-async def test_watch_is_offered_for_configurations_and_services(connect):
+async def test_fuzzy_watch_is_advertised_for_configurations_and_services(connect):
     client = await connect()
     for module in ("config", "naming"):
         client.call = await client.stream()
@@ -491,31 +495,31 @@ async def test_watch_is_offered_for_configurations_and_services(connect):
         assert body["abilityTable"]["fuzzyWatch"] is True
 
 
-async def test_watch_has_all_names_and_then_changes(connect):
+async def test_fuzzy_watch_sends_an_initial_sync_and_then_changes(connect):
     client, writer = await connect(), await connect()
     for data_id in ("demo.yaml", "demo.json", "other"):
         await writer.publish("x", data_id=data_id)
     assert await watch(client, known=["demo.json", "demo.gone"]) == ("ConfigFuzzyWatchResponse", OK)
-    assert await hear_names(client) == (
+    assert await receive_watch_push(client) == (
         "FUZZY_WATCH_INIT_NOTIFY",
         {("demo.yaml+G+public", "ADD_CONFIG"), ("demo.gone+G+public", "DELETE_CONFIG")},
     )
-    assert await hear_names(client) == ("FINISH_FUZZY_WATCH_INIT_NOTIFY", set())
+    assert await receive_watch_push(client) == ("FINISH_FUZZY_WATCH_INIT_NOTIFY", set())
     await writer.publish("y")
     await writer.publish("x", data_id="new")
     await writer.publish("x", data_id="demo")
-    assert await hear_names(client) == ("ADD_CONFIG", {"demo+G+public"})
+    assert await receive_watch_push(client) == ("ADD_CONFIG", {"demo+G+public"})
     await writer.remove()
-    assert await hear_names(client) == ("DELETE_CONFIG", {"demo.yaml+G+public"})
-    # The client compares every 3 minutes.
+    assert await receive_watch_push(client) == ("DELETE_CONFIG", {"demo.yaml+G+public"})
+    # Simulate the resync that clients perform every three minutes.
     await watch(client, known=["demo", "demo.json"], initializing=False)
     await watch(client, watchType="CANCEL_WATCH")
     await writer.publish("x")
     await watch(client, "demo>>*>>*")
-    assert await hear_names(client) == ("FINISH_FUZZY_WATCH_INIT_NOTIFY", set())
+    assert await receive_watch_push(client) == ("FINISH_FUZZY_WATCH_INIT_NOTIFY", set())
 
 
-async def test_name_that_was_deleted_while_its_pattern_was_canceled_is_reported_again(connect):
+async def test_fuzzy_watch_reports_a_name_recreated_after_resubscribing(connect):
     client, writer = await connect(), await connect()
     await writer.publish("x")
     await watch(client, "public>>G>>other*", initializing=False)
@@ -524,19 +528,22 @@ async def test_name_that_was_deleted_while_its_pattern_was_canceled_is_reported_
     await writer.remove()
     await watch(client, initializing=False)
     await writer.publish("x")
-    assert await hear_names(client) == ("ADD_CONFIG", {"demo.yaml+G+public"})
+    assert await receive_watch_push(client) == ("ADD_CONFIG", {"demo.yaml+G+public"})
 
 
-async def test_unreadable_configuration_exists_for_watches(registry, connect):
+async def test_fuzzy_watch_includes_unreadable_configurations(registry, connect):
     client = await connect()
     await client.publish("x")
     store = registry.server.record_service._store
     await store.write_batch([KeyChange(f"config/{KEY}/formal", b'{"version":"later"}')])
     assert await watch(client) == ("ConfigFuzzyWatchResponse", OK)
-    assert await hear_names(client) == ("FUZZY_WATCH_INIT_NOTIFY", {("demo.yaml+G+public", "ADD_CONFIG")})
+    assert await receive_watch_push(client) == (
+        "FUZZY_WATCH_INIT_NOTIFY",
+        {("demo.yaml+G+public", "ADD_CONFIG")},
+    )
 
 
-async def test_watches_have_a_limit_and_end_with_the_connection(start):
+async def test_fuzzy_watches_are_limited_and_removed_on_disconnect(start):
     registry = await start(nacos_grpc=True, grpc_port=0, max_patterns=1)
     client = ConfigsClient(registry.server.grpc_port)
     await client.set_up()

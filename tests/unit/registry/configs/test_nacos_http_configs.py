@@ -1,4 +1,4 @@
-"""Nacos' configuration calls over HTTP, where `test_nacos_config_answers` doesn't show them."""
+"""Tests for the parts of the Nacos HTTP configuration API that the recorded responses do not cover."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from rollbook_registry.auth.core.config_access import ConfigAccess
 APP = {"dataId": "app.yaml", "group": "G"}
 KEY = make_config_key("app.yaml", group="G")
 UNKNOWN_HEADER = {"Any": "header"}
-"""With it aiohttp handles a request, and not the fast path."""
+"""An unknown header makes a request bypass the fast path, so that aiohttp handles it."""
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ async def read_bytes(registry, headers=None, **query):
         return response.status, await response.read(), response.headers
 
 
-# --- texts -----------------------------------------------------------------------------------------------
+# --- reads and writes ------------------------------------------------------------------------------------
 
 ZERO_MD5_TEXT = next(text for text in map(str, range(1000)) if compute_md5(text.encode()).startswith("0"))
 TEXTS = {
@@ -70,7 +70,7 @@ TEXTS = {
 @pytest.mark.parametrize("charset", ["UTF-8", "GBK", "utf8"])
 @pytest.mark.parametrize("text", TEXTS.values(), ids=TEXTS)
 @pytest.mark.parametrize("is_quoted", [True, False])
-async def test_texts_arrive_as_they_were_sent(registry, charset, text, is_quoted):
+async def test_content_is_returned_unchanged(registry, charset, text, is_quoted):
     value = quote(text) if is_quoted else text.replace("%", "%25").replace("&", "%26").replace("+", "%2B")
     body = f"dataId=app.yaml&group=G&content={value}&".encode()
     media = {"Content-Type": f"application/x-www-form-urlencoded;charset={charset}"}
@@ -82,7 +82,7 @@ async def test_texts_arrive_as_they_were_sent(registry, charset, text, is_quoted
         assert found["Content-MD5"] == compute_md5(text.encode())
 
 
-async def test_both_ways_to_answer_are_the_same(registry, nacos):
+async def test_fast_path_and_aiohttp_return_the_same_read_response(registry, nacos):
     await publish(nacos)
     for query in ({}, {"dataId": "none"}, {"tenant": "public"}):
         answers = [await read_bytes(registry, headers=headers, **query) for headers in ({}, UNKNOWN_HEADER)]
@@ -91,7 +91,7 @@ async def test_both_ways_to_answer_are_the_same(registry, nacos):
 
 
 @pytest.mark.parametrize("path", ["v1/cs/configs", "v2/cs/config"])
-async def test_both_ways_to_publish_are_the_same(registry, path):
+async def test_fast_path_and_aiohttp_return_the_same_publish_response(registry, path):
     version, _, call = path.partition("/")
     for fields, headers in (
         ({"content": "a: 1"}, {}),
@@ -118,7 +118,7 @@ async def test_both_ways_to_publish_are_the_same(registry, path):
         b"POST /nacos/v1/cs/configs?dataId=app.yaml&group=G&content=a:1 HTTP/1.1\r\nHost: x\r\n\r\n",
     ],
 )
-async def test_text_is_published_although_its_client_has_gone(registry, connect, monkeypatch, request_):
+async def test_publish_completes_after_the_client_disconnects(registry, connect, monkeypatch, request_):
     store, begun, gone = registry.server._record_store, asyncio.Event(), asyncio.Event()
     write = store.write_batch
 
@@ -137,7 +137,7 @@ async def test_text_is_published_although_its_client_has_gone(registry, connect,
     await until(lambda: registry.server.configs.catalog.find_config(KEY))
 
 
-async def test_largest_text_passes_and_one_byte_more_is_refused(nacos):
+async def test_content_size_limit_is_exact(nacos):
     await publish(nacos, "杭" * (MAX_CONFIG_BYTES // 3) + "1")
     answer = await nacos.ask(
         "POST", "/cs/configs", form=APP | {"content": "杭" * (MAX_CONFIG_BYTES // 3) + "12"}
@@ -151,8 +151,8 @@ async def test_largest_text_passes_and_one_byte_more_is_refused(nacos):
 
 
 @pytest.mark.parametrize("path", ["v1/cs/configs", "v2/cs/config", "v3/admin/cs/config"])
-async def test_scripts_publish_by_forms_with_parts(registry, path):
-    """As ``curl -F content=@app.yaml`` does."""
+async def test_publish_accepts_multipart_forms(registry, path):
+    """Scripts send such forms with ``curl -F content=@app.yaml``."""
     form = aiohttp.FormData()
     text = "\ufeffa: 杭州\r\n\r\n".encode()
     for name, value in APP.items():
@@ -185,7 +185,7 @@ async def test_scripts_publish_by_forms_with_parts(registry, path):
     ],
     ids=["invalid", "many fields"],
 )
-async def test_unacceptable_forms_with_parts_are_refused(registry, parts, status, error):
+async def test_invalid_multipart_forms_are_rejected(registry, parts, status, error):
     headers = {"Content-Type": "multipart/form-data; boundary=x"}
     async with (
         aiohttp.ClientSession() as session,
@@ -196,8 +196,8 @@ async def test_unacceptable_forms_with_parts_are_refused(registry, parts, status
         assert (response.status, error in await response.text()) == (status, True)
 
 
-async def test_query_precedes_a_form_with_parts(registry):
-    """As with other forms."""
+async def test_query_parameters_take_precedence_over_multipart_fields(registry):
+    """This matches the behavior for URL-encoded forms."""
     form = aiohttp.FormData(APP | {"content": "1", "dataId": "other"}, default_to_multipart=True)
     async with (
         aiohttp.ClientSession() as session,
@@ -207,7 +207,7 @@ async def test_query_precedes_a_form_with_parts(registry):
     assert (await read_bytes(registry))[1] == b"1"
 
 
-async def test_type_that_java_always_sends_changes_none(registry, nacos):
+async def test_default_type_from_java_clients_is_ignored(registry, nacos):
     await publish(nacos, type="text", headers={"User-Agent": JAVA})
     assert (await read_bytes(registry))[2]["Config-Type"] == "yaml"
     await publish(nacos, type="json", desc="of orders")
@@ -217,7 +217,7 @@ async def test_type_that_java_always_sends_changes_none(registry, nacos):
 
 
 @pytest.mark.parametrize("tenant", ["", " ", "public"])
-async def test_default_namespace_has_one_text_by_all_its_names(registry, nacos, nacos2, tenant):
+async def test_default_namespace_aliases_are_equivalent(registry, nacos, nacos2, tenant):
     await publish(nacos, tenant=tenant)
     for other in ("", " ", "public"):
         assert (await read_bytes(registry, tenant=other))[1] == b"a: 1"
@@ -227,7 +227,7 @@ async def test_default_namespace_has_one_text_by_all_its_names(registry, nacos, 
     assert (await read_bytes(registry))[0] == 404
 
 
-async def test_v3_clients_read_by_their_own_names(registry, nacos):
+async def test_v3_client_api_reads_with_v3_parameter_names(registry, nacos):
     await publish(nacos)
     nacos3, names = Nacos(registry, "v3"), {"dataId": "app.yaml", "groupName": "G"}
     found = await nacos3.ok("GET", "/client/cs/config", namespaceId="public", **names)
@@ -236,7 +236,7 @@ async def test_v3_clients_read_by_their_own_names(registry, nacos):
     assert (answer.status, answer.body["code"], answer.body["data"]) == (200, 20004, None)
 
 
-async def test_v3_calls_of_administrators(registry):
+async def test_v3_admin_api_manages_configurations_and_history(registry):
     nacos3 = Nacos(registry, "v3")
     names = {"dataId": "app.yaml", "groupName": "G", "namespaceId": "public"}
     assert await nacos3.ok("POST", "/admin/cs/config", form=names | {"content": "a: 1", "desc": "b"}) is True
@@ -254,7 +254,7 @@ async def test_v3_calls_of_administrators(registry):
     assert (answer.status, answer.body["code"]) == (404, 20004)
 
 
-async def test_missing_and_blank_names_get_the_errors_of_nacos(nacos):
+async def test_missing_and_blank_data_ids_return_nacos_compatible_errors(nacos):
     for query, status, text in (
         ({"group": "G"}, 500, "Required request parameter &#39;dataId&#39; for method parameter type String"),
         ({"group": "G", "dataId": " "}, 400, "caused: invalid dataId : ;"),
@@ -263,8 +263,8 @@ async def test_missing_and_blank_names_get_the_errors_of_nacos(nacos):
         assert (answer.status, text in answer.body) == (status, True)
 
 
-async def test_unknown_records_are_no_missing_configuration(registry, monkeypatch):
-    """Clients that get a 404 delete their copies."""
+async def test_reads_return_503_until_records_are_loaded(registry, monkeypatch):
+    """A 404 would make clients delete their cached copies."""
 
     def fail():
         raise Problem("store_unavailable", "not known yet")
@@ -276,7 +276,7 @@ async def test_unknown_records_are_no_missing_configuration(registry, monkeypatc
         assert (await Nacos(registry, version).ask("GET", path, **APP)).status == 503
 
 
-async def test_registry_without_configurations_has_no_such_calls(start):
+async def test_endpoints_are_unavailable_when_configurations_are_disabled(start):
     registry = await start(configs=False)
     assert (await Nacos(registry).ask("GET", "/cs/configs", **APP)).status == 501
     assert (await Nacos(registry, "v2").ask("GET", "/cs/config", **APP)).status == 404
@@ -285,7 +285,7 @@ async def test_registry_without_configurations_has_no_such_calls(start):
 # --- permissions -----------------------------------------------------------------------------------------
 
 
-async def test_without_a_login_nothing_is_read_or_written(start):
+async def test_unauthenticated_clients_are_denied(start):
     registry = await start(nacos_auth=True)
     nacos = Nacos(registry)
     for method, path, options in [
@@ -299,7 +299,7 @@ async def test_without_a_login_nothing_is_read_or_written(start):
         assert (await nacos.ask(method, path, **options)).status == 403
 
 
-async def test_clients_that_may_only_read_get_403_for_writing(registry, nacos, monkeypatch, tmp_path):
+async def test_read_only_clients_receive_403_on_writes(registry, nacos, monkeypatch, tmp_path):
     await publish(nacos)
     settings = RegistrySettings(data_dir=tmp_path, nacos_auth=True, anonymous_configs="read")
     monkeypatch.setattr(registry.server.configs, "access", ConfigAccess(settings))
@@ -327,7 +327,7 @@ async def poll(nacos, *entries, timeout="30000", headers=None):
 
 @pytest.fixture
 def polling(registry, monkeypatch):
-    """Start a poll that waits."""
+    """Return a function that starts a long poll and returns its task once the poll is waiting."""
 
     async def start_poll(nacos, *entries, **options):
         counts = registry.server.configs.subscriptions.counts
@@ -337,7 +337,7 @@ def polling(registry, monkeypatch):
         await until(lambda: registry.server.long_polls.count)
         return task
 
-    # Answers are no JSON, whatever their type says.
+    # Poll responses are not JSON, despite their Content-Type.
     monkeypatch.setattr(
         "tests.support.nacos.http_client.json.loads",
         lambda text: text.strip() if "%02" in text else json.JSONDecoder().decode(text),
@@ -345,7 +345,7 @@ def polling(registry, monkeypatch):
     return start_poll
 
 
-async def test_poll_is_told_of_a_configuration_that_appears_changes_and_goes(nacos, polling):
+async def test_poll_is_notified_of_creation_update_and_deletion(nacos, polling):
     text, md5 = "", ""
     for change in ("a: 1", "a: 2", None, "a: 1"):
         task = await polling(nacos, entry(md5=md5), entry("other"))
@@ -358,7 +358,7 @@ async def test_poll_is_told_of_a_configuration_that_appears_changes_and_goes(nac
         md5 = compute_md5(text.encode()) if text else ""
 
 
-async def test_equal_text_and_other_configurations_wake_no_poll(registry, nacos, polling):
+async def test_poll_ignores_unchanged_content_and_unrelated_configurations(registry, nacos, polling):
     await publish(nacos)
     task = await polling(nacos, entry(md5=compute_md5(b"a: 1")))
     await publish(nacos, desc="another description")
@@ -367,7 +367,7 @@ async def test_equal_text_and_other_configurations_wake_no_poll(registry, nacos,
     assert await task == ""
 
 
-async def test_beta_and_its_end_are_changes_for_its_address_alone(nacos, polling):
+async def test_starting_or_stopping_a_beta_notifies_only_matching_addresses(nacos, polling):
     await publish(nacos)
     known = entry(md5=compute_md5(b"a: 1"))
     here = await polling(nacos, known, headers={"X-Forwarded-For": "10.0.0.7, 10.0.0.1"})
@@ -382,7 +382,7 @@ async def test_beta_and_its_end_are_changes_for_its_address_alone(nacos, polling
     assert await elsewhere == "app.yaml%02G%01"
 
 
-async def test_tag_chooses_a_version_with_the_formal_type(registry, nacos):
+async def test_tag_selects_a_gray_release_that_inherits_the_formal_type(registry, nacos):
     await publish(nacos, type="json")
     await publish(nacos, "blue", tag="blue")
     status, content, headers = await read_bytes(registry, headers={"Vipserver-Tag": "blue"})
@@ -394,8 +394,8 @@ async def test_tag_chooses_a_version_with_the_formal_type(registry, nacos):
     assert (await read_bytes(registry, tag="blue"))[0] == 404
 
 
-async def test_what_a_client_may_not_read_is_unchanged_for_it(registry, nacos, polling, monkeypatch):
-    """An error would make Java's client ask again at once, and deaf for all others."""
+async def test_poll_reports_forbidden_configurations_as_unchanged(registry, nacos, polling, monkeypatch):
+    """An error would make the Java client retry immediately and miss changes to other configurations."""
     await publish(nacos)
     access = registry.server.configs.access
     monkeypatch.setattr(access, "can_read", lambda _, key: key != KEY)
@@ -407,7 +407,7 @@ async def test_what_a_client_may_not_read_is_unchanged_for_it(registry, nacos, p
 
 
 @pytest.mark.parametrize("login", [{}, {"accessToken": "wrong"}])
-async def test_poll_without_a_login_waits_and_is_told_nothing(start, login):
+async def test_unauthenticated_poll_waits_and_reports_no_changes(start, login):
     registry = await start(nacos_auth=True, anonymous_configs="read")
     assert (await Nacos(registry).ask("GET", "/cs/configs", **APP, **login)).status == 403
     form = {"Listening-Configs": entry(md5="0" * 32), **login}
@@ -420,8 +420,10 @@ async def test_poll_without_a_login_waits_and_is_told_nothing(start, login):
     assert (await task)[:2] == (200, "")
 
 
-async def test_differences_are_not_told_while_the_store_is_unavailable(registry, nacos, polling, monkeypatch):
-    """This replica's text may be older than the client's."""
+async def test_poll_defers_md5_mismatches_while_the_store_is_unavailable(
+    registry, nacos, polling, monkeypatch
+):
+    """The replica's content may be older than the client's."""
 
     async def confirm():
         return False
@@ -435,7 +437,7 @@ async def test_differences_are_not_told_while_the_store_is_unavailable(registry,
     assert await task == "app.yaml%02G%01"
 
 
-async def test_polls_end_with_the_registry_and_tell_of_no_change(start):
+async def test_polls_return_no_changes_on_shutdown(start):
     registry = await start()
     nacos = Nacos(registry)
     task = asyncio.create_task(poll(nacos, entry()))
@@ -444,14 +446,14 @@ async def test_polls_end_with_the_registry_and_tell_of_no_change(start):
     assert await task == ""
 
 
-async def test_poll_ends_with_its_client(registry, nacos, polling):
+async def test_poll_is_removed_when_the_client_disconnects(registry, nacos, polling):
     task = await polling(nacos, entry())
     task.cancel()
     await until(lambda: not registry.server.configs.subscriptions.count)
     assert registry.server.long_polls.count == 0
 
 
-async def test_too_many_polls_get_503_after_which_clients_wait(start):
+async def test_poll_and_subscription_limits_are_enforced(start):
     registry = await start(max_long_polls=1, max_subscriptions=1)
     nacos = Nacos(registry)
     task = asyncio.create_task(poll(nacos, entry()))
@@ -468,7 +470,7 @@ async def test_too_many_polls_get_503_after_which_clients_wait(start):
 @pytest.mark.parametrize(
     "text", ["nothing", "a^2g^2^1", "a\x02b\x01", "a\x02b\x02c\x01rest", "a\x02" * 5 + "\x01"]
 )
-def test_unreadable_entries_are_refused(text):
+def test_malformed_poll_entries_are_rejected(text):
     with pytest.raises(NacosError, match="must be a list of entries of the form dataId"):
         parse_listened_configs(text)
 
@@ -507,7 +509,7 @@ async def test_search_by_all_fields(nacos, nacos2):
         assert (await nacos.ask("GET", "/cs/configs", **query)).status == 400
 
 
-async def test_pages_have_a_limit_of_bytes(nacos, monkeypatch):
+async def test_search_page_size_is_limited_in_bytes(nacos, monkeypatch):
     monkeypatch.setattr("rollbook_registry.api.nacos.http.configs.search.MAX_PAGE_BYTES", 100)
     for number in range(3):
         await publish(nacos, "x" * 40, dataId=f"a{number}")
@@ -532,7 +534,7 @@ async def test_a_gray_release_without_addresses_is_rejected(nacos, ips):
     assert (await nacos.ask("GET", "/cs/configs", **APP))[0] == 404
 
 
-async def test_history_has_an_entry_for_each_change_also_after_a_deletion(nacos, nacos2):
+async def test_history_records_every_change_across_a_deletion(nacos, nacos2):
     await publish(nacos, "1")
     await publish(nacos, "2")
     await publish(nacos, "beta", headers={"betaIps": "10.0.0.7"})
@@ -555,7 +557,7 @@ async def test_history_has_an_entry_for_each_change_also_after_a_deletion(nacos,
     assert await nacos2.ok("GET", "/cs/history", nid=first + 1000, **APP) is None
 
 
-async def test_namespaces_with_configurations_exist(nacos):
+async def test_namespace_exists_while_it_contains_configurations(nacos):
     await publish(nacos)
     await publish(nacos, tenant="shop")
     listed = (await nacos.ok("GET", "/console/namespaces"))["data"]
@@ -566,7 +568,7 @@ async def test_namespaces_with_configurations_exist(nacos):
     assert await nacos.ok("GET", "/console/namespaces", **check) is False
 
 
-async def test_listeners_are_listed_with_their_texts(nacos, polling):
+async def test_listeners_are_listed_with_their_md5(nacos, polling):
     task = await polling(nacos, entry(), entry("other", "", "shop"), headers={"X-Real-IP": "10.0.0.7"})
     shown = await nacos.ok("GET", "/cs/configs/listener", **APP)
     assert shown["lisentersGroupkeyStatus"] == {"10.0.0.7": ""}
@@ -617,7 +619,7 @@ async def test_exported_configurations_can_be_imported_elsewhere(registry, nacos
     assert (shown["type"], shown["desc"]) == ("toml", "a: 'b'\n# c")
 
 
-async def test_policies_for_configurations_that_exist(registry, nacos):
+async def test_import_applies_the_conflict_policy(registry, nacos):
     data = zip_of(a="new", b="new", c="new")
     await publish(nacos, "old", dataId="b")
     status, report = await upload(registry, data)
@@ -635,7 +637,7 @@ async def test_policies_for_configurations_that_exist(registry, nacos):
     assert (await upload(registry, data, policy="any"))[0] == 400
 
 
-async def test_files_that_cannot_be_published_are_named_with_the_reason(registry, nacos):
+async def test_import_reports_the_reason_for_each_failed_file(registry, nacos):
     data = zip_of(
         good="a", blank=" ", utf16="a: 1".encode("utf-16"), large="x" * (MAX_CONFIG_BYTES + 1), **{"a b": ""}
     )
@@ -648,7 +650,7 @@ async def test_files_that_cannot_be_published_are_named_with_the_reason(registry
     assert str(MAX_CONFIG_BYTES) in reasons["large"]
 
 
-async def test_files_that_are_no_archive_are_refused(registry, nacos, monkeypatch):
+async def test_invalid_uploads_are_rejected(registry, nacos, monkeypatch):
     status, text = await upload(registry, b"no zip file")
     assert (status, "cannot read the zip file" in text) == (400, True)
     status, report = await upload(registry, zip_of())
@@ -668,7 +670,7 @@ async def test_files_that_are_no_archive_are_refused(registry, nacos, monkeypatc
             assert "field content is not valid UTF-8" in (await response.text()).replace("&#39;", "'")
 
 
-async def test_clone_keeps_details_and_takes_new_names(registry, nacos):
+async def test_clone_preserves_metadata_and_supports_renaming(registry, nacos):
     await publish(nacos, desc="of orders", type="toml")
     id_ = (await nacos.ok("GET", "/cs/configs", show="all", **APP))["id"]
 
@@ -686,7 +688,7 @@ async def test_clone_keeps_details_and_takes_new_names(registry, nacos):
     assert (await clone([{"cfgId": 1}], tenant="shop"))["code"] == bulk_operations.NOTHING_SELECTED
 
 
-async def test_author_is_the_one_who_logged_in_or_says_a_name(nacos):
+async def test_author_is_taken_from_src_user_without_authentication(nacos):
     await publish(nacos, src_user="ann", headers={"User-Agent": JAVA})
     shown = await nacos.ok("GET", "/cs/configs/catalog", **APP)
     assert (shown["data"]["createUser"], shown["data"]["createIp"]) == ("ann", "127.0.0.1")

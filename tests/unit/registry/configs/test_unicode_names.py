@@ -36,7 +36,7 @@ async def send(url, method="GET", **options):
 
 
 @pytest.mark.parametrize("name", ["a b", "订单（旧）", "a\u200b", "😀", "a\n", "\ud800", "订" * 257])  # noqa: RUF001
-def test_other_characters_are_rejected(name):
+def test_unsupported_characters_and_overlong_names_are_rejected(name):
     for names in ({"data_id": name}, {"data_id": "a", "group": name}):
         with pytest.raises(Problem, match="letters, digits"):
             make_config_key(**names)
@@ -63,7 +63,7 @@ async def test_the_longest_names_survive_a_restart(tmp_path):
         assert (config.content, len(center.catalog.history(config.key))) == (b"2", 1)
 
 
-async def test_the_native_api_the_sdk_and_the_sidecar(registry, tmp_path):
+async def test_native_api_sdk_and_sidecar_support_unicode_names(registry, tmp_path):
     assert (await send(registry.url + PATH, "PUT", data="a: 1"))[0] == 201
     settings = SidecarSettings(
         registry=(registry.address,),
@@ -82,7 +82,7 @@ async def test_the_native_api_the_sdk_and_the_sidecar(registry, tmp_path):
     assert "+a: 2" in (await send(f"{registry.url}/configs/{quote(DATA_ID)}/diff?{old_side}"))[2]
 
 
-async def test_the_nacos_http_and_grpc_apis(start):
+async def test_nacos_apis_support_unicode_names(start):
     registry = await start(nacos_grpc=True, grpc_port=0)
     url, names = f"{registry.url}/nacos/v1/cs/configs", {"dataId": DATA_ID, "group": GROUP}
     assert (await send(url, "POST", data=names | {"content": "a: 1"}))[2] == "true"
@@ -106,7 +106,7 @@ async def test_the_nacos_http_and_grpc_apis(start):
         await client.close()
 
 
-async def test_the_console(registry):
+async def test_console_supports_unicode_names(registry):
     await registry.server.configs.writer.publish(KEY, b"a: 1", author=ALICE)
     page = quote(f"/console/configs/{KEY}")
     async with visitor(registry) as ann:
